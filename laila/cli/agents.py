@@ -12,7 +12,7 @@ from laila.cli.output import add_trust, plain, span, table, tell, trust_set, whe
 from laila.errors import BadConfig, NotFound
 
 if TYPE_CHECKING:
-    from laila.stores.agents.agent import Directory
+    from laila.stores.agents.agent import AgentDirectory
 
 _TRUST = """
 Trusted signers: the keys given by --trust, and those certified by the authority of the cluster with the
@@ -62,12 +62,12 @@ def _common(parser: Parser) -> None:
     add_trust(parser, "trust every signer that this cluster's authority certified")
 
 
-def _directory(arguments: argparse.Namespace) -> Directory:
+def _directory(arguments: argparse.Namespace) -> AgentDirectory:
     from laila.artifacts import TrustSet
-    from laila.stores.agents.agent import Directory
+    from laila.stores.agents.agent import AgentDirectory
 
     # with explicit keys or a secret, no key is created for this user
-    return Directory(arguments.store, trust_set(arguments) or TrustSet.default())
+    return AgentDirectory(arguments.store, trust_set(arguments) or TrustSet.default())
 
 
 def _agents(arguments: argparse.Namespace) -> int:
@@ -121,7 +121,7 @@ def _results(arguments: argparse.Namespace) -> int:
     )
 
 
-def _result(directory: Directory, arguments: argparse.Namespace) -> int:
+def _result(directory: AgentDirectory, arguments: argparse.Namespace) -> int:
     if arguments.wait:
         found: dict[str, Any] | None = directory.wait_result(arguments.task, arguments.wait)
     else:

@@ -160,7 +160,7 @@ class Node:
     def _serve_replicas(self, policy: DefaultPolicy, undo: contextlib.ExitStack) -> None:
         if not self.config.replicas:
             return
-        from laila.stores.replicated.service import ReplicaService  # few nodes need it
+        from laila.stores.replicated.replica_service import ReplicaService  # few nodes need it
 
         self._trust = trust = trust_of(policy.identity, (self._secrets.own, *self._secrets.others))
         for replica in self.config.replicas:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from laila.peering.policy import DefaultPolicy
     from laila.peering.transport.identity import Identity
     from laila.stores.replicated.replica import Replica
-    from laila.stores.replicated.service import ReplicaService
+    from laila.stores.replicated.replica_service import ReplicaService
     from laila.stores.replicated.store import ReplicatedStore
 
 log = logging.getLogger("laila.node.replicas")

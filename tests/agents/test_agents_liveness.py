@@ -15,8 +15,8 @@ import pytest
 from laila.common.clock import Clock
 from laila.errors import ArtifactNotFound
 from laila.stores.agents import DistributedAgent
-from laila.stores.agents.files import AgentFiles
 from laila.stores.agents.liveness import Heartbeat
+from laila.stores.agents.signed_files import AgentFiles
 from tests.agents.support import ids, until
 from tests.shared.child import Child, run
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from laila.stores.agents import DistributedAgent
-from laila.stores.agents.agent import Directory
+from laila.stores.agents.agent import AgentDirectory
 from tests.agents.support import seed_class
 
 AGENTS = 500
@@ -53,7 +53,7 @@ def test_hundreds_of_agents_and_results(roomy: Path) -> None:
         results = agent.results()
         assert (len(results), {one["status"] for one in results}) == (AGENTS, {"ok"})
         assert agent.get_result(f"task-{AGENTS - 1:05}")["result"] == {"n": AGENTS - 1}  # type: ignore[index]
-        fresh = Directory(roomy, agent.trust)
+        fresh = AgentDirectory(roomy, agent.trust)
         assert len(fresh.get_active_agents()) == len(fresh.agents()) == AGENTS
     listed = len(seed_class()("r", str(roomy)).get_active_agents())
     assert AGENTS * 3 // 4 <= listed <= AGENTS, "the summary may lag by a quarter, and by no more"

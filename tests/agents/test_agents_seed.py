@@ -10,8 +10,8 @@ import pytest
 
 from laila.maif import load_maif
 from laila.stores.agents import DistributedAgent
-from laila.stores.agents.files import FencedHold
 from laila.stores.agents.records import Registration
+from laila.stores.agents.signed_files import FencedHold
 from tests.agents.support import SEED, ids, seed_class
 from tests.shared.child import Child, at_once, run
 

@@ -30,9 +30,9 @@ from laila.locks import FlockService
 from laila.peering.transport.identity import Identity
 from laila.stores.agents import DistributedAgent
 from laila.stores.agents import summary as summary_module
-from laila.stores.agents.agent import Directory
-from laila.stores.agents.files import FencedHold
+from laila.stores.agents.agent import AgentDirectory
 from laila.stores.agents.records import Registration
+from laila.stores.agents.signed_files import FencedHold
 from laila.volumecheck.verdict import UNSAFE, Verdict, assess, keep
 from tests.agents.conftest import Nodes
 from tests.agents.support import flip, ids, mounts, seed_class, until
@@ -145,7 +145,7 @@ except Denied:
     identities = [Identity.load_or_create(state / "keys" / str(n)) for n in range(6)]
     said = [line.strip() for line in at_once(code, *((shared, state / "keys", n) for n in range(6)))]
     assert sorted(said) == ["mine"] + ["refused"] * 5
-    (agent,) = Directory(shared, TrustSet(identities)).agents()
+    (agent,) = AgentDirectory(shared, TrustSet(identities)).agents()
     assert agent["signer"] == identities[said.index("mine")].key.public_key().public_bytes_raw().hex()
 
 

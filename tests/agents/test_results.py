@@ -30,7 +30,7 @@ from laila.errors import (
 )
 from laila.peering.transport.identity import Identity
 from laila.stores.agents import DistributedAgent
-from laila.stores.agents.files import MAX_FILE
+from laila.stores.agents.signed_files import MAX_FILE
 from tests.agents.conftest import Nodes
 from tests.agents.support import flip, mounts, seed_class
 from tests.shared.child import Child, at_once, run

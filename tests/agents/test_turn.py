@@ -12,7 +12,7 @@ from laila.artifacts import Signer, TrustSet, create_maif
 from laila.errors import LockLost, LockTimeout
 from laila.locks import FlockService
 from laila.peering.transport.identity import Identity
-from laila.stores.agents.files import AgentFiles
+from laila.stores.agents.signed_files import AgentFiles
 
 
 def opened(directory: Path, timeout: float) -> AgentFiles:

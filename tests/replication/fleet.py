@@ -25,7 +25,7 @@ from laila.peering.policy import DefaultPolicy
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.tcp import DefaultTCPIPProtocol
 from laila.stores.replicated.directory_replica import DirectoryReplica
-from laila.stores.replicated.service import ReplicaService
+from laila.stores.replicated.replica_service import ReplicaService
 from laila.stores.replicated.store import ReplicatedStore
 from tests.ports import free_port
 

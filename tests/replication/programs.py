@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from laila.artifacts import Signer, TrustSet
 from laila.errors import StorageError
 from laila.stores.replicated.bootstrap import MembershipDiffers, open_membership
-from laila.stores.replicated.configuration import Configuration, Document, Quorums, place
+from laila.stores.replicated.configuration import Configuration, Quorums, SignedMembership, place
 from laila.stores.replicated.member_connections import MemberConnections
 from laila.stores.replicated.quorum_call import ReplicaGroup
 from laila.stores.replicated.reconfiguration import Reconfiguration
@@ -109,12 +109,12 @@ class World:
         finally:
             members.close()
 
-    def check(self) -> dict[int, Document]:
+    def check(self) -> dict[int, SignedMembership]:
         """All that was ever learned, by number: one document each, and every one follows the one before."""
-        found: dict[int, Document] = {}
+        found: dict[int, SignedMembership] = {}
         for disk in self.disks.values():
             for data in disk.learned:
-                document = Document.read(data, self.trust)
+                document = SignedMembership.read(data, self.trust)
                 number = document.view.number
                 assert found.setdefault(number, document).data == data, f"two documents have number {number}"
         for number, document in found.items():
@@ -128,6 +128,8 @@ class World:
     def numbers(self) -> dict[str, int]:
         """Which membership each disk knows."""
         return {
-            where: 0 if disk.document is None else Document.read(disk.document, self.trust).view.number
+            where: 0
+            if disk.document is None
+            else SignedMembership.read(disk.document, self.trust).view.number
             for where, disk in self.disks.items()
         }

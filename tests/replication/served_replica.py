@@ -19,7 +19,7 @@ from laila.stores.replicated.configuration import Configuration, Member, encode
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.peer_replica import PeerReplica
 from laila.stores.replicated.replica import ReplicaIdentity
-from laila.stores.replicated.service import ReplicaService
+from laila.stores.replicated.replica_service import ReplicaService
 from laila.stores.replicated.version_file import VersionFile
 from tests.peering.support import SECRET, node
 

@@ -23,7 +23,7 @@ from laila.stores.replicated.paxos import (
     Prepare,
     Promise,
     Proposer,
-    Refused,
+    Rejected,
     Request,
     Superseded,
     claim,
@@ -322,8 +322,8 @@ def test_the_steps_of_an_acceptor() -> None:
     state, said = respond(Acceptor(1, "a"), "a", Prepare(2, HIGH))
     assert said == Promise(HIGH)
     assert respond(state, "a", Prepare(2, HIGH)) == (state, Promise(HIGH))
-    assert respond(state, "a", Prepare(2, LOW)) == (state, Refused(HIGH))
-    assert respond(state, "a", Accept(2, LOW, b"low")) == (state, Refused(HIGH))
+    assert respond(state, "a", Prepare(2, LOW)) == (state, Rejected(HIGH))
+    assert respond(state, "a", Accept(2, LOW, b"low")) == (state, Rejected(HIGH))
     state, said = respond(state, "a", Accept(2, HIGH, b"high"))
     assert said == Accepted(HIGH)
     above = Ballot(3, "o")
@@ -503,7 +503,7 @@ def test_a_step_that_was_overtaken_begins_again() -> None:
             assert MemoryReplica.cast(replica, before, Acceptor(2, "a", promised=HIGH).encode())
 
     replica.before = overtake  # type: ignore[method-assign]
-    assert vote(replica, "a", Prepare(2, LOW)) == Refused(HIGH)
+    assert vote(replica, "a", Prepare(2, LOW)) == Rejected(HIGH)
 
 
 def test_a_damaged_vote_does_not_count_and_does_not_stop_the_others() -> None:

@@ -31,9 +31,9 @@ from laila.stores.replicated.bootstrap import MembershipDiffers, open_membership
 from laila.stores.replicated.configuration import (
     NAME,
     Configuration,
-    Document,
     Member,
     Quorums,
+    SignedMembership,
     decode,
     encode,
     place,
@@ -69,7 +69,7 @@ def test_a_document_says_what_was_signed(author: Author) -> None:
     for view in (VIEW, replace(VIEW, next=(), quorums=Quorums(1, 1, True)), Configuration(STORE, 1, (A,))):
         data = encode(view, author.signer, author.trust, by="me", change="add /d", parent="ab" * 32)
         assert decode(data, author.trust) == view
-        document = Document.read(data, author.trust)
+        document = SignedMembership.read(data, author.trust)
         assert (document.by, document.change, document.data) == ("me", "add /d", data)
         again = encode(
             replace(view, number=view.number + 1), author.signer, author.trust, parent=document.root
@@ -195,8 +195,8 @@ def test_what_cannot_be_read_is_not_written(author: Author) -> None:
 def test_only_a_newer_membership_of_the_same_store_is_adopted(world: World) -> None:
     """Its members are open then, and those that left are closed."""
 
-    def document(view: Configuration) -> Document:
-        return Document.read(encode(view, world.signer, world.trust), world.trust)
+    def document(view: Configuration) -> SignedMembership:
+        return SignedMembership.read(encode(view, world.signer, world.trust), world.trust)
 
     members = MemberConnections(document(VIEW), world.replica, world.trust)
     assert not members.take(document(VIEW))
@@ -319,13 +319,13 @@ def test_who_was_there_when_a_store_was_made_counts(world: World, monkeypatch: p
 
 def test_who_is_marked_by_somebody_else_just_now_is_not_rebuilt(world: World) -> None:
     """Its stamp was blank, and its vote has an owner a moment later: that is no loss."""
-    document = Document.read(
+    document = SignedMembership.read(
         encode(Configuration(STORE, 1, (A, B, C)), world.signer, world.trust), world.trust
     )
     replica, same = world.replica("/a"), world.replica("/a")
     replica.cast(None, Acceptor(1).encode())
 
-    def confirm() -> Document:
+    def confirm() -> SignedMembership:
         raise AssertionError("nothing was lost")
 
     def overtake(what: str) -> None:
@@ -363,7 +363,7 @@ def test_two_that_take_a_lost_disk_back_at_once_give_it_one_mark(world: World) -
     with world.program(ABC) as first:
         member = first.view.members[0]
         world.disks["/a"].wipe()
-        document = Document.read(world.disks["/b"].document or b"", world.trust)
+        document = SignedMembership.read(world.disks["/b"].document or b"", world.trust)
         replica, same = world.replica("/a"), world.replica("/a")
         marks: list[ReplicaIdentity] = []
 

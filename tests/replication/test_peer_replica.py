@@ -34,12 +34,12 @@ from laila.errors import (
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.identity import Identity
 from laila.peering.wire.messages import Answer
-from laila.stores.replicated import messages as words_module
-from laila.stores.replicated import service as service_module
+from laila.stores.replicated import replica_messages as words_module
+from laila.stores.replicated import replica_service as service_module
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.peer_replica import TRIES, PeerReplica
 from laila.stores.replicated.replica import Health, Replica
-from laila.stores.replicated.service import ReplicaService
+from laila.stores.replicated.replica_service import ReplicaService
 from laila.stores.replicated.version_file import CHUNK
 from laila.stores.replicated.versions import Suspect, Tag, VersionInfo
 from tests.peering.support import SECRET, node, until
@@ -236,7 +236,7 @@ def test_long_lists_come_page_by_page(link: Served, monkeypatch: pytest.MonkeyPa
 def test_damage_is_found_set_aside_and_healed_over_the_link(
     link: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.stores.replicated.service.TURN", 0.0)  # each name is a turn of its own
+    monkeypatch.setattr("laila.stores.replicated.replica_service.TURN", 0.0)  # each name is a turn of its own
     copies = {name: version(name) for name in "abcde"}
     for copy in copies.values():
         link.replica.put(copy, 0)
@@ -264,7 +264,7 @@ def test_damage_is_found_set_aside_and_healed_over_the_link(
 
 
 def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.stores.replicated.service.TURN", 0.0)
+    monkeypatch.setattr("laila.stores.replicated.replica_service.TURN", 0.0)
     for name in "ab":
         with version(name) as copy:
             link.replica.put(copy, 0)

@@ -27,11 +27,11 @@ from laila.errors import (
 from laila.peering.services import Caller
 from laila.peering.transport.identity import Identity
 from laila.peering.wire.messages import Answer
-from laila.stores.replicated import service as service_module
+from laila.stores.replicated import replica_service as service_module
 from laila.stores.replicated.directory_replica import DirectoryReplica
-from laila.stores.replicated.messages import BUFFERS, BYTES, OPERATIONS
 from laila.stores.replicated.replica import Health, ReplicaIdentity
-from laila.stores.replicated.service import FOR_EACH, SCRUBS, ReplicaService, UnderWay
+from laila.stores.replicated.replica_messages import BUFFERS, BYTES, OPERATIONS
+from laila.stores.replicated.replica_service import FOR_EACH, SCRUBS, ReplicaService, UnderWay
 from laila.stores.replicated.version_file import CHUNK
 from tests.peering.support import until
 from tests.replication.served_replica import STORE, TRUST, bytes_of, membership, version

@@ -40,7 +40,7 @@ from laila.stores.replicated.bootstrap import MembershipDiffers
 from laila.stores.replicated.clones import detach
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.member_connections import VETTED
-from laila.stores.replicated.service import ReplicaService
+from laila.stores.replicated.replica_service import ReplicaService
 from tests.peering.support import SECRET, node
 
 THREE = ("primary", "backup1", "backup2")

@@ -37,7 +37,6 @@ from ...errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Deni
 from ...peering.transport.identity import Identity
 from ..shared.publisher import agent_id_of
 from ..shared.store_directory import admit
-from .files import AgentFiles
 from .liveness import Heartbeat, HeartbeatThread, VolumeClock
 from .records import (
     ACTIVE,
@@ -51,6 +50,7 @@ from .records import (
 )
 from .registry import AgentRegistry
 from .results import Results
+from .signed_files import AgentFiles
 from .summary import Summary
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ BEATS = 3
 _FIRST, _FACTOR, _MOST = 0.002, 1.6, 0.25
 
 
-class Directory:
+class AgentDirectory:
     """Reads a shared directory of agents, without a lock, a key or write access. Safe under threads.
 
     Files that a key in `trust` signed are trusted.
@@ -187,7 +187,7 @@ class Directory:
         return self.get_result(task_id)
 
 
-class DistributedAgent(Directory):
+class DistributedAgent(AgentDirectory):
     """One agent in the shared directory `shared_path`. Safe under threads.
 
     `identity` signs this agent's files (default: this node's or user's). `secret` is the cluster's: agents with the

@@ -33,9 +33,9 @@ from ...errors import (
 )
 from ..shared.publisher import agent_id_of
 from ..shared.store_directory import SUFFIX, names_in
-from .files import BEAT_SUFFIX, AgentFiles, FencedHold, SignedFile
 from .liveness import Heartbeat, VolumeClock, note
 from .records import ACTIVE, GONE, MAX_FORMER_KEYS, REGISTRATION, Registration, iso
+from .signed_files import BEAT_SUFFIX, AgentFiles, FencedHold, SignedFile
 
 _ATTEMPTS = 5  # another process may register after an invalid file was moved to quarantine
 EXPIRED = "expired"

@@ -28,15 +28,15 @@ from ...errors import (
 )
 from ..shared.publisher import agent_id_of
 from ..shared.store_directory import SUFFIX, names_in
-from .files import AgentFiles, SignedFile
 from .records import RESULT, Result
 from .registry import AgentRegistry, status_of
+from .signed_files import AgentFiles, SignedFile
 
 _BROKEN = ("damaged", "unsigned")
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class ResultFile:
     """A file of a result. `error`: why it is not a valid, trusted one; `result` has only the ids then."""
 
     result: Result
@@ -72,7 +72,7 @@ class Results:
     _files: AgentFiles
     _registry: AgentRegistry
 
-    def get(self, task_id: str) -> Found | None:
+    def get(self, task_id: str) -> ResultFile | None:
         """The first trusted result of a task; None when there is no result at all.
 
         Raises UntrustedSigner, ArtifactCorrupt or Unsigned when there are results, but none is valid and trusted;
@@ -91,7 +91,7 @@ class Results:
                 raise bad.error
         return None
 
-    def _not_replaced(self, first: Found, path: Path) -> Found:
+    def _not_replaced(self, first: ResultFile, path: Path) -> ResultFile:
         """The agent's own result file, if a public MAIF program has replaced the file `path`; else `first`."""
         try:
             own = self._files.result(first.result.task_id, first.result.agent_id)
@@ -102,7 +102,7 @@ class Results:
         found = self.look(own, first.result.task_id, first.result.agent_id)
         return first if found is None or found.error else found
 
-    def of_task(self, task_id: str) -> list[Found]:
+    def of_task(self, task_id: str) -> list[ResultFile]:
         """The results of all agents for a task, the first one first. Raises StorageError."""
         each = self.each(task_id)
         path = self._files.first_result(task_id)
@@ -114,7 +114,7 @@ class Results:
             return each
         return [first, *(one for one in each if one.error or one.result != first.result)]
 
-    def each(self, task_id: str) -> list[Found]:
+    def each(self, task_id: str) -> list[ResultFile]:
         """The results in the task's own directory, by agent."""
         names = names_in(self._files.task(task_id), SUFFIX)
         found = [self.look(self._files.result(task_id, name), task_id, name) for name in names]
@@ -127,15 +127,15 @@ class Results:
             found.update(names_in(self._files.by_agent / shard))
         return sorted(found)
 
-    def look(self, path: Path, task_id: str, agent_id: str = "") -> Found | None:
+    def look(self, path: Path, task_id: str, agent_id: str = "") -> ResultFile | None:
         """The result in one file; None when there is no file. `agent_id` empty: of any agent. Raises StorageError."""
         try:
             signed = self._files.read(path)
             return None if signed is None else self._believe(signed, path, task_id, agent_id)
         except ArtifactError as error:
-            return Found(Result(task_id, agent_id, {}, ""), error=error)
+            return ResultFile(Result(task_id, agent_id, {}, ""), error=error)
 
-    def _believe(self, signed: SignedFile, path: Path, task_id: str, agent_id: str) -> Found:
+    def _believe(self, signed: SignedFile, path: Path, task_id: str, agent_id: str) -> ResultFile:
         result = signed.record(Result.parse, path)
         if result.task_id != task_id or result.agent_id != (agent_id or result.agent_id):
             raise ArtifactCorrupt(
@@ -150,11 +150,11 @@ class Results:
                 path=str(path),
                 signer=signed.signer,
             )
-        return Found(result, signed, bool(keys))
+        return ResultFile(result, signed, bool(keys))
 
     # -- publishing, by an agent -------------------------------------------------------------------------
 
-    def publish(self, result: Result) -> Found:
+    def publish(self, result: Result) -> ResultFile:
         """Publish durably, unless the same result was published before. Return the published result.
 
         Raises: AlreadyPublished, Denied when the agent is registered under another key, LockTimeout and
@@ -180,7 +180,7 @@ class Results:
             sync_directory(self._files.results)
         return found
 
-    def _before(self, path: Path, result: Result) -> Found | None:
+    def _before(self, path: Path, result: Result) -> ResultFile | None:
         """The result that this agent published before. A damaged or untrusted file is moved to quarantine.
 
         Raises AlreadyPublished also for another result that a public MAIF program published for this agent.
@@ -225,7 +225,7 @@ def _same_file(path: Path, other: Path) -> bool:
     return False
 
 
-def _require_same(found: Found, result: Result) -> None:
+def _require_same(found: ResultFile, result: Result) -> None:
     if _text(found.result) != _text(result):
         raise AlreadyPublished(
             f"agent {result.agent_id!r} published another result for task {result.task_id!r} at "

@@ -32,7 +32,7 @@ from ...errors import (
     StorageError,
 )
 from .clones import is_clone
-from .configuration import READ, WRITE, Configuration, Document, Member, Quorums, encode, names, place
+from .configuration import READ, WRITE, Configuration, Member, Quorums, SignedMembership, encode, names, place
 from .member_connections import GRACE, MemberConnections, ask_all, let_go, share_vouchers
 from .paxos import Acceptor, decide
 from .quorum_call import ReplicaGroup, Responses, listed, no_quorum
@@ -56,7 +56,7 @@ class Said:
     """The answer of a replica about itself: its stamp and the membership that it knows."""
 
     stamp: ReplicaIdentity
-    document: Document | None
+    document: SignedMembership | None
 
     @property
     def blank(self) -> bool:
@@ -162,11 +162,11 @@ class _Opening:
         stamp = replica.stamp()
         replica.vouchers()
         raw = replica.membership()
-        said = Said(stamp, None if raw is None else Document.read(raw, self._trust))
+        said = Said(stamp, None if raw is None else SignedMembership.read(raw, self._trust))
         self._answered.add(id(replica))
         return said
 
-    def _newest(self, answers: Responses[Said]) -> Document | None:
+    def _newest(self, answers: Responses[Said]) -> SignedMembership | None:
         """Return the newest membership that a replica knows. Raises MixedReplicas, ArtifactError."""
         stores: dict[str, list[str]] = {}
         for key in sorted(answers.got, key=int):
@@ -220,7 +220,7 @@ class _Opening:
 
         return bool(ask_all(self.crowd, missing, call, self._left()).got)
 
-    def _create(self, answers: Responses[Said]) -> Document | None:
+    def _create(self, answers: Responses[Said]) -> SignedMembership | None:
         """Decide on membership number 1; None when others changed the store since. Raises QuorumLost."""
         count = len(self.listed)
         self._quorums.check(count)
@@ -252,7 +252,7 @@ class _Opening:
             if not self._left():
                 raise
             return None
-        return Document.read(data, self._trust)
+        return SignedMembership.read(data, self._trust)
 
     def _require_different(self, answers: Responses[Said]) -> None:
         """Raise MixedReplicas when two directories are one, by a link or a mount: it would have two votes."""
@@ -273,7 +273,7 @@ class _Opening:
     # -- matching replicas and members --
 
     def _match(
-        self, document: Document, answers: Responses[Said]
+        self, document: SignedMembership, answers: Responses[Said]
     ) -> tuple[dict[str, Replica], list[str], list[str]]:
         """Return listed members by id, the keys of listed strangers, and the differences in words."""
         places = {place(member.where): member for member in document.view}

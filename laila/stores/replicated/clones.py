@@ -21,7 +21,7 @@ from pathlib import Path
 from ...common.durable_files import reported, sync_directory
 from ...errors import BadConfig, Corrupt, MembershipStale, StorageError
 from ...pools import Pool
-from .configuration import Document, place
+from .configuration import SignedMembership, place
 from .directory_layout import DirectoryLayout, Stripes, contents
 from .pool_layout import PoolLayout
 from .replica import Health, Replica, ReplicaIdentity
@@ -74,7 +74,7 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
                 f"{layout.root} belongs to no store, so there is nothing to detach; open it as it is"
             )
         if layout.membership.exists() and not copy:
-            view = Document.read(contents(layout.membership), None).view
+            view = SignedMembership.read(contents(layout.membership), None).view
             stamp = stamp_in(contents(layout.stamp), layout.housekeeping)
             for member in view:
                 at_home = stamp.at_home and member.id == stamp.replica

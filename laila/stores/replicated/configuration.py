@@ -29,7 +29,7 @@ from ...errors import (
     UntrustedSigner,
 )
 from ...locks.callers import host_name, plain
-from .kinds import FLAG, exact, list_of, perhaps, record, text
+from .field_types import FLAG, exact, list_of, perhaps, record, text
 from .replica import Replica, ReplicaIdentity
 
 READ = "read"
@@ -123,7 +123,7 @@ class Configuration:
 
 
 @dataclass(frozen=True, slots=True)
-class Document:
+class SignedMembership:
     """A signed membership. `by` names the program that made it, and `change` what changed, in words for people."""
 
     view: Configuration
@@ -193,7 +193,7 @@ def encode(
 
 def decode(data: bytes, trust: TrustSet) -> Configuration:
     """Return the view in a document. Raises ArtifactError."""
-    return Document.read(data, trust).view
+    return SignedMembership.read(data, trust).view
 
 
 def verify_identity(

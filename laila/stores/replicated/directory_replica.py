@@ -30,7 +30,7 @@ from ...common.mounts import Disk, mount_of, remember, require_mounted
 from ...errors import ArtifactCorrupt, Corrupt, StorageError, UnsafeVolume, UntrustedSigner
 from ..shared.store_directory import Fingerprint, admit
 from .directory_layout import READING, DirectoryLayout, Stripes, Suspects, contents
-from .index import Entry, File, Index
+from .index import File, Index, IndexEntry
 from .replica import ReplicaIdentity
 from .stored_records import BALLOT, STAMP, VOUCHERS
 from .stored_replica import StoredReplica
@@ -43,7 +43,7 @@ _UNREADABLE = ("EIO", "EILSEQ", "EUCLEAN", "EBADMSG", "ELOOP")
 """Errors of the system for bytes that a disk does not return, or returns damaged."""
 
 
-class DirectoryReplica(StoredReplica[Entry]):
+class DirectoryReplica(StoredReplica[IndexEntry]):
     """One directory as a replica. The first call creates it if `create` is set; before that, nothing is touched.
 
     Every call raises StorageError when the directory cannot be used (missing, unmounted, full, read-only, a lock held
@@ -217,11 +217,11 @@ class DirectoryReplica(StoredReplica[Entry]):
         with reported(f"list {self._layout.root}"):
             return self._index.changed()
 
-    def _slots(self, names: Iterable[str]) -> Iterator[tuple[str, Entry]]:
+    def _slots(self, names: Iterable[str]) -> Iterator[tuple[str, IndexEntry]]:
         with reported(f"look at the files in {self._layout.root}"):
             yield from self._index.stat(names)
 
-    def _open(self, name: str, slot: Entry, again: bool) -> VersionFile | None:
+    def _open(self, name: str, slot: IndexEntry, again: bool) -> VersionFile | None:
         path = next(path for path, file in self._files(name, slot) if file.found == slot.stand)
         try:
             with told(f"read {path}"):
@@ -246,8 +246,8 @@ class DirectoryReplica(StoredReplica[Entry]):
             file.sync()
             yield file
 
-    def _place(self, name: str, slot: Entry, stand: VersionInfo, body: AtomicWrite) -> Entry | None:
-        def change() -> Entry:
+    def _place(self, name: str, slot: IndexEntry, stand: VersionInfo, body: AtomicWrite) -> IndexEntry | None:
+        def change() -> IndexEntry:
             self._quarantine(name, slot)
             live, gone = self._layout.live_file(name), self._layout.gone_file(name)
             status = body.publish(gone if stand.gone else live)
@@ -256,21 +256,23 @@ class DirectoryReplica(StoredReplica[Entry]):
             # It counts as unchanged at once, although it is too young for its fingerprint to prove that. A change by
             # another program in the same clock tick is found when the bytes are read.
             file = File(replace(Fingerprint.of_status(status), unsettled=0.0), stand)
-            return Entry.of(None, file, slot.fear) if stand.gone else Entry.of(file, None, slot.fear)
+            return (
+                IndexEntry.of(None, file, slot.fear) if stand.gone else IndexEntry.of(file, None, slot.fear)
+            )
 
         return self._locked(name, slot, "keep", change)
 
-    def _mark(self, name: str, slot: Entry, reason: str, writing: bool) -> Entry | None:
+    def _mark(self, name: str, slot: IndexEntry, reason: str, writing: bool) -> IndexEntry | None:
         return self._locked(name, slot, "mark", lambda: self._suspects.mark(name, reason))
 
-    def _aside(self, name: str, slot: Entry, reason: str) -> Entry | None:
+    def _aside(self, name: str, slot: IndexEntry, reason: str) -> IndexEntry | None:
         def change() -> None:
             self._suspects.mark(name, reason)
             self._quarantine(name, slot, newest=True)
 
         return self._locked(name, slot, "set aside", change)
 
-    def _clear(self, name: str, slot: Entry) -> Entry | None:
+    def _clear(self, name: str, slot: IndexEntry) -> IndexEntry | None:
         def change() -> None:
             self._quarantine(name, slot)
             self._suspects.clear(name)
@@ -285,7 +287,9 @@ class DirectoryReplica(StoredReplica[Entry]):
             if older and not slot.trouble:
                 self._locked(name, slot, "tidy", partial(os.unlink, older[0]))
 
-    def _locked(self, name: str, slot: Entry, doing: str, change: Callable[[], Entry | None]) -> Entry | None:
+    def _locked(
+        self, name: str, slot: IndexEntry, doing: str, change: Callable[[], IndexEntry | None]
+    ) -> IndexEntry | None:
         """Change a name under its lock, if it is still in this state. Return the state then, else None.
 
         Raises the errors of `_require_own`.
@@ -296,7 +300,7 @@ class DirectoryReplica(StoredReplica[Entry]):
             self._require_own(name, slot)
             return change() or dict(self._index.stat([name]))[name]
 
-    def _require_own(self, name: str, slot: Entry) -> None:
+    def _require_own(self, name: str, slot: IndexEntry) -> None:
         """Raise the error for a file that only this process cannot verify, and so must not touch."""
         if not slot.ours:
             return
@@ -308,11 +312,11 @@ class DirectoryReplica(StoredReplica[Entry]):
             path=name,
         )
 
-    def _files(self, name: str, slot: Entry) -> list[tuple[str, File]]:
+    def _files(self, name: str, slot: IndexEntry) -> list[tuple[str, File]]:
         files = (self._layout.live_file(name), slot.live), (self._layout.gone_file(name), slot.gone)
         return [(path, file) for path, file in files if file is not None]
 
-    def _quarantine(self, name: str, slot: Entry, *, newest: bool = False) -> None:
+    def _quarantine(self, name: str, slot: IndexEntry, *, newest: bool = False) -> None:
         """Move the files that cannot be read to quarantine. `newest`: if there are none, the newest version."""
         files = self._files(name, slot)
         damaged = [path for path, file in files if isinstance(file.found, Suspect)]

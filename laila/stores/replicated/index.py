@@ -43,7 +43,7 @@ class File:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry(Slot):
+class IndexEntry(Slot):
     """The state of one name: live file, tombstone and suspect mark."""
 
     live: File | None = None
@@ -68,7 +68,7 @@ class Index:
     """The names of one directory. Safe under threads; notices changes by other processes. Raises OSError."""
 
     def __init__(
-        self, layout: DirectoryLayout, trust: TrustSet, suspects: Suspects, known: KnownNames[Entry]
+        self, layout: DirectoryLayout, trust: TrustSet, suspects: Suspects, known: KnownNames[IndexEntry]
     ) -> None:
         self._layout = layout
         self._trust = trust
@@ -93,7 +93,7 @@ class Index:
         ]
         return changed
 
-    def stat(self, names: Iterable[str]) -> Iterator[tuple[str, Entry]]:
+    def stat(self, names: Iterable[str]) -> Iterator[tuple[str, IndexEntry]]:
         """Yield each name with its state now."""
         left = iter(names)
         while some := list(islice(left, _BATCH)):
@@ -107,9 +107,9 @@ class Index:
                 sync_directory(directory)
             yield from entries
 
-    def _look(self, name: str) -> tuple[Entry, list[Path]]:
+    def _look(self, name: str) -> tuple[IndexEntry, list[Path]]:
         """Return the entry, and the directories that must be synced before it is reported."""
-        known = self._known.get(name) or Entry()
+        known = self._known.get(name) or IndexEntry()
         fear = self._suspects.of(name)  # it may be cleared, or set, while the files are read
         live, gone = self._both(name, known)
         foreign = []
@@ -117,9 +117,9 @@ class Index:
             foreign.append(self._layout.root)
         if _other(gone, known.gone):
             foreign.append(self._layout.gone)
-        return Entry.of(live, gone, self._suspects.of(name) or fear), foreign
+        return IndexEntry.of(live, gone, self._suspects.of(name) or fear), foreign
 
-    def _both(self, name: str, known: Entry) -> tuple[File | None, File | None]:
+    def _both(self, name: str, known: IndexEntry) -> tuple[File | None, File | None]:
         """Return the live file and the tombstone.
 
         The tombstone is read first: a new live version is in place before the tombstone is removed. If there is

@@ -30,7 +30,7 @@ from ...artifacts import Artifact, TrustSet
 from ...artifacts.signing import certify
 from ...artifacts.trust import Pair
 from ...errors import ArtifactError, LailaError, MembershipStale, MixedReplicas, StorageError
-from .configuration import Configuration, Document, verify_identity
+from .configuration import Configuration, SignedMembership, verify_identity
 from .merkle_tree import every_name
 from .paxos import Acceptor, because, claim, majority, read_vote, reset
 from .quorum_call import ReplicaGroup, Responses, no_quorum
@@ -56,7 +56,7 @@ class MemberConnections:
 
     def __init__(
         self,
-        document: Document,
+        document: SignedMembership,
         open: Callable[[ReplicaPlace], Replica],
         trust: TrustSet,
         timeout: float = 30.0,
@@ -81,7 +81,7 @@ class MemberConnections:
     def view(self) -> Configuration:
         return self.document.view
 
-    def take(self, document: Document, known: Mapping[str, Replica] | None = None) -> bool:
+    def take(self, document: SignedMembership, known: Mapping[str, Replica] | None = None) -> bool:
         """Adopt a membership if it is newer; return whether it was. Open new members, or use those in `known`, and
         close the replicas that are no longer members.
 
@@ -115,7 +115,7 @@ class MemberConnections:
 
     def stale(self, error: MembershipStale) -> None:
         """Adopt the newer membership that a replica knows."""
-        self.take(Document.read(error.document, self.trust))
+        self.take(SignedMembership.read(error.document, self.trust))
 
     def ask(self, call: Callable[[str, Replica], T], timeout: float | None = None) -> Responses[T]:
         """Call all members, each after its identity was checked, and wait for all of them."""
@@ -127,7 +127,7 @@ class MemberConnections:
 
         return self.crowd.ask(view.where, checked, lambda answers: False, timeout or self.timeout)
 
-    def refresh(self) -> Document:
+    def refresh(self) -> SignedMembership:
         """Find and adopt the newest membership, confirmed by a majority of its own members. Raises QuorumLost."""
         deadline = time.monotonic() + self.timeout
         while True:
@@ -143,19 +143,19 @@ class MemberConnections:
             with contextlib.suppress(LailaError):  # a member that cannot be opened counts as silent
                 self.take(newer)
 
-    def _newest(self, crowd: ReplicaGroup, document: Document, timeout: float) -> Document:
+    def _newest(self, crowd: ReplicaGroup, document: SignedMembership, timeout: float) -> SignedMembership:
         """Return the newest membership that the members of this one know; a majority must answer, each with its own
         identity. If it is newer than `document`, its members may know a still newer one.
         """
         view = document.view
         groups = view.acceptors
 
-        def call(id: str, replica: Replica) -> Document | None:
+        def call(id: str, replica: Replica) -> SignedMembership | None:
             verify_identity(view, id, replica)
             raw = replica.membership()
-            return None if raw is None else Document.read(raw, self.trust)
+            return None if raw is None else SignedMembership.read(raw, self.trust)
 
-        def enough(answers: Responses[Document | None]) -> bool:
+        def enough(answers: Responses[SignedMembership | None]) -> bool:
             return majority(groups, answers.got) or not majority(groups, set(answers.got) | answers.silent)
 
         answers = crowd.ask(view.where, call, enough, timeout)
@@ -213,7 +213,9 @@ class MemberConnections:
         close_quietly(list(self.crowd.replicas.values()))
 
 
-def enrol(replica: Replica, id: str, document: Document, confirm: Callable[[], Document]) -> ReplicaIdentity:
+def enrol(
+    replica: Replica, id: str, document: SignedMembership, confirm: Callable[[], SignedMembership]
+) -> ReplicaIdentity:
     """Make a replica member `id`: check its identity, give it the membership and a vote, and mark it if it is blank.
 
     `confirm` returns the newest membership that a majority of the others has. The top of this module explains when a

@@ -95,7 +95,7 @@ class Accepted:
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class Rejected:
     """The acceptor has promised a higher ballot."""
 
     promised: Ballot
@@ -123,7 +123,7 @@ class Chosen:
 
 
 Request = Prepare | Accept
-Answer = Promise | Accepted | Refused | Superseded | Abstains
+Answer = Promise | Accepted | Rejected | Superseded | Abstains
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,13 +141,13 @@ class Acceptor:
 
     def prepare(self, request: Prepare) -> tuple[Self, Answer]:
         if self.promised is not None and request.ballot < self.promised:
-            return self, Refused(self.promised)
+            return self, Rejected(self.promised)
         promise = Promise(request.ballot, self.accepted, self.document)
         return replace(self, promised=request.ballot), promise
 
     def accept(self, request: Accept) -> tuple[Self, Answer]:
         if self.promised is not None and request.ballot < self.promised:
-            return self, Refused(self.promised)
+            return self, Rejected(self.promised)
         ballot = request.ballot
         after = replace(self, promised=ballot, accepted=ballot, document=request.document)
         return after, Accepted(ballot)
@@ -244,7 +244,7 @@ class Proposer:
 
     def hear(self, id: str, answer: Answer) -> tuple[Self, Accept | Chosen | None]:
         """Process an answer. Return the new state and the next step. Ignores earlier ballots and phases."""
-        if isinstance(answer, Refused):
+        if isinstance(answer, Rejected):
             return replace(self, highest=max(self.highest, answer.promised.round)), None
         if isinstance(answer, Promise) and answer.ballot == self.ballot and self.value is None:
             promises = self.promises | {(id, answer.accepted, answer.document)}
@@ -313,7 +313,7 @@ def decide(
             if isinstance(answer, Superseded):
                 message = f"membership {number} was decided before, {answer.number} is being decided now"
                 raise MembershipStale(message, number=answer.number - 1)
-        contested = any(isinstance(answer, Refused) for answer in answers.got.values())
+        contested = any(isinstance(answer, Rejected) for answer in answers.got.values())
         attempts += not contested
         wait = _random.uniform(0, pause)
         if attempts >= ATTEMPTS or time.monotonic() + wait >= deadline:
@@ -352,13 +352,13 @@ def _lost(
     where: Mapping[str, str],
 ) -> QuorumLost:
     helpful: dict[str, Answer] = {
-        id: answer for id, answer in answers.got.items() if not isinstance(answer, Abstains | Refused)
+        id: answer for id, answer in answers.got.items() if not isinstance(answer, Abstains | Rejected)
     }
     reasons = because(replace(answers, got=helpful), groups, where)
     for id, answer in answers.got.items():
         if isinstance(answer, Abstains):
             reasons[where.get(id, id)] = answer.reason
-        elif isinstance(answer, Refused):
+        elif isinstance(answer, Rejected):
             reasons[where.get(id, id)] = "it takes part in another program's ballot"
     needed = max(len(group) // 2 + 1 for group in groups)
     voiceless = {id for id, answer in answers.got.items() if isinstance(answer, Abstains)}

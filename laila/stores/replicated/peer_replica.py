@@ -41,8 +41,18 @@ from ...errors import (
     UntrustedSigner,
 )
 from .merkle_tree import wrong_parts
-from .messages import BUFFERS, NAMES, OPERATIONS, PAGE, PREFIXES, check_size, decode, encode, same_file
 from .replica import Health, Listing, MerkleNode, Replica, ReplicaIdentity
+from .replica_messages import (
+    BUFFERS,
+    NAMES,
+    OPERATIONS,
+    PAGE,
+    PREFIXES,
+    check_size,
+    decode,
+    encode,
+    same_file,
+)
 from .version_file import CHUNK, IncomingVersion, VersionFile
 from .versions import Found, VersionInfo
 

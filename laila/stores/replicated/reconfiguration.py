@@ -41,8 +41,8 @@ from .configuration import (
     READ,
     WRITE,
     Configuration,
-    Document,
     Member,
+    SignedMembership,
     encode,
     names,
     place,
@@ -228,11 +228,11 @@ class Reconfiguration:
         finally:
             self._busy.release()
 
-    def _refresh(self, tell: Progress) -> Document:
+    def _refresh(self, tell: Progress) -> SignedMembership:
         tell("asking the members which membership is the newest")
         return self._members.refresh()
 
-    def _begun(self, tell: Progress) -> Document:
+    def _begun(self, tell: Progress) -> SignedMembership:
         """Return the newest membership, after completing an unfinished vote on the next one."""
         document = self._refresh(tell)
         view = document.view
@@ -248,7 +248,7 @@ class Reconfiguration:
             return document
         tell(f"bringing a vote on membership {view.number + 1} to its end")
         data = max(begun)[1]
-        self._vote(document, data, Document.read(data, self._members.trust).change, tell)
+        self._vote(document, data, SignedMembership.read(data, self._members.trust).change, tell)
         document = self._members.document
         self._tell_all(document, tell)
         return document
@@ -324,7 +324,7 @@ class Reconfiguration:
             raise self._overtaken(document, words)
         return self._finish(document, lost, tell)
 
-    def _finish(self, document: Document, lost: frozenset[str], tell: Progress) -> Configuration:
+    def _finish(self, document: SignedMembership, lost: frozenset[str], tell: Progress) -> Configuration:
         """Go from the joint membership to the new members."""
         view = document.view
         self._tell_all(document, tell, self._barrier(view, lost))
@@ -333,7 +333,7 @@ class Reconfiguration:
         return self._settle(document, view.next, document.change, tell)
 
     def _settle(
-        self, document: Document, members: tuple[Member, ...], words: str, tell: Progress
+        self, document: SignedMembership, members: tuple[Member, ...], words: str, tell: Progress
     ) -> Configuration:
         """Go from the joint membership to one of its groups."""
         view = document.view
@@ -347,7 +347,7 @@ class Reconfiguration:
 
     def _decide(
         self, view: Configuration, words: str, opened: dict[str, Replica], tell: Progress
-    ) -> tuple[Document, bool]:
+    ) -> tuple[SignedMembership, bool]:
         """Decide on this number and adopt the document. Return it, and whether it is this program's."""
         before = self._members.document
         if before.view.number == view.number:  # another thread learned it meanwhile
@@ -361,12 +361,12 @@ class Reconfiguration:
 
     def _vote(
         self,
-        before: Document,
+        before: SignedMembership,
         data: bytes,
         words: str,
         tell: Progress,
         opened: dict[str, Replica] | None = None,
-    ) -> Document:
+    ) -> SignedMembership:
         """Decide on the successor of `before` and adopt it: this document, unless another one is chosen. The members
         that leave learn it before they are closed.
         """
@@ -377,14 +377,14 @@ class Reconfiguration:
             )
         except MembershipStale as error:
             raise self._overtaken(self._refresh(tell), words) from error
-        document = Document.read(chosen, self._members.trust)
+        document = SignedMembership.read(chosen, self._members.trust)
         left = self._crowd.replicas.keys() - document.view.where.keys()
         ask_all(self._crowd, left, lambda id, replica: replica.learn(chosen), timeout)
         self._members.take(document, opened)
         return document
 
     def _tell_all(
-        self, document: Document, tell: Progress, need: Callable[[Ids], bool] | None = None
+        self, document: SignedMembership, tell: Progress, need: Callable[[Ids], bool] | None = None
     ) -> None:
         """Send a membership to all members that answer soon, and at least the needed ones, by default a majority.
         Raises QuorumLost.
@@ -415,7 +415,7 @@ class Reconfiguration:
 
         return need
 
-    def _overtaken(self, document: Document, words: str) -> MembershipBusy:
+    def _overtaken(self, document: SignedMembership, words: str) -> MembershipBusy:
         going = "is under way: resume() finishes it if its program is gone"
         state = going if document.view.next else "holds now"
         return MembershipBusy(

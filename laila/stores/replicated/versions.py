@@ -13,7 +13,7 @@ from typing import Any, Self
 from ...artifacts import Artifact, Head, Signer, create_maif
 from ...errors import AlreadyPublished, BadValue
 from ..shared.publisher import agent_id_of
-from .kinds import FLAG, HASH, NUMBER, TIME, row
+from .field_types import FLAG, HASH, NUMBER, TIME, row
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -9,14 +9,14 @@ from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class FieldType:
     """How a kind of value is decoded and encoded. `decode` raises ValueError or LailaError for an invalid one."""
 
     decode: Callable[[Any], Any]
     encode: Callable[[Any], Any] = lambda value: value
 
 
-def exact(type_: type, what: str, fits: Callable[[Any], object] = lambda value: True) -> Kind:
+def exact(type_: type, what: str, fits: Callable[[Any], object] = lambda value: True) -> FieldType:
     """Values of exactly this type that `fits` accepts."""
 
     def decode(value: Any) -> Any:
@@ -24,32 +24,32 @@ def exact(type_: type, what: str, fits: Callable[[Any], object] = lambda value: 
             raise ValueError(f"it is no {what}")
         return value
 
-    return Kind(decode)
+    return FieldType(decode)
 
 
-def text(most: int) -> Kind:
+def text(most: int) -> FieldType:
     return exact(str, f"text of at most {most} characters", lambda value: len(value) <= most)
 
 
-def perhaps(kind: Kind) -> Kind:
-    return Kind(
+def perhaps(kind: FieldType) -> FieldType:
+    return FieldType(
         lambda value: None if value is None else kind.decode(value),
         lambda value: None if value is None else kind.encode(value),
     )
 
 
-def list_of(kind: Kind, most: int) -> Kind:
+def list_of(kind: FieldType, most: int) -> FieldType:
     whole = exact(list, f"list of at most {most} values", lambda value: len(value) <= most)
-    return Kind(
+    return FieldType(
         lambda values: [kind.decode(one) for one in whole.decode(values)],
         lambda values: [kind.encode(one) for one in values],
     )
 
 
-def row(make: Callable[..., Any], parts: Callable[[Any], Sequence[Any]], *kinds: Kind) -> Kind:
+def row(make: Callable[..., Any], parts: Callable[[Any], Sequence[Any]], *kinds: FieldType) -> FieldType:
     """A list with one value of each kind; `make` makes the object from the values, and `parts` returns them."""
     whole = exact(list, f"list of {len(kinds)} values", lambda value: len(value) == len(kinds))
-    return Kind(
+    return FieldType(
         lambda values: make(
             *(kind.decode(one) for kind, one in zip(kinds, whole.decode(values), strict=True))
         ),
@@ -57,10 +57,10 @@ def row(make: Callable[..., Any], parts: Callable[[Any], Sequence[Any]], *kinds:
     )
 
 
-def record(make: Callable[..., Any], **kinds: Kind) -> Kind:
+def record(make: Callable[..., Any], **kinds: FieldType) -> FieldType:
     """A map with exactly these keys, for the attributes of the object that `make` makes of them."""
     whole = exact(dict, f"map of {', '.join(kinds)}", lambda value: value.keys() == kinds.keys())
-    return Kind(
+    return FieldType(
         lambda values: make(**{key: kinds[key].decode(one) for key, one in whole.decode(values).items()}),
         lambda thing: {key: kind.encode(getattr(thing, key)) for key, kind in kinds.items()},
     )

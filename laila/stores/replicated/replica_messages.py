@@ -15,7 +15,7 @@ from ...artifacts.trust import packed, unpacked
 from ...codec import Buffer
 from ...common.name_rules import check_name
 from ...errors import LailaError, LimitExceeded
-from .kinds import FLAG, HASH, NUMBER, Kind, exact, list_of, perhaps, row, text
+from .field_types import FLAG, HASH, NUMBER, FieldType, exact, list_of, perhaps, row, text
 from .replica import Health, MerkleNode, ReplicaIdentity
 from .versions import VERSION, Found, Suspect, Tag, VersionInfo
 
@@ -42,14 +42,14 @@ BUFFERS = "buffers"
 # ---- kinds of values ----
 
 TEXT = text(_LONGEST)
-REASON = Kind(TEXT.decode, lambda value: value[:_LONGEST])
+REASON = FieldType(TEXT.decode, lambda value: value[:_LONGEST])
 MARK = text(100)
 PREFIX = exact(str, "text of up to 64 hex digits", re.compile(r"[0-9a-f]{0,64}", re.ASCII).fullmatch)
 DATA = exact(bytes, f"bytes, at most {DOCUMENT}", lambda value: len(value) <= DOCUMENT)
 DIGEST = exact(bytes, "digest", lambda value: len(value) == 16)
 DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
-CERTIFICATES = Kind(lambda value: unpacked(DATA.decode(value)), packed)
-NAME = Kind(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
+CERTIFICATES = FieldType(lambda value: unpacked(DATA.decode(value)), packed)
+NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
 IDENTITY = row(
     ReplicaIdentity,
     lambda one: (one.store, one.replica, one.rebuilding, one.incarnation),
@@ -67,7 +67,7 @@ def _found(value: Any) -> Found:
     return found
 
 
-FOUND = perhaps(Kind(_found, lambda one: (SUSPECT if isinstance(one, Suspect) else VERSION).encode(one)))
+FOUND = perhaps(FieldType(_found, lambda one: (SUSPECT if isinstance(one, Suspect) else VERSION).encode(one)))
 HEALTH = row(Health, lambda health: (health.found, health.valid, health.error), FOUND, FLAG, REASON)
 NAMED_HEALTH = row(
     lambda name, *health: (name, Health(*health)),
@@ -79,7 +79,7 @@ BRANCH = row(
     lambda node: (node.prefix, node.digest, node.count, node.branches, node.entries),
     *(PREFIX, DIGEST, NUMBER, DIGESTS, list_of(row(lambda *entry: entry, tuple, NAME, FOUND), LISTED)),
 )
-ONE_BUFFER = Kind(
+ONE_BUFFER = FieldType(
     lambda value: exact(list, "single one", lambda value: len(value) == 1).decode(value)[0],
     lambda buffer: [buffer],
 )
@@ -87,7 +87,7 @@ ONE_BUFFER = Kind(
 
 # ---- questions and answers ----
 
-Fields = Mapping[str, Kind]
+Fields = Mapping[str, FieldType]
 
 
 @dataclass(frozen=True, slots=True)

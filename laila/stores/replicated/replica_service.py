@@ -28,7 +28,8 @@ from ...common.durable_files import told
 from ...errors import ArtifactCorrupt, BadValue, Busy, Closed, LimitExceeded, StorageError
 from ...peering.services import Caller
 from ...peering.wire.messages import Answer
-from .messages import (
+from .replica import Health, MerkleNode, Replica, next_healths
+from .replica_messages import (
     BUFFERS,
     BYTES,
     LISTED,
@@ -41,7 +42,6 @@ from .messages import (
     encode,
     same_file,
 )
-from .replica import Health, MerkleNode, Replica, next_healths
 from .version_file import CHUNK, VersionFile
 from .versions import VersionInfo
 
