@@ -25,7 +25,7 @@ class Status(Enum):
     FAILED = "failed"
 
 
-class Driver(Protocol):
+class Poller(Protocol):
     """An object that makes progress on a future in the thread that waits for it."""
 
     def drive(self, future: Future, deadline: float | None) -> None:
@@ -51,7 +51,7 @@ class Future:
 
     def __init__(self, what: str = "", count: int = 1) -> None:
         self._what = what
-        self.driver: Driver | None = None
+        self.driver: Poller | None = None
         self.count = count
         self.done = False
         self._value: Any = None

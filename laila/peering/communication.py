@@ -40,11 +40,11 @@ from .peer import Events, LinkInfo, Peer, PeerTable
 from .request_handler import AnswerBudget, PeerReply, RequestHandler
 from .services import AccessRules, Caller, Services
 from .transport.identity import Identity
-from .transport.link import Link, State
+from .transport.link import Link, LinkState
 from .transport.reactor import Reactor
 from .transport.tcp import ContextCache, DefaultTCPIPProtocol, Listener, check_address, resolve
 from .wire import frames as wire
-from .wire.messages import Call, Hello, Op, pack, pack_call, unpack_call
+from .wire.messages import Call, Hello, Opcode, pack, pack_call, unpack_call
 
 _HANDED_OVER = 5.0
 """Seconds without progress after which a program that ends no longer waits for the answers to its calls."""
@@ -198,7 +198,7 @@ class Communication:
         for link in list(self._links):
             link.end_output()
         end = min(end, time.monotonic() + _LAST_READS)
-        while time.monotonic() < end and any(link.state is State.OPEN for link in list(self._links)):
+        while time.monotonic() < end and any(link.state is LinkState.OPEN for link in list(self._links)):
             time.sleep(0.01)
         for link in list(self._links):
             self._part(link)
@@ -404,7 +404,7 @@ class Communication:
             if call.route[0] != "from" or len(call.route) != 3:
                 raise ProtocolError("the other side sent a route that cannot be read")
             asker = Caller(link.peer_id, link.peer.name, (call.route[1], call.route[2]))
-        if call.op is Op.PEERS:
+        if call.op is Opcode.PEERS:
             link.reply(request.request_id, pack([info.as_dict() for info in self.links()]))
         else:
             self._server.serve(call, request.buffers, asker, PeerReply(link, request.request_id))
@@ -433,7 +433,7 @@ class Communication:
         """Whether another connection may be accepted: not when too many connections have not proved the secret yet.
         Then one of them is closed if it has sent nothing, or had `_HANDSHAKE` seconds to prove the secret.
         """
-        waiting = [link for link in self._links if not link.dialed and link.state is not State.OPEN]
+        waiting = [link for link in self._links if not link.dialed and link.state is not LinkState.OPEN]
         if len(waiting) < self.limits.max_unauthenticated:
             return True
         late = waiting[0] if time.monotonic() - waiting[0].since > _HANDSHAKE else None

@@ -14,7 +14,7 @@ from ..common.limits import Limits
 from ..errors import Closed, LailaError, SelfPeer, Unreachable
 from ..futures import Future
 from .peer import Events
-from .transport.link import Link, State
+from .transport.link import Link, LinkState
 from .transport.reactor import Reactor, Timer
 from .transport.tcp import ContextCache, format_address, is_literal, resolve, start_connect
 
@@ -91,7 +91,7 @@ class Dialer:
         if self._timer is not None:
             self._timer.cancel()
         link = self.link
-        if link is not None and link.state is not State.OPEN:
+        if link is not None and link.state is not LinkState.OPEN:
             link.refuse(Closed(f"{self.address}: dialing was given up"))
         first, self._first = self._first, None
         if first is not None:

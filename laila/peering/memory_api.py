@@ -23,7 +23,7 @@ from ..common.ids import nickname_id
 from ..entries import Entry, payload_of
 from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
 from ..futures import Future, collect
-from .wire.messages import Answer, Op, join_records, unpack
+from .wire.messages import Opcode, ServiceAnswer, join_records, unpack
 
 if TYPE_CHECKING:
     from ..pools.base import Pool
@@ -89,7 +89,7 @@ class CallFuture(Future):
 
     __slots__ = ("ids", "keep", "op", "persist", "plural")
 
-    def __init__(self, op: Op, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
+    def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
         super().__init__(count=len(ids) if plural else 1)
         self.op = op
         self.ids = ids
@@ -131,7 +131,7 @@ class CallFuture(Future):
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
         """The value in the reply, still encoded. Raises ProtocolError."""
         value = unpack(envelope)
-        if self.op is Op.REMEMBER:
+        if self.op is Opcode.REMEMBER:
             if type(value) is not list or len(value) != 2:
                 raise ProtocolError("the other side's answer to remember cannot be read")
             records = join_records(value[0], value[1], buffers)
@@ -140,22 +140,22 @@ class CallFuture(Future):
             return records
         if not _believable(self.op, value, len(self.ids)):
             raise ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid")
-        return Answer(value, buffers) if self.op is Op.INVOKE else value
+        return ServiceAnswer(value, buffers) if self.op is Opcode.INVOKE else value
 
     def _to_data(self, value: Any) -> Any:
-        if self.op is Op.REMEMBER:
+        if self.op is Opcode.REMEMBER:
             payloads = [payload_of(record) for record in value]
             if any(record.buffers for record in value):
                 self._value = None  # the caller may change this memory from now on
             return payloads if self.plural else payloads[0]
-        if self.op is Op.MEMORIZE:
+        if self.op is Opcode.MEMORIZE:
             return list(self.ids) if self.plural else self.ids[0]
-        if self.op is Op.EXISTS:
+        if self.op is Opcode.EXISTS:
             return value if self.plural else value[0]
         return value
 
     def _to_result(self, value: Any) -> Any:
-        if self.op is not Op.REMEMBER:
+        if self.op is not Opcode.REMEMBER:
             return self.data
         if value is None:
             raise BadValue(
@@ -188,7 +188,7 @@ class MemoryApi(ABC):
                 )
         items = [(entry.global_id, entry.record) for entry in given]
         ids = [entry.global_id for entry in given]
-        return self._start(CallFuture(Op.MEMORIZE, ids, plural), pool_nickname, items)
+        return self._start(CallFuture(Opcode.MEMORIZE, ids, plural), pool_nickname, items)
 
     def remember(
         self,
@@ -204,7 +204,7 @@ class MemoryApi(ABC):
         Raises (from the future): EntryNotFound, UnknownPool, AccessDenied, Corrupt, PeerLost, DeadlineExceeded.
         """
         ids, plural = _ids(args, entry_ids, nickname, "remember")
-        return self._start(CallFuture(Op.REMEMBER, ids, plural, persist), pool_nickname, ids)
+        return self._start(CallFuture(Opcode.REMEMBER, ids, plural, persist), pool_nickname, ids)
 
     def forget(
         self,
@@ -216,7 +216,7 @@ class MemoryApi(ABC):
     ) -> CallFuture:
         """Remove entries. `.data` is how many there were. Raises EntryNotFound unless `missing_ok`."""
         ids, plural = _ids(args, entry_ids, nickname, "forget")
-        return self._start(CallFuture(Op.FORGET, ids, plural), pool_nickname, [ids, missing_ok])
+        return self._start(CallFuture(Opcode.FORGET, ids, plural), pool_nickname, [ids, missing_ok])
 
     def exists(
         self,
@@ -227,11 +227,11 @@ class MemoryApi(ABC):
     ) -> CallFuture:
         """Whether entries are there. `.data` is a bool, or a list of bools."""
         ids, plural = _ids(args, entry_ids, nickname, "exists")
-        return self._start(CallFuture(Op.EXISTS, ids, plural), pool_nickname, ids)
+        return self._start(CallFuture(Opcode.EXISTS, ids, plural), pool_nickname, ids)
 
     def keys(self, pool_nickname: str | None = None) -> CallFuture:
         """All ids in a pool, sorted, in `.data`."""
-        return self._start(CallFuture(Op.KEYS, (), True), pool_nickname, None)
+        return self._start(CallFuture(Opcode.KEYS, (), True), pool_nickname, None)
 
     def _start(self, future: CallFuture, pool: str | None, arguments: Any) -> CallFuture:
         if pool is not None and (type(pool) is not str or not pool):
@@ -249,47 +249,47 @@ class MemoryApi(ABC):
         """Start the call. Complete the future now or later, or raise the error."""
 
 
-def _believable(op: Op, value: Any, count: int) -> bool:
+def _believable(op: Opcode, value: Any, count: int) -> bool:
     """Whether a peer's answer has the expected type and length."""
-    if op is Op.MEMORIZE:
+    if op is Opcode.MEMORIZE:
         return type(value) is int and value == count
-    if op is Op.FORGET:
+    if op is Opcode.FORGET:
         return type(value) is int and 0 <= value <= count
-    if op is Op.EXISTS:
+    if op is Opcode.EXISTS:
         return type(value) is list and len(value) == count and all(type(one) is bool for one in value)
-    if op is Op.INVOKE:
+    if op is Opcode.INVOKE:
         return type(value) is dict
-    kind = str if op is Op.KEYS else dict
+    kind = str if op is Opcode.KEYS else dict
     return type(value) is list and all(type(one) is kind for one in value)
 
 
-def perform(op: Op, pool: Pool, nickname: str | None, arguments: Any) -> Any:
+def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any:
     """Carry out an operation with encoded records, for a local call or a peer's request.
 
     `arguments` as `arguments_of` returns them. Raises EntryNotFound, which names the missing entries; then `forget` has
     removed nothing.
     """
-    if op is Op.REMEMBER:
+    if op is Opcode.REMEMBER:
         found = [pool.get(arguments[0])] if len(arguments) == 1 else pool.get_many(arguments)
         if None in found:
             raise _not_found(
                 [one for one, record in zip(arguments, found, strict=True) if record is None], nickname
             )
         return found
-    if op is Op.MEMORIZE:
+    if op is Opcode.MEMORIZE:
         if len(arguments) == 1:
             pool.put(*arguments[0])
         else:
             pool.put_many(arguments)
         return len(arguments)
-    if op is Op.FORGET:
+    if op is Opcode.FORGET:
         ids, missing_ok = arguments
         if not missing_ok:
             missing = [one for one, here in zip(ids, pool.exists_many(ids), strict=True) if not here]
             if missing:
                 raise _not_found(missing, nickname)
         return pool.delete_many(ids)
-    return pool.exists_many(arguments) if op is Op.EXISTS else sorted(pool.keys())
+    return pool.exists_many(arguments) if op is Opcode.EXISTS else sorted(pool.keys())
 
 
 def may_block(pool: Pool) -> bool:

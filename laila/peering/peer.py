@@ -23,8 +23,8 @@ from ..errors import (
     VersionMismatch,
 )
 from .memory_api import CallFuture, MemoryApi
-from .transport.link import Link, State
-from .wire.messages import VERSION_FIRST, VERSION_LAST, Answer, Hello, Op, pack_call, split_records
+from .transport.link import Link, LinkState
+from .wire.messages import VERSION_FIRST, VERSION_LAST, Hello, Opcode, ServiceAnswer, pack_call, split_records
 
 
 class PeerOwner(Protocol):
@@ -107,7 +107,7 @@ class RemoteMemory(MemoryApi):
     def _call(
         self, future: CallFuture, pool: str | None, arguments: Any, buffers: Sequence[Buffer] = ()
     ) -> None:
-        if future.op is Op.MEMORIZE:
+        if future.op is Opcode.MEMORIZE:
             records: list[Encoded] = [record for _, record in arguments]
             heads, counts, buffers = split_records(records)
             arguments = (future.ids, heads, counts)
@@ -132,12 +132,12 @@ class RemoteMemory(MemoryApi):
     @property
     def pools(self) -> list[dict[str, Any]]:
         """The pools of that node: name, kind, durable, and whether this node may read and write them."""
-        return self._ask(Op.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/wire.md
+        return self._ask(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/wire.md
 
     @property
     def peers(self) -> list[dict[str, Any]]:
         """That node's own peers, as LinkInfo fields."""
-        return self._ask(Op.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/wire.md
+        return self._ask(Opcode.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/wire.md
 
     def ask(self, service: str, question: dict[str, Any], *, timeout: float | None = None) -> dict[str, Any]:
         """Ask a service of that node: send one map of plain values, return the map that it answers.
@@ -145,28 +145,28 @@ class RemoteMemory(MemoryApi):
         Raises: UnknownService, AccessDenied, PeerLost, DeadlineExceeded after `timeout` seconds, and the errors of the
         service.
         """
-        answer: Answer = self.invoke(service, question).wait(timeout)
+        answer: ServiceAnswer = self.invoke(service, question).wait(timeout)
         return dict(answer.words)
 
     def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
-        """Ask a service and return a future of an `Answer`. `buffers` are sent without a copy and must not change until
+        """Ask a service and return a future of an `ServiceAnswer`. `buffers` are sent without a copy and must not change until
         the answer is here.
 
         Raises PeerLost. The future also raises the errors that `ask` lists.
         """
-        future = CallFuture(Op.INVOKE, (), True)
+        future = CallFuture(Opcode.INVOKE, (), True)
         self._call(future, service, question, buffers)
         return future
 
     def ping(self, timeout: float = 5.0) -> float:
         """Round-trip time of one request in seconds. Raises PeerLost, DeadlineExceeded."""
         started = time.perf_counter()
-        future = CallFuture(Op.POOLS, (), True)
+        future = CallFuture(Opcode.POOLS, (), True)
         self._call(future, None, None)
         future.wait(timeout)
         return time.perf_counter() - started
 
-    def _ask(self, op: Op) -> Any:
+    def _ask(self, op: Opcode) -> Any:
         future = CallFuture(op, (), True)
         self._call(future, None, None)
         return future.wait()
@@ -190,7 +190,7 @@ class Peer(RemoteMemory):
     @property
     def connected(self) -> bool:
         """Whether a link is up."""
-        return self.link is not None and self.link.state is State.OPEN
+        return self.link is not None and self.link.state is LinkState.OPEN
 
     @property
     def link_for_calls(self) -> Link | None:
@@ -321,7 +321,7 @@ class PeerTable(Mapping[str, Peer]):
         with self._lock:
             peer = self._listed(hello)
             old, stale = peer.link, None
-            if old is not None and old.state is State.OPEN and peer.instance not in ("", hello.instance):
+            if old is not None and old.state is LinkState.OPEN and peer.instance not in ("", hello.instance):
                 if time.monotonic() - old.last_contact < silent_after:
                     raise DuplicateNode(
                         f"two nodes use the identity {hello.node_id} ({old.address} and {link.address}): "
@@ -338,7 +338,7 @@ class PeerTable(Mapping[str, Peer]):
         with self._lock:
             peer = self._listed(hello)
             peer.name, peer.instance = hello.name, hello.instance
-            old = peer.link if peer.link is not None and peer.link.state is State.OPEN else None
+            old = peer.link if peer.link is not None and peer.link.state is LinkState.OPEN else None
             if old is not None and not self._beats(link, old):
                 return peer, link
             peer.replaced = old

@@ -23,7 +23,7 @@ from ..codec import Encoded
 from ..common.buffers import copy
 from ..errors import BadValue, Closed
 from .memory_api import CallFuture, MemoryApi, at_exit, left_to_parent, may_block, perform, tell_unread
-from .wire.messages import Op
+from .wire.messages import Opcode
 
 if TYPE_CHECKING:
     from ..common.limits import Limits
@@ -184,7 +184,7 @@ class DefaultPolicy(MemoryApi):
             value = perform(future.op, store, nickname, arguments)
             if future.persist and store is not self.memory.alpha_pool:
                 self.memory.alpha_pool.put_many(list(zip(future.ids, value, strict=True)))
-            if future.op is Op.REMEMBER:
+            if future.op is Opcode.REMEMBER:
                 # The caller may change the buffers of the answer, but those of the pool must stay as they are.
                 value = [Encoded(r.head, tuple(map(copy, r.buffers))) if r.buffers else r for r in value]
         except Exception as error:  # the waiting caller gets the error

@@ -27,11 +27,11 @@ from .keyed_executor import KeyedExecutor, Postponed, may_wait
 from .memory_api import may_block, perform
 from .services import AccessRules, Caller, Handler, Services
 from .transport.link import Link
-from .wire.messages import WRITES, Answer, Call, Op, arguments_of, pack, split_records
+from .wire.messages import WRITES, Call, Opcode, ServiceAnswer, arguments_of, pack, split_records
 
 Out = tuple[bytes, Sequence[Buffer]]
 """The envelope and the buffers of an answer."""
-_NAMES = {op: op.name.lower() for op in Op}
+_NAMES = {op: op.name.lower() for op in Opcode}
 
 
 @dataclass(frozen=True)
@@ -51,9 +51,9 @@ class RequestHandler:
         started = time.perf_counter()
         work: Callable[[], Out]
         try:
-            if call.op is Op.POOLS:
+            if call.op is Opcode.POOLS:
                 work = partial(self._pools, asker)
-            elif call.op is Op.INVOKE:
+            elif call.op is Opcode.INVOKE:
                 question = arguments_of(call, buffers)
                 if self.access.rules:
                     self.access.check(asker, f"service:{call.pool}", write=True)
@@ -99,7 +99,7 @@ class RequestHandler:
 
     def _answer(self, pool: Pool, nickname: str, call: Call, buffers: Sequence[Buffer]) -> Out:
         arguments = arguments_of(call, buffers)
-        given = arguments[0] if call.op is Op.FORGET else arguments or ()
+        given = arguments[0] if call.op is Opcode.FORGET else arguments or ()
         if len(given) > self.limits.max_batch:
             raise LimitExceeded(
                 f"{len(given)} entries in one call; this node allows max_batch={self.limits.max_batch}: "
@@ -108,7 +108,7 @@ class RequestHandler:
                 allowed=self.limits.max_batch,
                 got=len(given),
             )
-        if call.op is not Op.REMEMBER:
+        if call.op is not Opcode.REMEMBER:
             return pack(perform(call.op, pool, nickname, arguments)), ()
         with self.answers.reading():
             heads, counts, out = split_records(perform(call.op, pool, nickname, arguments))
@@ -130,13 +130,13 @@ class RequestHandler:
 
 def _invoked(handler: Handler, asker: Caller, question: dict[str, Any], buffers: Sequence[Buffer]) -> Out:
     answer = handler(asker, question, buffers)
-    words, out = (answer.words, answer.buffers) if isinstance(answer, Answer) else (answer, ())
+    words, out = (answer.words, answer.buffers) if isinstance(answer, ServiceAnswer) else (answer, ())
     return pack(dict(words)), out
 
 
 def _keys_of(call: Call) -> Sequence[str]:
     arguments = call.arguments
-    if call.op is Op.MEMORIZE or call.op is Op.FORGET:
+    if call.op is Opcode.MEMORIZE or call.op is Opcode.FORGET:
         arguments = arguments[0] if type(arguments) is list and arguments else []
     return arguments if type(arguments) is list and all(type(key) is str for key in arguments) else ()
 

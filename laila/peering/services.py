@@ -25,7 +25,7 @@ from typing import Any
 from ..codec import Buffer
 from ..errors import AccessDenied, BadConfig, BadValue, UnknownService
 from .keyed_executor import KeyedExecutor
-from .wire.messages import Answer
+from .wire.messages import ServiceAnswer
 
 _CACHE = 4096
 """Most access decisions that are kept."""
@@ -48,7 +48,7 @@ class Caller:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class AccessRule:
     """One access rule, parsed from its line."""
 
     allow: bool
@@ -58,7 +58,7 @@ class Rule:
     write: bool
 
     @classmethod
-    def parse(cls, line: str) -> Rule:
+    def parse(cls, line: str) -> AccessRule:
         """Parse a line. Raises BadConfig."""
         words = line.split()
         if len(words) == 3 and words[0] == "deny":
@@ -83,12 +83,12 @@ class AccessRules:
     """The access rules of one node."""
 
     def __init__(self) -> None:
-        self.rules: tuple[Rule, ...] = ()
+        self.rules: tuple[AccessRule, ...] = ()
         self.add()
 
     def add(self, *lines: str) -> None:
         """Append rules, at any time. Raises BadConfig, and then adds none of them."""
-        self.rules += tuple(Rule.parse(line) for line in lines)
+        self.rules += tuple(AccessRule.parse(line) for line in lines)
         # A new cache, because another thread may still decide by the old rules, and remember that.
         self.allowed = lru_cache(_CACHE)(self._is_allowed)
         """Whether a peer, by id and name, may read a pool, or with True write to it."""
@@ -110,7 +110,7 @@ class AccessRules:
                 )
 
 
-Handler = Callable[[Caller, dict[str, Any], Sequence[Buffer]], Mapping[str, Any] | Answer]
+Handler = Callable[[Caller, dict[str, Any], Sequence[Buffer]], Mapping[str, Any] | ServiceAnswer]
 """Takes the caller, the map, and the buffers of the request."""
 
 

@@ -24,8 +24,8 @@ from laila.common.limits import MIB, Limits
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.tls import make_context
-from laila.peering.wire.frames import HEADER, Kind, frame
-from laila.peering.wire.messages import Hello, Op, pack_call, pack_hello
+from laila.peering.wire.frames import HEADER, FrameKind, frame
+from laila.peering.wire.messages import Hello, Opcode, pack_call, pack_hello
 
 pytestmark = pytest.mark.real
 
@@ -44,7 +44,7 @@ def insider(port: int) -> Iterator[ssl.SSLSocket]:
     context = make_context(identity, SECRET, server=False)
     with socket.create_connection(("127.0.0.1", port), timeout=20) as raw, context.wrap_socket(raw) as sock:
         hello = Hello(identity.node_id, "insider", "x", max_body=1 << 40)
-        sock.sendall(frame(Kind.HELLO, 0, pack_hello(hello)))
+        sock.sendall(frame(FrameKind.HELLO, 0, pack_hello(hello)))
         read(sock, HEADER.unpack(read(sock, 12))[0])
         yield sock
 
@@ -59,7 +59,7 @@ def read(sock: ssl.SSLSocket, count: int) -> bytes:
     return data
 
 
-def received(stream: BinaryIO, kind: Kind, count: int = 1) -> bytes:
+def received(stream: BinaryIO, kind: FrameKind, count: int = 1) -> bytes:
     """Read until `count` frames of a kind have come, and return the payload of the last one. The node's own pings come
     in between when this takes long.
     """
@@ -187,16 +187,16 @@ def test_half_a_frame_and_silence() -> None:
     """An authenticated peer that stops in the middle of a frame is dropped as dead, and nothing waits for it."""
     with watched() as (_, port), insider(port) as sock:
         sock.settimeout(60)
-        sock.sendall(HEADER.pack(1000, Kind.REQUEST, 0, 0, 1) + b"x" * 10)
+        sock.sendall(HEADER.pack(1000, FrameKind.REQUEST, 0, 0, 1) + b"x" * 10)
         ended(sock)
 
 
 @pytest.mark.parametrize(
     "breach",
     [
-        frame(Kind.REQUEST, 1, b"\xc1rubbish"),
-        frame(Kind.REQUEST, 1, b"\x91" * 5000 + b"\xc0"),
-        frame(Kind.REQUEST, 1, b"\x94\x63\xc0\xc0\xc0"),
+        frame(FrameKind.REQUEST, 1, b"\xc1rubbish"),
+        frame(FrameKind.REQUEST, 1, b"\x91" * 5000 + b"\xc0"),
+        frame(FrameKind.REQUEST, 1, b"\x94\x63\xc0\xc0\xc0"),
     ],
     ids=["not msgpack", "deep nesting", "no such op"],
 )
@@ -213,14 +213,14 @@ def test_bodies_that_are_announced_but_never_come() -> None:
         for _ in range(20):
             with insider(port) as sock:
                 table = struct.pack(">HIQ", 1, 1, 1 << 30) + b"\xc0"
-                sock.sendall(frame(Kind.REQUEST, 1, table, 1))
+                sock.sendall(frame(FrameKind.REQUEST, 1, table, 1))
 
 
 def test_a_body_of_which_nothing_comes_keeps_nobody_waiting() -> None:
     """The budget is set aside for it, until it has stood still for the time of a request."""
     limits = replace(FAST, request_timeout=1.0, max_body=4 * MIB, body_budget=4 * MIB)
     with node("hub", limits=limits) as (_, port), insider(port.port) as sock:
-        sock.sendall(frame(Kind.REQUEST, 1, struct.pack(">HIQ", 1, 1, 4 * MIB) + b"\xc0", 1))
+        sock.sendall(frame(FrameKind.REQUEST, 1, struct.pack(">HIQ", 1, 1, 4 * MIB) + b"\xc0", 1))
         read(sock, HEADER.size)  # it was granted
         patient = replace(FAST, request_timeout=60.0)
         with DefaultPolicy(name="guest", limits=patient) as guest:
@@ -236,22 +236,24 @@ def test_a_million_tiny_frames() -> None:
     with watched() as (_, port):
         with insider(port) as sock, sock.makefile("rb") as answers:
             sock.settimeout(300)
-            cancels = frame(Kind.CANCEL, 7) * 5000
+            cancels = frame(FrameKind.CANCEL, 7) * 5000
             for _ in range(200):
                 sock.sendall(cancels)
-            sock.sendall(frame(Kind.PING, 0, b"done"))
-            assert received(answers, Kind.PONG) == b"done"
-            tiny = pack_call(Op.EXISTS, "store", ["x"])
+            sock.sendall(frame(FrameKind.PING, 0, b"done"))
+            assert received(answers, FrameKind.PONG) == b"done"
+            tiny = pack_call(Opcode.EXISTS, "store", ["x"])
             for start in range(0, 200_000, 500):
-                sock.sendall(b"".join(frame(Kind.REQUEST, start + number + 1, tiny) for number in range(500)))
-                received(answers, Kind.REPLY, 500)
+                sock.sendall(
+                    b"".join(frame(FrameKind.REQUEST, start + number + 1, tiny) for number in range(500))
+                )
+                received(answers, FrameKind.REPLY, 500)
 
 
 def test_a_peer_that_never_reads_its_answers() -> None:
     """It is dropped when what waits for it reaches the limit; the node's memory stays bounded."""
     with watched(320 * MIB) as (_, port), insider(port) as sock:
         sock.settimeout(30)
-        pings = frame(Kind.PING, 0, b"x" * 64) * 1000
+        pings = frame(FrameKind.PING, 0, b"x" * 64) * 1000
         with pytest.raises((ConnectionError, ssl.SSLError, TimeoutError)):
             for _ in range(4000):
                 sock.sendall(pings)
@@ -262,12 +264,12 @@ def test_a_peer_that_answers_rubbish() -> None:
     from laila.errors import LailaError
 
     answers = [
-        frame(Kind.REPLY, 1, b"\xc1"),
-        frame(Kind.REPLY, 1, b"\x92\x91\xc4\x01\xc1\xc0"),
-        frame(Kind.REPLY, 1, b"\x92\x92\xc4\x00\xc4\x00\xc0"),
-        frame(Kind.ERROR, 1, b"\xc1"),
-        frame(Kind.ERROR, 1, b"\x92\xa6Ghosts\x80"),
-        frame(Kind.REPLY, 5, b"\xc0"),
+        frame(FrameKind.REPLY, 1, b"\xc1"),
+        frame(FrameKind.REPLY, 1, b"\x92\x91\xc4\x01\xc1\xc0"),
+        frame(FrameKind.REPLY, 1, b"\x92\x92\xc4\x00\xc4\x00\xc0"),
+        frame(FrameKind.ERROR, 1, b"\xc1"),
+        frame(FrameKind.ERROR, 1, b"\x92\xa6Ghosts\x80"),
+        frame(FrameKind.REPLY, 5, b"\xc0"),
         b"\xff" * 100,
     ]
     identity = Identity.ephemeral()
@@ -281,7 +283,7 @@ def test_a_peer_that_answers_rubbish() -> None:
                 with raw, context.wrap_socket(raw, server_side=True) as sock:
                     read(sock, HEADER.unpack(read(sock, 12))[0])
                     sock.sendall(
-                        frame(Kind.HELLO, 0, pack_hello(Hello(identity.node_id, "fake", str(answer))))
+                        frame(FrameKind.HELLO, 0, pack_hello(Hello(identity.node_id, "fake", str(answer))))
                     )
                     read(sock, HEADER.unpack(read(sock, 12))[0])
                     sock.sendall(answer)
@@ -305,15 +307,15 @@ def test_the_session_survives_a_fuzzer() -> None:
     good = b"".join(
         [
             frame(
-                Kind.REQUEST,
+                FrameKind.REQUEST,
                 1,
-                pack_call(Op.MEMORIZE, "store", (["k"], [b"\x94\xa8constant\xc0\x00\x01"], None)),
+                pack_call(Opcode.MEMORIZE, "store", (["k"], [b"\x94\xa8constant\xc0\x00\x01"], None)),
             ),
-            frame(Kind.REQUEST, 2, pack_call(Op.REMEMBER, "store", ["k"])),
-            frame(Kind.PING, 0, b"1"),
-            frame(Kind.REQUEST, 3, pack_call(Op.KEYS, "store", None)),
-            frame(Kind.REQUEST, 4, struct.pack(">HIQ", 1, 1, 50_000) + b"\xc0", 1),
-            frame(Kind.CANCEL, 4),
+            frame(FrameKind.REQUEST, 2, pack_call(Opcode.REMEMBER, "store", ["k"])),
+            frame(FrameKind.PING, 0, b"1"),
+            frame(FrameKind.REQUEST, 3, pack_call(Opcode.KEYS, "store", None)),
+            frame(FrameKind.REQUEST, 4, struct.pack(">HIQ", 1, 1, 50_000) + b"\xc0", 1),
+            frame(FrameKind.CANCEL, 4),
         ]
     )
     with watched(128 * MIB) as (_, port):

@@ -38,7 +38,7 @@ from laila.peering.keyed_executor import EntryOrder, OrderedReply, _Turn
 from laila.peering.memory_api import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.transport import link as link_module
-from laila.peering.wire.messages import Op, pack
+from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
 
 pytestmark = pytest.mark.real
@@ -227,7 +227,7 @@ def test_a_fork_while_another_thread_orders_its_calls(peer: Peer) -> None:
     assert link is not None
     large = _Turn((), link._order, Answer(), print, True)
     with link._order._lock:
-        link.pending[0] = (large, time.monotonic() + 60, CallFuture(Op.KEYS, (), True))
+        link.pending[0] = (large, time.monotonic() + 60, CallFuture(Opcode.KEYS, (), True))
         pid = os.fork()
         if not pid:
             os._exit(0)
@@ -352,11 +352,11 @@ def test_an_answer_that_does_not_fit_is_an_error_of_that_call(peer: Peer) -> Non
     assert ask(peer).data == "value"
 
 
-@pytest.mark.parametrize("op", list(Op))
-def test_answers_that_make_no_sense_are_not_believed(op: Op) -> None:
+@pytest.mark.parametrize("op", list(Opcode))
+def test_answers_that_make_no_sense_are_not_believed(op: Opcode) -> None:
     answers = (None, -1, "rubbish", [7], {"a": 1}, ["x", None], 3)
     for value in (
-        one for one in answers if not (op is Op.INVOKE and type(one) is dict)
+        one for one in answers if not (op is Opcode.INVOKE and type(one) is dict)
     ):  # a service may say that
         future = CallFuture(op, ["a", "b"], True)
         future.answered(pack(value), ())

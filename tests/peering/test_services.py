@@ -10,7 +10,7 @@ import pytest
 from laila.codec import Buffer
 from laila.errors import AccessDenied, BadValue, DeadlineExceeded, LockTimeout, ProtocolError, UnknownService
 from laila.peering.services import Caller
-from laila.peering.wire.messages import Answer
+from laila.peering.wire.messages import ServiceAnswer
 from tests.peering.support import SECRET, node
 
 
@@ -99,8 +99,8 @@ def test_a_question_is_a_map_of_named_values() -> None:
 
 
 def test_buffers_travel_beside_the_words_both_ways_and_through_a_relay() -> None:
-    def turn(asker: Caller, question: dict[str, object], buffers: Sequence[Buffer]) -> Answer:
-        return Answer({"count": len(buffers)}, [bytes(buffer)[::-1] for buffer in buffers])
+    def turn(asker: Caller, question: dict[str, object], buffers: Sequence[Buffer]) -> ServiceAnswer:
+        return ServiceAnswer({"count": len(buffers)}, [bytes(buffer)[::-1] for buffer in buffers])
 
     big = bytes(range(256)) * 20_000
     with node("far") as (far, far_door), node("middle") as (middle, door), node("near") as (near, _):

@@ -23,7 +23,7 @@ from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.tls import make_context
 from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import Hello, Op, pack, pack_call
+from laila.peering.wire.messages import Hello, Opcode, pack, pack_call
 from laila.peering.wire.session import Session
 from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.support import SECRET, node, until
@@ -91,7 +91,7 @@ def ask_much(hub: DefaultPolicy, reader: HandMovedPeer, calls: int) -> Link:
     [link] = hub.communication._links
     asked = link.requests_in + calls
     for _ in range(calls):
-        reader.session.request(pack_call(Op.KEYS, "store", None))
+        reader.session.request(pack_call(Opcode.KEYS, "store", None))
     reader.send()
     until(lambda: link.requests_in == asked and not link.serving)
     return link
@@ -150,7 +150,7 @@ def test_a_peer_that_takes_no_answers_does_not_hold_up_the_calls_of_others(tmp_p
         with hand_moved(port.port) as slow:
             for name in names:
                 entry = laila.constant(0, nickname=name).global_id
-                slow.session.request(pack_call(Op.REMEMBER, "disk", [entry], None))
+                slow.session.request(pack_call(Opcode.REMEMBER, "disk", [entry], None))
             slow.meet()
             assert peer.remember(nickname="small", pool_nickname="disk").wait(30) == "here"
 

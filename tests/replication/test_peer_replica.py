@@ -33,7 +33,7 @@ from laila.errors import (
 )
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.identity import Identity
-from laila.peering.wire.messages import Answer
+from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated import replica_messages as words_module
 from laila.stores.replicated import replica_service as service_module
 from laila.stores.replicated.directory_replica import DirectoryReplica
@@ -314,8 +314,8 @@ def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
         nonlocal begun
         begun += words["do"] == "fetch"
         found = link.service(asker, words, buffers)
-        if words["do"] == "read" and isinstance(found, Answer):
-            return Answer(found.words, [bytes(len(found.buffers[0]))])
+        if words["do"] == "read" and isinstance(found, ServiceAnswer):
+            return ServiceAnswer(found.words, [bytes(len(found.buffers[0]))])
         return found
 
     link.answer = answer
@@ -520,12 +520,12 @@ NONSENSE: list[tuple[str, Any, Any]] = [
     ("stat", (["a"], 0), {"found": [[-1, *STAND[1:]]]}),
     ("fetch", ("a", 0), {"stand": 7}),
     ("fetch", ("a", 0), {"stand": STAND}),
-    ("fetch", ("a", 0), Answer({"stand": STAND}, [b"x" * 99])),
-    ("fetch", ("a", 0), Answer({"stand": STAND}, [b"x" * 50, b"x" * 50])),
-    ("fetch", ("a", 0), Answer({"stand": LARGE}, [b"x" * CHUNK])),
-    ("fetch", ("a", 0), Answer({"stand": LARGE, "loan": 7}, [b"x" * CHUNK])),
-    ("fetch", ("a", 0), Answer({"stand": LARGE, "loan": "x"}, [b"x" * 9 * MIB])),
-    ("fetch", ("a", 0), Answer({"stand": LARGE, "loan": "x"}, [b"x" * CHUNK])),
+    ("fetch", ("a", 0), ServiceAnswer({"stand": STAND}, [b"x" * 99])),
+    ("fetch", ("a", 0), ServiceAnswer({"stand": STAND}, [b"x" * 50, b"x" * 50])),
+    ("fetch", ("a", 0), ServiceAnswer({"stand": LARGE}, [b"x" * CHUNK])),
+    ("fetch", ("a", 0), ServiceAnswer({"stand": LARGE, "loan": 7}, [b"x" * CHUNK])),
+    ("fetch", ("a", 0), ServiceAnswer({"stand": LARGE, "loan": "x"}, [b"x" * 9 * MIB])),
+    ("fetch", ("a", 0), ServiceAnswer({"stand": LARGE, "loan": "x"}, [b"x" * CHUNK])),
     ("branches", ([""],), {"branches": []}),
     ("branches", ([""],), {"branches": [["ab", b"d" * 16, 0, b"", []]]}),
     ("branches", ([""],), {"branches": [["", b"d", 0, b"", []]]}),
@@ -582,7 +582,7 @@ def test_an_acknowledgement_is_for_what_was_put_or_for_something_newer(liar: Ser
 
 def test_forged_and_exchanged_bytes_are_never_handed_on(liar: Served) -> None:
     def show(stand: VersionInfo, data: bytes) -> None:
-        liar.answer = lambda asker, words, buffers: Answer({"stand": stand.words()}, [data])
+        liar.answer = lambda asker, words, buffers: ServiceAnswer({"stand": stand.words()}, [data])
 
     with (
         version("a", 3) as copy,

@@ -26,7 +26,7 @@ from laila.errors import (
 )
 from laila.peering.services import Caller
 from laila.peering.transport.identity import Identity
-from laila.peering.wire.messages import Answer
+from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated import replica_service as service_module
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.replica import Health, ReplicaIdentity
@@ -61,7 +61,7 @@ def ask(
     service: ReplicaService, do: Any, *buffers: bytes, asker: Caller = PEER, **words: Any
 ) -> dict[str, Any]:
     answer = service(asker, {"do": do, **words}, buffers)
-    return dict(answer.words if isinstance(answer, Answer) else answer)
+    return dict(answer.words if isinstance(answer, ServiceAnswer) else answer)
 
 
 def put(service: ReplicaService, copy: Any, data: bytes | None = None, name: str = "") -> dict[str, Any]:

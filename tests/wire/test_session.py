@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from laila.errors import ProtocolError
 from laila.peering.wire import frames as wire
-from laila.peering.wire.frames import HEADER, MAX_CHUNK, MAX_FRAME, MAX_INLINE, Flag, Kind, frame
+from laila.peering.wire.frames import HEADER, MAX_CHUNK, MAX_FRAME, MAX_INLINE, Flag, FrameKind, frame
 from laila.peering.wire.messages import Hello
 from laila.peering.wire.session import Session
 
@@ -209,21 +209,24 @@ def test_goodbye_ends_requests_but_not_answers() -> None:
 
 BREACHES = {
     "unknown kind": HEADER.pack(0, 99, 0, 0, 0),
-    "reserved bits": HEADER.pack(0, Kind.PING, 0, 1, 0),
-    "a frame announcing 4 GiB": HEADER.pack(0xFFFFFFFF, Kind.REQUEST, 0, 0, 1),
-    "a frame one byte too long": HEADER.pack(MAX_FRAME + 1, Kind.REQUEST, 0, 0, 1),
-    "second hello": frame(Kind.HELLO, 0, b""),
-    "body without credit": frame(Kind.REQUEST_BODY, 1, b"x"),
-    "answer to nothing": frame(Kind.REPLY, 1, b""),
-    "error for nothing": frame(Kind.ERROR, 1, b""),
-    "body flag without table": frame(Kind.REQUEST, 1, b"", Flag.BODY),
-    "table shorter than it says": frame(Kind.REQUEST, 1, b"\x00\x09\x00\x00\x00\x01", Flag.BODY),
-    "meaningless flags": frame(Kind.REQUEST, 1, b"", 0x80),
+    "reserved bits": HEADER.pack(0, FrameKind.PING, 0, 1, 0),
+    "a frame announcing 4 GiB": HEADER.pack(0xFFFFFFFF, FrameKind.REQUEST, 0, 0, 1),
+    "a frame one byte too long": HEADER.pack(MAX_FRAME + 1, FrameKind.REQUEST, 0, 0, 1),
+    "second hello": frame(FrameKind.HELLO, 0, b""),
+    "body without credit": frame(FrameKind.REQUEST_BODY, 1, b"x"),
+    "answer to nothing": frame(FrameKind.REPLY, 1, b""),
+    "error for nothing": frame(FrameKind.ERROR, 1, b""),
+    "body flag without table": frame(FrameKind.REQUEST, 1, b"", Flag.BODY),
+    "table shorter than it says": frame(FrameKind.REQUEST, 1, b"\x00\x09\x00\x00\x00\x01", Flag.BODY),
+    "meaningless flags": frame(FrameKind.REQUEST, 1, b"", 0x80),
     "inline body of the wrong size": frame(
-        Kind.REQUEST, 1, b"\x00\x01\x00\x00\x00\x00" + (9).to_bytes(8, "big") + b"x", Flag.BODY | Flag.INLINE
+        FrameKind.REQUEST,
+        1,
+        b"\x00\x01\x00\x00\x00\x00" + (9).to_bytes(8, "big") + b"x",
+        Flag.BODY | Flag.INLINE,
     ),
-    "empty table": frame(Kind.REQUEST, 1, bytes(16), Flag.BODY | Flag.TABLE),
-    "goodbye that is no pair": frame(Kind.GOODBYE, 0, b"\x01"),
+    "empty table": frame(FrameKind.REQUEST, 1, bytes(16), Flag.BODY | Flag.TABLE),
+    "goodbye that is no pair": frame(FrameKind.GOODBYE, 0, b"\x01"),
 }
 
 
@@ -261,8 +264,8 @@ def test_a_call_on_a_million_entries_is_no_breach() -> None:
     """Their ids and heads make a table of 400 MB. Its memory is needed only when the body is accepted."""
     _, right = opened()
     sizes = (400_000_000).to_bytes(8, "big") + bytes(8)
-    events = right.feed(frame(Kind.REQUEST, 1, sizes, Flag.BODY | Flag.TABLE))
-    assert events == [wire.BodyOffered(Kind.REQUEST_BODY, 1, 400_000_000)]
+    events = right.feed(frame(FrameKind.REQUEST, 1, sizes, Flag.BODY | Flag.TABLE))
+    assert events == [wire.BodyOffered(FrameKind.REQUEST_BODY, 1, 400_000_000)]
 
 
 def test_a_table_that_lies_is_a_breach() -> None:
@@ -279,7 +282,7 @@ def test_a_table_that_lies_is_a_breach() -> None:
 
 
 def test_nothing_but_a_hello_may_come_first() -> None:
-    for kind in Kind:
-        if kind not in (Kind.HELLO, Kind.GOODBYE):
+    for kind in FrameKind:
+        if kind not in (FrameKind.HELLO, FrameKind.GOODBYE):
             with pytest.raises(ProtocolError):
                 Session(hello("x")).feed(frame(kind, 1, b""))

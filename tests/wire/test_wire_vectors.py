@@ -9,10 +9,10 @@ import pytest
 
 from laila.codec import Encoded
 from laila.errors import EntryNotFound
-from laila.peering.wire.frames import Flag, Kind, frame, table
+from laila.peering.wire.frames import Flag, FrameKind, frame, table
 from laila.peering.wire.messages import (
     Hello,
-    Op,
+    Opcode,
     pack_call,
     pack_error,
     pack_goodbye,
@@ -26,20 +26,20 @@ from laila.peering.wire.messages import (
 ID = "f69bf63a-dc0f-5a54-a7bc-92438d0f83df"
 HELLO = Hello(node_id="n", name="node1", instance="i", listen="h:1", software="s", max_body=7)
 VECTORS = {
-    "hello": frame(Kind.HELLO, 0, pack_hello(HELLO)),
-    "ping": frame(Kind.PING, 0, b"1.5"),
-    "remember": frame(Kind.REQUEST, 1, pack_call(Op.REMEMBER, "store", [ID])),
-    "relayed exists": frame(Kind.REQUEST, 2, pack_call(Op.EXISTS, None, [ID], ["to", "node2"])),
+    "hello": frame(FrameKind.HELLO, 0, pack_hello(HELLO)),
+    "ping": frame(FrameKind.PING, 0, b"1.5"),
+    "remember": frame(FrameKind.REQUEST, 1, pack_call(Opcode.REMEMBER, "store", [ID])),
+    "relayed exists": frame(FrameKind.REQUEST, 2, pack_call(Opcode.EXISTS, None, [ID], ["to", "node2"])),
     "memorize inline": frame(
-        Kind.REQUEST,
+        FrameKind.REQUEST,
         3,
-        table(pack_call(Op.MEMORIZE, "store", ([ID], [b"\xc0"], [1])), [3]) + b"abc",
+        table(pack_call(Opcode.MEMORIZE, "store", ([ID], [b"\xc0"], [1])), [3]) + b"abc",
         Flag.BODY | Flag.INLINE,
     ),
-    "reply": frame(Kind.REPLY, 1, b"\x92\x91\xc4\x01\xc0\xc0"),
-    "error": frame(Kind.ERROR, 1, pack_error(EntryNotFound("no entry", missing=(ID,), pool="store"))),
-    "credit": frame(Kind.REQUEST_CREDIT, 3),
-    "goodbye": frame(Kind.GOODBYE, 0, pack_goodbye("closing", "bye")),
+    "reply": frame(FrameKind.REPLY, 1, b"\x92\x91\xc4\x01\xc0\xc0"),
+    "error": frame(FrameKind.ERROR, 1, pack_error(EntryNotFound("no entry", missing=(ID,), pool="store"))),
+    "credit": frame(FrameKind.REQUEST_CREDIT, 3),
+    "goodbye": frame(FrameKind.GOODBYE, 0, pack_goodbye("closing", "bye")),
 }
 
 
@@ -64,8 +64,8 @@ def test_hello_comes_back() -> None:
 
 
 def test_a_call_comes_back() -> None:
-    call = unpack_call(pack_call(Op.REMEMBER, "store", [ID], ["to", "x"]))
-    assert call == (Op.REMEMBER, "store", ["to", "x"], [ID])
+    call = unpack_call(pack_call(Opcode.REMEMBER, "store", [ID], ["to", "x"]))
+    assert call == (Opcode.REMEMBER, "store", ["to", "x"], [ID])
 
 
 def test_an_error_comes_back_as_its_class() -> None:

@@ -33,7 +33,7 @@ from ...errors import (
 from ...futures import Future
 from ..keyed_executor import EntryOrder, OrderedReply
 from ..wire import frames as wire
-from ..wire.frames import Kind, needs_credit
+from ..wire.frames import FrameKind, needs_credit
 from ..wire.messages import Hello, pack_error, unpack_error
 from ..wire.session import Phase
 from .channel import Channel
@@ -50,7 +50,7 @@ _LOOKS = 4
 _ENDS = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 
-class State(Enum):
+class LinkState(Enum):
     HANDSHAKE = "handshake"
     """TCP and TLS."""
     HELLO = "hello"
@@ -101,7 +101,7 @@ class Link(Channel):
         budget: ReceiveBudget,
     ) -> None:
         self.address = address
-        self.state = State.HANDSHAKE
+        self.state = LinkState.HANDSHAKE
         self.peer_id = ""
         self.peer: Hello | None = None
         self.error: LailaError | None = None
@@ -186,7 +186,7 @@ class Link(Channel):
         timeout: float,
     ) -> None:
         with self.lock:
-            if self.state is not State.OPEN or self.session.said_goodbye:
+            if self.state is not LinkState.OPEN or self.session.said_goodbye:
                 raise PeerLost(f"{self.where()} is not connected; {call.what} was not sent", executed="no")
             alone = not self.pending
             request_id = self.session.request(envelope, buffers)
@@ -204,7 +204,7 @@ class Link(Channel):
     def _make_room(self, most: int, deadline: float) -> None:
         if self._reactor.inside:
             raise Busy(f"{self.where()} has {most} requests in flight already; try again later")
-        while self._calls >= most and self.state is State.OPEN:
+        while self._calls >= most and self.state is LinkState.OPEN:
             oldest = next(iter(list(self.pending.values())), None)
             if oldest is not None and isinstance(oldest[0], Future):
                 self.drive(oldest[0], deadline)
@@ -220,7 +220,7 @@ class Link(Channel):
         self._release(request_id)
         with self.lock:
             self.serving -= 1
-            if self.state is not State.OPEN:
+            if self.state is not LinkState.OPEN:
                 return
             try:
                 self.session.reply(request_id, envelope, buffers)
@@ -238,7 +238,7 @@ class Link(Channel):
         self.errors += 1
         with self.lock:
             self.serving -= 1
-            if self.state is not State.OPEN:
+            if self.state is not LinkState.OPEN:
                 return
             self.session.error(request_id, pack_error(error))
             if flush:
@@ -248,7 +248,7 @@ class Link(Channel):
 
     def proved(self, certificate: bytes | None) -> None:
         self.peer_id = peer_identity(certificate)
-        self.state = State.HELLO
+        self.state = LinkState.HELLO
         self._owner.authenticated(self)
 
     def handle(self, event: wire.Event) -> None:
@@ -316,7 +316,7 @@ class Link(Channel):
         accepted.
         """
         with self.lock:
-            if self.state is not State.CLOSED and self.established:
+            if self.state is not LinkState.CLOSED and self.established:
                 self.session.goodbye(type(error).__name__, error.message)
                 self.flush_locked()
         self.fail(error, type(error).__name__)
@@ -339,7 +339,7 @@ class Link(Channel):
         """Grant the credit for a body; whether its memory is in use now."""
         try:
             with self.lock:
-                if self.state is State.CLOSED:
+                if self.state is LinkState.CLOSED:
                     return False
                 events = self.session.accept_body(event.kind, event.request_id)
                 if events is None:
@@ -363,14 +363,14 @@ class Link(Channel):
         with self.lock:
             self.session.refuse_body(event.kind, event.request_id, pack_error(error))
             self.flush_locked()
-        if event.kind is Kind.REPLY_BODY:
+        if event.kind is FrameKind.REPLY_BODY:
             entry = self.pending.pop(event.request_id, None)
             if entry is not None:
                 entry[0].failed(error)
 
     def _on_goodbye(self, event: wire.Goodbye) -> None:
         error = goodbye_error(event, self.where())
-        if self.state is State.HELLO:
+        if self.state is LinkState.HELLO:
             self.fail(error, event.code)
         elif event.code in {"closing", "duplicate", Closed.__name__}:
             self.retired_as, self.retired_at = event.code, time.monotonic()
@@ -382,12 +382,12 @@ class Link(Channel):
     def _on_hello(self, hello: Hello) -> None:
         self._owner.greeted(self, hello)
         with self.lock:
-            if self.state is not State.HELLO:
+            if self.state is not LinkState.HELLO:
                 return
             # The answers must not be more bodies than this node takes at once.
             most = min(hello.max_requests, self._limits.max_requests)
             self.peer = hello._replace(max_requests=most)
-            self.state = State.OPEN
+            self.state = LinkState.OPEN
             if not self.dialed:
                 self.session.send_hello()
         self._owner.opened(self)
@@ -396,9 +396,9 @@ class Link(Channel):
 
     def tick(self, now: float) -> None:
         """Check timeouts. The owner calls it about four times per ping interval."""
-        if self.state is State.CLOSED:
+        if self.state is LinkState.CLOSED:
             return
-        if self.state is not State.OPEN:
+        if self.state is not LinkState.OPEN:
             if now - self.since > self._limits.connect_timeout:
                 self.fail(
                     Unreachable(
@@ -466,7 +466,7 @@ class Link(Channel):
     def retire(self, code: str, text: str) -> None:
         """Say goodbye: send no new requests, and close the link when nothing is in flight."""
         with self.lock:
-            if self.state is not State.OPEN:
+            if self.state is not LinkState.OPEN:
                 return
             self.retired_as, self.retired_at = code, time.monotonic()
             self.session.goodbye(code, text)
@@ -477,7 +477,7 @@ class Link(Channel):
         whether this link takes no more calls.
         """
         with self.lock:
-            if self.state is not State.OPEN or self.session.said_goodbye:
+            if self.state is not LinkState.OPEN or self.session.said_goodbye:
                 return True
             if not self.retired_as:
                 self.retired_as, self.retired_at = "duplicate", time.monotonic()
@@ -492,7 +492,7 @@ class Link(Channel):
         if not self._owner.may_part(self):
             return
         with self.lock:
-            if self.state is not State.OPEN or not self._idle_locked():
+            if self.state is not LinkState.OPEN or not self._idle_locked():
                 return
             self.session.goodbye(self.retired_as)
             self.flush_locked()
@@ -505,9 +505,9 @@ class Link(Channel):
     def fail(self, error: LailaError, reason: str) -> None:
         """Close the link now. Every call in flight fails."""
         with self.lock:
-            if self.state is State.CLOSED:
+            if self.state is LinkState.CLOSED:
                 return
-            self.state = State.CLOSED
+            self.state = LinkState.CLOSED
             self.error, self.reason = error, reason
             sent_up_to = self.session.sent_up_to
             pending, self.pending = self.pending, {}
@@ -525,9 +525,9 @@ class Link(Channel):
                 answer.failed(PeerLost(f"{call.what}: {error.message}; {tail}", executed=executed))
 
     def _end_error(self, text: str) -> LailaError:
-        if self.state in {State.OPEN, State.CLOSED}:
+        if self.state in {LinkState.OPEN, LinkState.CLOSED}:
             return self.error or PeerLost(f"the link to {self.where()} ended: {text}")
-        if self.state is State.HELLO:  # a refusal would have come as a TLS alert or a goodbye
+        if self.state is LinkState.HELLO:  # a refusal would have come as a TLS alert or a goodbye
             return Unreachable(f"{self.address} ended the link before its hello: {text}; try again")
         return Unreachable(
             f"{self.address} ended the connection during the handshake: {text}; is it a laila node?"
@@ -535,7 +535,7 @@ class Link(Channel):
 
     def abandon(self) -> None:
         super().abandon()
-        self.state = State.CLOSED
+        self.state = LinkState.CLOSED
         self._order.abandon()
         pending, self.pending = self.pending, {}
         for answer, _, call in pending.values():

@@ -43,7 +43,7 @@ MAX_HELLO = 4096
 MAX_REQUEST_ID = 0xFFFF_FFFF
 
 
-class Kind(IntEnum):
+class FrameKind(IntEnum):
     HELLO = 1
     REQUEST = 2
     REPLY = 3
@@ -230,7 +230,7 @@ class Failure(NamedTuple):
 class BodyOffered(NamedTuple):
     """The other side offers a body. Answer with `accept_body` or `refuse_body`."""
 
-    kind: Kind
+    kind: FrameKind
     request_id: int
     size: int
 

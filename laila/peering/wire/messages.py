@@ -28,7 +28,7 @@ need.
 """
 
 
-class Op(IntEnum):
+class Opcode(IntEnum):
     MEMORIZE = 1
     REMEMBER = 2
     FORGET = 3
@@ -39,10 +39,10 @@ class Op(IntEnum):
     INVOKE = 8
 
 
-WRITES = frozenset({Op.MEMORIZE, Op.FORGET, Op.INVOKE})
+WRITES = frozenset({Opcode.MEMORIZE, Opcode.FORGET, Opcode.INVOKE})
 _TEXTS = frozenset({str})
 _BYTES = frozenset({bytes})
-_OPS = {int(op): op for op in Op}
+_OPS = {int(op): op for op in Opcode}
 
 
 class Hello(NamedTuple):
@@ -62,7 +62,7 @@ class Hello(NamedTuple):
 class Call(NamedTuple):
     """An unpacked request. `arguments` is checked by `arguments_of`."""
 
-    op: Op
+    op: Opcode
     pool: str | None
     route: list[str] | None
     arguments: Any
@@ -159,9 +159,9 @@ def arguments_of(call: Call, buffers: Sequence[Buffer]) -> Any:
     whether missing ones are no error; INVOKE: the map for the service. Raises ProtocolError.
     """
     op, arguments = call.op, call.arguments
-    if op is Op.REMEMBER or op is Op.EXISTS:
+    if op is Opcode.REMEMBER or op is Opcode.EXISTS:
         return _ids(arguments)
-    if op is Op.MEMORIZE:
+    if op is Opcode.MEMORIZE:
         if type(arguments) is not list or len(arguments) != 3:
             raise ProtocolError("the other side sent entries that cannot be read")
         keys = _ids(arguments[0])
@@ -169,13 +169,13 @@ def arguments_of(call: Call, buffers: Sequence[Buffer]) -> Any:
         if len(keys) != len(records):
             raise ProtocolError("the other side sent more ids than entries, or fewer")
         return list(zip(keys, records, strict=True))
-    if op is Op.FORGET:
+    if op is Opcode.FORGET:
         if type(arguments) is not list or len(arguments) != 2 or type(arguments[1]) is not bool:
             raise ProtocolError("the other side sent a forget that cannot be read")
         return _ids(arguments[0]), arguments[1]
-    if op is Op.INVOKE and (type(arguments) is not dict or not _TEXTS.issuperset(map(type, arguments))):
+    if op is Opcode.INVOKE and (type(arguments) is not dict or not _TEXTS.issuperset(map(type, arguments))):
         raise ProtocolError("the other side asked a service with something that is no map of named values")
-    return arguments if op is Op.INVOKE else None
+    return arguments if op is Opcode.INVOKE else None
 
 
 def _ids(arguments: Any) -> list[str]:
@@ -184,7 +184,7 @@ def _ids(arguments: Any) -> list[str]:
     return arguments
 
 
-class Answer(NamedTuple):
+class ServiceAnswer(NamedTuple):
     """The answer of a service: a map of plain values, and buffers."""
 
     words: Mapping[str, Any]

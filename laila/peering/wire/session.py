@@ -32,10 +32,10 @@ from .frames import (
     Event,
     Failure,
     Flag,
+    FrameKind,
     Goodbye,
     HelloReceived,
     IncomingBody,
-    Kind,
     OutgoingBody,
     Pong,
     Reply,
@@ -50,10 +50,10 @@ from .messages import Hello, pack_error, pack_goodbye, pack_hello, unpack_goodby
 SCRATCH = 128 * 1024
 _TABLE_FRAME = struct.Struct(">QQ")
 # These are needed for every message, and looking up members of an enum is slow.
-_REQUEST, _REPLY = int(Kind.REQUEST), int(Kind.REPLY)
-_BODIES = (int(Kind.REQUEST_BODY), int(Kind.REPLY_BODY))
+_REQUEST, _REPLY = int(FrameKind.REQUEST), int(FrameKind.REPLY)
+_BODIES = (int(FrameKind.REQUEST_BODY), int(FrameKind.REPLY_BODY))
 _CANCELLED = pack_error(DeadlineExceeded("the request was cancelled by its caller"))
-_BODY_OF = {Kind.REQUEST: Kind.REQUEST_BODY, Kind.REPLY: Kind.REPLY_BODY}
+_BODY_OF = {FrameKind.REQUEST: FrameKind.REQUEST_BODY, FrameKind.REPLY: FrameKind.REPLY_BODY}
 
 
 class Phase(Enum):
@@ -65,10 +65,10 @@ class Phase(Enum):
     CLOSED = "closed"
 
 
-_ALWAYS = set(Kind) - {Kind.HELLO, Kind.REQUEST, Kind.GOODBYE}
-ALLOWED: dict[Phase, set[Kind]] = {
-    Phase.HELLO: {Kind.HELLO, Kind.GOODBYE},
-    Phase.OPEN: _ALWAYS | {Kind.REQUEST, Kind.GOODBYE},
+_ALWAYS = set(FrameKind) - {FrameKind.HELLO, FrameKind.REQUEST, FrameKind.GOODBYE}
+ALLOWED: dict[Phase, set[FrameKind]] = {
+    Phase.HELLO: {FrameKind.HELLO, FrameKind.GOODBYE},
+    Phase.OPEN: _ALWAYS | {FrameKind.REQUEST, FrameKind.GOODBYE},
     Phase.DRAINING: _ALWAYS,
     Phase.CLOSED: set(),
 }
@@ -102,7 +102,7 @@ class Session:
     # ---- calls in -> bytes out ----
 
     def send_hello(self) -> None:
-        self._queue(frame(Kind.HELLO, 0, pack_hello(self.hello)))
+        self._queue(frame(FrameKind.HELLO, 0, pack_hello(self.hello)))
 
     def request(self, envelope: bytes, buffers: Sequence[Buffer] = ()) -> int:
         """Queue a request; returns its id."""
@@ -116,48 +116,48 @@ class Session:
         self._message(_REPLY, request_id, envelope, buffers)
 
     def error(self, request_id: int, envelope: bytes) -> None:
-        self._queue(frame(Kind.ERROR, request_id, envelope[:MAX_FRAME]))
+        self._queue(frame(FrameKind.ERROR, request_id, envelope[:MAX_FRAME]))
 
     def ping(self, token: bytes) -> None:
-        self._queue(frame(Kind.PING, 0, token))
+        self._queue(frame(FrameKind.PING, 0, token))
 
     def cancel(self, request_id: int) -> None:
         """Cancel a request of this side: what is not sent yet is dropped, and the answer is discarded."""
-        self._drop_outgoing(Kind.REQUEST_BODY, request_id)
-        body = self._incoming.get((Kind.REPLY_BODY, request_id))
+        self._drop_outgoing(FrameKind.REQUEST_BODY, request_id)
+        body = self._incoming.get((FrameKind.REPLY_BODY, request_id))
         if body is not None:
             body.discard = True
             if not body.accepted:
-                del self._incoming[(Kind.REPLY_BODY, request_id)]
-        self._queue(frame(Kind.CANCEL, request_id))
+                del self._incoming[(FrameKind.REPLY_BODY, request_id)]
+        self._queue(frame(FrameKind.CANCEL, request_id))
 
     def goodbye(self, code: str, text: str = "") -> None:
         """Say goodbye: this side sends no more requests."""
         if not self.said_goodbye:
             self.said_goodbye = True
-            self._queue(frame(Kind.GOODBYE, 0, pack_goodbye(code, text)))
+            self._queue(frame(FrameKind.GOODBYE, 0, pack_goodbye(code, text)))
 
-    def accept_body(self, kind: Kind, request_id: int) -> list[Event] | None:
+    def accept_body(self, kind: FrameKind, request_id: int) -> list[Event] | None:
         """Allocate memory for an offered body and grant its credit; None if the body was cancelled in the meantime."""
         body = self._incoming.get((kind, request_id))
         if body is None or body.accepted:
             return None
         body.accept()
-        credit = Kind.REQUEST_CREDIT if kind is Kind.REQUEST_BODY else Kind.REPLY_CREDIT
+        credit = FrameKind.REQUEST_CREDIT if kind is FrameKind.REQUEST_BODY else FrameKind.REPLY_CREDIT
         self._queue(frame(credit, request_id))
         events: list[Event] = []
         if not body.left:
             self._finish(kind, body, events)
         return events
 
-    def refuse_body(self, kind: Kind, request_id: int, error: bytes = b"") -> None:
+    def refuse_body(self, kind: FrameKind, request_id: int, error: bytes = b"") -> None:
         """Refuse a body: with an ERROR for a request's body, with a CANCEL for a reply's."""
         if self._incoming.pop((kind, request_id), None) is None:
             return
-        if kind is Kind.REQUEST_BODY:
+        if kind is FrameKind.REQUEST_BODY:
             self.error(request_id, error)
         else:
-            self._queue(frame(Kind.CANCEL, request_id))
+            self._queue(frame(FrameKind.CANCEL, request_id))
 
     def progress(self, looks: int) -> tuple[set[int], int]:
         """The ids of this side's requests whose body, or whose answer's body, moved since the last call; and the size
@@ -170,7 +170,7 @@ class Session:
         for (kind, request_id), body in self._incoming.items():
             if body.left != body.seen:
                 body.seen, body.idle = body.left, 0
-                if kind == Kind.REPLY_BODY:
+                if kind == FrameKind.REPLY_BODY:
                     moved.add(request_id)
             elif body.accepted:
                 body.idle += 1
@@ -286,12 +286,12 @@ class Session:
         finally:
             self._start = start
 
-    def _rules(self) -> tuple[set[Kind], int]:
+    def _rules(self) -> tuple[set[FrameKind], int]:
         """The kinds of frames that are allowed now, and the longest payload."""
         return ALLOWED[self.phase], MAX_HELLO if self.phase is Phase.HELLO else MAX_FRAME
 
     def _refuse_header(self, length: int, kind: int, zero: int) -> None:
-        if kind not in set(Kind) or zero:
+        if kind not in set(FrameKind) or zero:
             raise ProtocolError(
                 f"the other side sent a frame of unknown kind {kind}: it does not speak this protocol"
             )
@@ -324,11 +324,11 @@ class Session:
         if not self._chunk_left:
             self._sink = None
             if not body.left:
-                self._finish(Kind(self._sink_kind), body, events)
+                self._finish(FrameKind(self._sink_kind), body, events)
 
-    def _finish(self, kind: Kind, body: IncomingBody, events: list[Event]) -> None:
+    def _finish(self, kind: FrameKind, body: IncomingBody, events: list[Event]) -> None:
         del self._incoming[(kind, body.request_id)]
-        make, follows = (Request, body.request_id) if kind is Kind.REQUEST_BODY else (Reply, 0)
+        make, follows = (Request, body.request_id) if kind is FrameKind.REQUEST_BODY else (Reply, 0)
         events.append(BodyReceived(body.size, follows))
         if not body.discard:
             events.append(make(body.request_id, body.envelope, body.buffers))
@@ -338,31 +338,33 @@ class Session:
     def _handle(self, kind: int, flags: int, request_id: int, payload: bytes, events: list[Event]) -> None:
         """Handle a frame that is neither a chunk of a body nor a message without one."""
         match kind:
-            case Kind.REPLY:
+            case FrameKind.REPLY:
                 self._check_ours(request_id)
-                self._on_body(Kind.REPLY_BODY, flags, request_id, payload, events)
-            case Kind.REQUEST:
-                self._on_body(Kind.REQUEST_BODY, flags, request_id, payload, events)
-            case Kind.REQUEST_CREDIT:
-                self._start_outgoing(Kind.REQUEST_BODY, request_id)
-            case Kind.REPLY_CREDIT:
-                self._start_outgoing(Kind.REPLY_BODY, request_id)
-            case Kind.ERROR:
+                self._on_body(FrameKind.REPLY_BODY, flags, request_id, payload, events)
+            case FrameKind.REQUEST:
+                self._on_body(FrameKind.REQUEST_BODY, flags, request_id, payload, events)
+            case FrameKind.REQUEST_CREDIT:
+                self._start_outgoing(FrameKind.REQUEST_BODY, request_id)
+            case FrameKind.REPLY_CREDIT:
+                self._start_outgoing(FrameKind.REPLY_BODY, request_id)
+            case FrameKind.ERROR:
                 self._on_error(request_id, payload, events)
-            case Kind.CANCEL:
+            case FrameKind.CANCEL:
                 self._on_cancel(request_id, events)
-            case Kind.PING:
-                self._queue(frame(Kind.PONG, 0, payload[:64]))
-            case Kind.PONG:
+            case FrameKind.PING:
+                self._queue(frame(FrameKind.PONG, 0, payload[:64]))
+            case FrameKind.PONG:
                 events.append(Pong(payload))
-            case Kind.HELLO:
+            case FrameKind.HELLO:
                 self.phase = Phase.OPEN
                 events.append(HelloReceived(unpack_hello(payload)))
-            case Kind.GOODBYE:
+            case FrameKind.GOODBYE:
                 self.phase = Phase.DRAINING if self.phase is Phase.OPEN else Phase.CLOSED
                 events.append(Goodbye(*unpack_goodbye(payload)))
 
-    def _on_body(self, kind: Kind, flags: int, request_id: int, payload: bytes, events: list[Event]) -> None:
+    def _on_body(
+        self, kind: FrameKind, flags: int, request_id: int, payload: bytes, events: list[Event]
+    ) -> None:
         if (kind, request_id) in self._incoming:
             raise ProtocolError("the other side used a request id twice")
         if flags == Flag.BODY | Flag.INLINE:
@@ -373,7 +375,7 @@ class Session:
             for size in sizes:
                 buffers.append(payload[end : end + size])
                 end += size
-            make = Request if kind is Kind.REQUEST_BODY else Reply
+            make = Request if kind is FrameKind.REQUEST_BODY else Reply
             events.append(make(request_id, envelope, tuple(buffers)))
             return
         if flags == Flag.BODY:
@@ -399,16 +401,16 @@ class Session:
 
     def _on_error(self, request_id: int, payload: bytes, events: list[Event]) -> None:
         self._check_ours(request_id)
-        self._drop_outgoing(Kind.REQUEST_BODY, request_id)
-        body = self._incoming.pop((Kind.REPLY_BODY, request_id), None)
+        self._drop_outgoing(FrameKind.REQUEST_BODY, request_id)
+        body = self._incoming.pop((FrameKind.REPLY_BODY, request_id), None)
         if body is not None and body.accepted:
             events.append(BodyReceived(body.size))
         events.append(Failure(request_id, payload))
 
     def _on_cancel(self, request_id: int, events: list[Event]) -> None:
-        if self._drop_outgoing(Kind.REPLY_BODY, request_id):
+        if self._drop_outgoing(FrameKind.REPLY_BODY, request_id):
             self.error(request_id, _CANCELLED)  # so that the other side frees the memory it had reserved
-        body = self._incoming.pop((Kind.REQUEST_BODY, request_id), None)
+        body = self._incoming.pop((FrameKind.REQUEST_BODY, request_id), None)
         if body is not None and body.accepted:
             events.append(BodyReceived(body.size))
 
@@ -444,7 +446,7 @@ class Session:
                 allowed=most,
                 got=most + 1,
             )
-        body_kind = _BODY_OF[Kind(kind)]
+        body_kind = _BODY_OF[FrameKind(kind)]
         if len(head) <= MAX_INLINE:
             self._queue(frame(kind, request_id, head, Flag.BODY))
             body = OutgoingBody(body_kind, request_id, buffers)
@@ -453,13 +455,13 @@ class Session:
             body = OutgoingBody(body_kind, request_id, [head, *buffers])
         self._waiting[(body_kind, request_id)] = body
 
-    def _start_outgoing(self, kind: Kind, request_id: int) -> None:
+    def _start_outgoing(self, kind: FrameKind, request_id: int) -> None:
         # A credit and this side's cancel may cross on the way: a credit for a dropped body is ignored.
         body = self._waiting.pop((kind, request_id), None)
         if body is not None and body.left:
             self._active.append(body)
 
-    def _drop_outgoing(self, kind: Kind, request_id: int) -> bool:
+    def _drop_outgoing(self, kind: FrameKind, request_id: int) -> bool:
         if self._waiting.pop((kind, request_id), None) is not None:
             return True
         for body in self._active:

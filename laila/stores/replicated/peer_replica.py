@@ -58,7 +58,7 @@ from .versions import Found, VersionInfo
 
 if TYPE_CHECKING:
     from ...peering.memory_api import CallFuture
-    from ...peering.wire.messages import Answer
+    from ...peering.wire.messages import ServiceAnswer
 
 T = TypeVar("T")
 
@@ -366,7 +366,7 @@ class PeerReplica(Replica):
     def _wait(self, do: str, future: CallFuture, deadline: float) -> Any:
         """Return the value of an answer that has one, else a dict with its values."""
         with self._told():
-            answer: Answer = future.wait(max(0.0, deadline - time.monotonic()))
+            answer: ServiceAnswer = future.wait(max(0.0, deadline - time.monotonic()))
         fields, who = OPERATIONS[do].answer, f"the answer of {self.where}"
         values = decode(fields, answer.words, answer.buffers, who, ProtocolError)
         return values if len(values) > 1 else next(iter(values.values()), None)

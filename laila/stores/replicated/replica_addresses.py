@@ -25,7 +25,7 @@ from ...codec import Buffer
 from ...common.name_rules import check_name
 from ...errors import BadConfig, LailaError, Unreachable
 from ...peering.memory_api import CallFuture
-from ...peering.wire.messages import Answer, Op
+from ...peering.wire.messages import Opcode, ServiceAnswer
 from ...pools import Pool
 from .replica import Replica
 
@@ -211,14 +211,14 @@ class OwnNode:
         """Call a service, as a peer would; it runs in the caller's thread."""
         from ...peering.services import Caller
 
-        future = CallFuture(Op.INVOKE, (), True)
+        future = CallFuture(Opcode.INVOKE, (), True)
         try:
             handler = self._policy.services.find(service)
             answer = handler(Caller(self._policy.global_id, self._policy.name), question, buffers)
         except LailaError as error:
             future.reject(error)
         else:
-            future.resolve(answer if isinstance(answer, Answer) else Answer(answer))
+            future.resolve(answer if isinstance(answer, ServiceAnswer) else ServiceAnswer(answer))
         return future
 
 

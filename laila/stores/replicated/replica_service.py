@@ -27,7 +27,7 @@ from ...codec import Buffer
 from ...common.durable_files import told
 from ...errors import ArtifactCorrupt, BadValue, Busy, Closed, LimitExceeded, StorageError
 from ...peering.services import Caller
-from ...peering.wire.messages import Answer
+from ...peering.wire.messages import ServiceAnswer
 from .replica import Health, MerkleNode, Replica, next_healths
 from .replica_messages import (
     BUFFERS,
@@ -114,7 +114,9 @@ class ReplicaService:
         """The number of copies and scrubs that peers have started and not ended."""
         return len(self._open)
 
-    def __call__(self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer] = ()) -> Answer:
+    def __call__(
+        self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer] = ()
+    ) -> ServiceAnswer:
         """Answer one question. Raises BadValue for an invalid one, and what the replica raises."""
         with self._counted():
             do = words.get("do")
@@ -128,7 +130,7 @@ class ReplicaService:
                 answer = getattr(self.replica, operation.method)(*values)
             if len(operation.answer) < 2:
                 answer = dict.fromkeys(operation.answer, answer)
-            return Answer(*encode(operation.answer, answer))
+            return ServiceAnswer(*encode(operation.answer, answer))
 
     def close(self) -> None:
         """Drop all transfers and scrubs. Idempotent."""
