@@ -28,7 +28,7 @@ from .contents import PendingBlock
 from .file_writer import FileIdentity, FileOutput, FileWriter
 from .input_buffer import READ_UP_TO, InputBuffer
 from .layout import Version
-from .reading import Document, read
+from .reading import ParsedFile, read
 from .signing import Signer, ascii_agent_id, check_agent_id
 from .trust import TrustSet
 from .verification import UNSIGNED, UNTRUSTED, Finding, Verification, raise_for, untrusted
@@ -54,7 +54,7 @@ class Saved:
 class Artifact:
     """Content with its provenance. Make one with `create_maif`, or load one with `load_maif`."""
 
-    def __init__(self, identity: FileIdentity, document: Document | None = None) -> None:
+    def __init__(self, identity: FileIdentity, document: ParsedFile | None = None) -> None:
         self._identity = identity
         self._document = document
         """The document that was loaded or saved last."""
@@ -351,7 +351,7 @@ class Artifact:
             self._checked(self._document)
         return list(self._unusual)
 
-    def _checked(self, document: Document) -> list[Finding]:
+    def _checked(self, document: ParsedFile) -> list[Finding]:
         with self._lock:
             if self._findings is None:
                 check = Verification(document)
@@ -497,7 +497,7 @@ class Artifact:
         voucher = "" if signer is None or signer.voucher is None else signer.voucher.hex()
         return replace(version, at=time.time(), voucher=voucher)
 
-    def _become(self, written: Document, added: int, asked: Version | None) -> None:
+    def _become(self, written: ParsedFile, added: int, asked: Version | None) -> None:
         """Continue from the file that was just written. It is not trusted: it is verified when it is used.
 
         It has the first `added` drafts, and the version `asked`. Blocks that were added during the write are kept for

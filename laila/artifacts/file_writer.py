@@ -35,7 +35,7 @@ from .contents import PendingBlock, check_size
 from .input_buffer import READ_UP_TO, InputBuffer, private_map
 from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, NO_HASH, BlockFront, FileHeader
 from .provenance import Chain, resigned
-from .reading import MAX_PROVENANCE, Document
+from .reading import MAX_PROVENANCE, ParsedFile
 from .signing import SIGNATURE, Signer, did_of, in_parallel
 
 LARGE = 1 << 20
@@ -156,7 +156,7 @@ class FileWriter:
     identity: FileIdentity
     signer: Signer | None
     drafts: Sequence[PendingBlock]
-    old: Document | None = None
+    old: ParsedFile | None = None
     again: bool = False
     blocks: list[PendingBlock] = field(default_factory=list)
     """Those that are signed: `drafts`, and with `again` the old ones before them."""

@@ -52,7 +52,7 @@ class Block(NamedTuple):
 
 
 @dataclass(slots=True, weakref_slot=True)
-class Document:
+class ParsedFile:
     """A parsed file."""
 
     source: InputBuffer
@@ -131,7 +131,7 @@ def parse_security(raw: bytes) -> dict[str, Any]:
     return value
 
 
-def read(source: InputBuffer) -> Document:
+def read(source: InputBuffer) -> ParsedFile:
     """Parse a file. Raises ArtifactError, or a subclass: NotAnArtifact, UnsupportedVersion, ArtifactCorrupt."""
     raw = source.read(0, FILE_HEADER)
     header = check_header(raw, source.size, source.path)
@@ -143,7 +143,7 @@ def read(source: InputBuffer) -> Document:
         _fail(source.path, "the security section", header.security_at, f"cannot be read: {error}")
     index = source.read(header.index_at, INDEX_ENTRY * header.blocks)
     footer = layout.unpack_footer(source.read(source.size - FOOTER, FOOTER))
-    return Document(source, header, raw, blocks, provenance, security, index, footer)
+    return ParsedFile(source, header, raw, blocks, provenance, security, index, footer)
 
 
 def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:

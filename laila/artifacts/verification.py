@@ -20,7 +20,7 @@ from . import layout, provenance
 from .canonical import MerkleTree, content_hash, parse_metadata
 from .input_buffer import JOINED_UP_TO
 from .layout import FILE_HEADER, FOOTER, NO_HASH, SIGNED_PART, TYPES, Version
-from .reading import Document
+from .reading import ParsedFile
 from .signing import SIGNATURE, did_of, holds, in_parallel, shares
 from .trust import TrustSet
 
@@ -47,7 +47,7 @@ class Finding:
 class Verification:
     """One check of one document. Do not run two checks of the same document at the same time."""
 
-    def __init__(self, document: Document) -> None:
+    def __init__(self, document: ParsedFile) -> None:
         self._doc = document
         self._found: list[Finding] = []
         self.unusual: list[Finding] = []
@@ -302,7 +302,7 @@ class Verification:
         (self.unusual if kind == UNUSUAL else self._found).append(Finding(kind, where, what, offset))
 
 
-def digest(doc: Document) -> bytes:
+def digest(doc: ParsedFile) -> bytes:
     """SHA-256 of every byte before the footer.
 
     Block headers are taken from the parsed copies: another thread that verifies a large block in place may be

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeVar, overload
 
 import msgpack
 
-from laila.codec import msgpack_head, registry
+from laila.codec import msgpack_head, type_registry
 from laila.codec.decoder import MARK, Decoder, extension, is_deeper
 from laila.codec.encoder import BYTES_OUT_OF_BAND, Encoder, is_native
 from laila.codec.msgpack_head import (
@@ -24,8 +24,8 @@ from laila.codec.msgpack_head import (
     out_of_memory,
     too_deep,
 )
-from laila.codec.registry import Convert
 from laila.codec.scalars import decode_scalar
+from laila.codec.type_registry import Convert
 from laila.errors import BadValue, Corrupt, LimitExceeded, UnsupportedType
 
 __all__ = [
@@ -174,10 +174,10 @@ def register(
         raise BadValue(f"register takes a class, not {reprlib.repr(cls)}")
     if is_native(cls):
         raise BadValue(f"{cls.__qualname__} is supported already and cannot be registered")
-    registry.add(registry.describe(cls, name, encode, decode))
+    type_registry.add(type_registry.describe(cls, name, encode, decode))
     return cls
 
 
 def unregister(cls: type) -> None:
     """Remove a registered class, for example to define it again. Raises BadValue when it is not registered."""
-    registry.remove(cls)
+    type_registry.remove(cls)

@@ -16,10 +16,10 @@ from typing import Any
 
 from msgpack import ExtType
 
-from laila.codec import arrays, msgpack_head, registry
+from laila.codec import arrays, msgpack_head, type_registry
 from laila.codec.msgpack_head import ATOMS, Buffer, nbytes_of, too_deep
-from laila.codec.registry import Registration
 from laila.codec.scalars import decode_scalar
+from laila.codec.type_registry import RegisteredClass
 from laila.errors import Corrupt
 
 _FLAT = ATOMS | {bytes}
@@ -180,8 +180,8 @@ def _slice(decoder: Decoder, node: list[Any]) -> slice:
     return slice(*_parts(node, 3))
 
 
-def _find(name: Any, kinds: tuple[str, ...]) -> Registration:
-    registration = registry.by_name.get(name) if type(name) is str else None
+def _find(name: Any, kinds: tuple[str, ...]) -> RegisteredClass:
+    registration = type_registry.by_name.get(name) if type(name) is str else None
     if registration is None:
         raise Corrupt(f"no class is registered under the name {str(name)[:200]!r}: call laila.register first")
     if registration.kind not in kinds:

@@ -15,7 +15,7 @@ from typing import Any
 
 from msgpack import ExtType
 
-from laila.codec import arrays, msgpack_head, registry
+from laila.codec import arrays, msgpack_head, type_registry
 from laila.codec import decoder as tags
 from laila.codec.msgpack_head import (
     ATOMS,
@@ -25,8 +25,8 @@ from laila.codec.msgpack_head import (
     nbytes_of,
     too_deep,
 )
-from laila.codec.registry import Registration
 from laila.codec.scalars import CODE_BYTEARRAY, SCALARS, Pack, find_scalar
+from laila.codec.type_registry import RegisteredClass
 from laila.errors import BadValue, UnsupportedType
 
 ARRAY_OUT_OF_BAND = 4096  # bytes; larger array data becomes a buffer
@@ -89,7 +89,7 @@ class Encoder:
 
 def _find_handler(kind: type) -> Handler:
     """The handler of a type that is not in the table: a registered one, or one of a module that is imported late."""
-    registration = registry.by_class.get(kind)
+    registration = type_registry.by_class.get(kind)
     if registration is not None:
         return _REGISTERED[registration.kind]
     scalar = find_scalar(kind)
@@ -200,9 +200,9 @@ def _numpy_scalar(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     return [tags.NPSCALAR.packed, *arrays.describe_scalar(value)]
 
 
-def _registration(kind: type) -> Registration:
+def _registration(kind: type) -> RegisteredClass:
     try:
-        return registry.by_class[kind]
+        return type_registry.by_class[kind]
     except KeyError:  # another thread has unregistered it in the meantime
         raise _unsupported(kind) from None
 

@@ -57,7 +57,7 @@ class Failed(Exception):
         return not isinstance(self.error, TimeoutError)
 
 
-class Answer(NamedTuple):
+class QueryResult(NamedTuple):
     """The rows as Python values, and the number of changed rows."""
 
     rows: list[tuple[Any, ...]]
@@ -155,7 +155,7 @@ class PostgresSession:
         allowed: tuple[str, ...] = (),
         most: float | None = None,
         stop: Callable[[], bool] = lambda: False,
-    ) -> Answer:
+    ) -> QueryResult:
         """Return the answer to a statement, or to several without values. SQLSTATEs in `allowed` are empty answers.
 
         The call waits at most `most` seconds without progress; None means the timeout of the address. When `stop()`
@@ -229,20 +229,20 @@ class PostgresSession:
             os.close(self._pg.socket)
 
 
-def _answer(adapter: Transformer, results: list[PGresult], allowed: tuple[str, ...]) -> Answer:
+def _answer(adapter: Transformer, results: list[PGresult], allowed: tuple[str, ...]) -> QueryResult:
     """Return the answer of the last statement. Raises Failed when one failed."""
     from psycopg.pq import DiagnosticField, ExecStatus
 
-    answer = Answer([], 0)
+    answer = QueryResult([], 0)
     for result in results:
         if result.status in (ExecStatus.FATAL_ERROR, ExecStatus.BAD_RESPONSE):
             sqlstate = (result.error_field(DiagnosticField.SQLSTATE) or b"").decode()
             if sqlstate in allowed:
-                return Answer([], 0)
+                return QueryResult([], 0)
             message = result.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"the connection ended"
             raise Failed(RuntimeError(message.decode(errors="replace")), sqlstate)
         adapter.set_pgresult(result)
-        answer = Answer(adapter.load_rows(0, result.ntuples, tuple), result.command_tuples or 0)
+        answer = QueryResult(adapter.load_rows(0, result.ntuples, tuple), result.command_tuples or 0)
     return answer
 
 

@@ -50,7 +50,7 @@ from ...artifacts import Head, Signer, TrustSet, read_head
 from ...artifacts.canonical import parse_metadata
 from ...artifacts.input_buffer import InputBuffer
 from ...artifacts.layout import Version
-from ...artifacts.reading import Document, read
+from ...artifacts.reading import ParsedFile, read
 from ...artifacts.verification import Verification, raise_for, untrusted
 from ...common.durable_files import (
     AtomicWrite,
@@ -366,7 +366,7 @@ def _verify(source: InputBuffer) -> SignedFile:
     return SignedFile(_texts(document), key.hex(), version, header.root.hex(), digest, created)
 
 
-def _texts(document: Document) -> tuple[Text, ...]:
+def _texts(document: ParsedFile) -> tuple[Text, ...]:
     """The text blocks, decoded as UTF-8. Invalid bytes become the replacement character."""
     found = []
     for block in document.blocks:

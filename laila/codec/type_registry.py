@@ -18,7 +18,7 @@ Convert = Callable[[Any], Any] | None
 """A function of the user that turns an object into a supported value, or back."""
 
 
-class Registration(NamedTuple):
+class RegisteredClass(NamedTuple):
     """How one class is encoded. `fields`: the fields of a dataclass; `late`: those that its __init__ does not take."""
 
     cls: type
@@ -31,11 +31,11 @@ class Registration(NamedTuple):
 
 
 _lock = threading.Lock()
-by_class: dict[type, Registration] = {}
-by_name: dict[str, Registration] = {}
+by_class: dict[type, RegisteredClass] = {}
+by_name: dict[str, RegisteredClass] = {}
 
 
-def add(new: Registration) -> None:
+def add(new: RegisteredClass) -> None:
     """Add a class. Raises BadValue when its name or the class is taken; adding it again replaces only its
     functions.
     """
@@ -65,7 +65,7 @@ def remove(cls: type) -> None:
         by_name = {key: value for key, value in by_name.items() if value.cls is not cls}
 
 
-def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> Registration:
+def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> RegisteredClass:
     """Find how a class can be encoded. Raises BadValue when it needs functions that are missing."""
     if name is None:
         name = f"{cls.__module__}.{cls.__qualname__}"
@@ -76,11 +76,11 @@ def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> R
     if encode is not None:
         if not callable(encode) or not callable(decode):
             raise BadValue("encode= and decode= are functions")
-        return Registration(cls, name, "custom", encode=encode, decode=decode)
+        return RegisteredClass(cls, name, "custom", encode=encode, decode=decode)
     if issubclass(cls, enum.Flag):
-        return Registration(cls, name, "flag")
+        return RegisteredClass(cls, name, "flag")
     if issubclass(cls, enum.Enum):
-        return Registration(cls, name, "enum")
+        return RegisteredClass(cls, name, "enum")
     if "__dataclass_fields__" in vars(cls):
         return _describe_dataclass(cls, name)
     raise BadValue(
@@ -92,7 +92,7 @@ def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> R
 _VALUES = (bool, int, float, complex, str, bytes, bytearray, list, tuple, set, frozenset, dict)
 
 
-def _describe_dataclass(cls: Any, name: str) -> Registration:
+def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
     # Imported here, because these two modules take a third of the time of `import laila`, and only dataclasses need
     # them.
     import dataclasses
@@ -109,7 +109,7 @@ def _describe_dataclass(cls: Any, name: str) -> Registration:
     if not needed <= taken or not (any_name or taken <= named):
         raise BadValue(f"{_describe(cls)} cannot be built from its fields alone: give encode= and decode=")
     names = tuple(field.name for field in fields)
-    return Registration(cls, name, "dataclass", fields=names, late=frozenset(names) - taken)
+    return RegisteredClass(cls, name, "dataclass", fields=names, late=frozenset(names) - taken)
 
 
 def _describe(cls: type) -> str:
