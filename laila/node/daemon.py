@@ -30,7 +30,7 @@ from laila.node.logs import LinkLog
 from laila.node.pools import open_pool, room
 from laila.node.replicas import SERVICE, ReplicaConfig, ServedReplica, open_replica, trust_of
 from laila.node.settings import ListenAddress
-from laila.node.status import NodeState, routes
+from laila.node.status import NodeStatus, routes
 from laila.peering.communication import Communication
 from laila.peering.dialer import Dialer
 from laila.peering.policy import DefaultPolicy
@@ -79,12 +79,12 @@ def _blamed(config: NodeConfig, key: str, what: str = "") -> Iterator[None]:
         raise config.problem(key, f"{prefix}{_advice(error)}") from error
 
 
-class Node:
+class Daemon:
     """A node with its configuration. Call `start`, then `run`, which returns when the node is to stop, then `close`."""
 
     def __init__(self, config: NodeConfig, secrets: Secrets) -> None:
         self.config = config
-        self.state = NodeState(config.name, VERSION)
+        self.state = NodeStatus(config.name, VERSION)
         self._secrets = secrets
         self._watch: LinkLog | None = None
         self._trust: TrustSet | None = None
@@ -255,7 +255,7 @@ def run(config: NodeConfig, asked: threading.Event) -> int:
     logs.configure(config.log_level, config.log_format, config.name, (secrets.own, *secrets.others))
     for warning in _warnings(config):
         log.warning(warning)
-    node = Node(config, secrets)
+    node = Daemon(config, secrets)
     try:
         node.start()
         node.run(asked)

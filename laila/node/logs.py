@@ -108,7 +108,7 @@ def _stamp(record: logging.LogRecord) -> str:
     )
 
 
-class Lines(logging.Formatter):
+class LineFormatter(logging.Formatter):
     """Formats a record as `{"time": …, "level": "info", "event": "…", "node": NAME, field: value, …}`.
 
     With the style "text" as `12:00:01.123 INFO  event  field=value …`.
@@ -146,7 +146,7 @@ def configure(
 ) -> logging.Handler:
     """Send the logs of "laila", and the warnings of other libraries, to `stream` (default: stderr)."""
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
-    handler.setFormatter(Lines(style, node, secrets))
+    handler.setFormatter(LineFormatter(style, node, secrets))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(logging.WARNING)

@@ -1,6 +1,6 @@
 """The status of a node: the status document, whether it is ready and why not, the metrics, and the status pages.
 
-The daemon fills `NodeState` during the start. The threads of the status port read it at any time, so each field is
+The daemon fills `NodeStatus` during the start. The threads of the status port read it at any time, so each field is
 replaced as a whole and never changed in place. Readiness does not wait for peers: a node is ready when it is usable
 itself.
 """
@@ -94,7 +94,7 @@ def lacking(directories: Iterable[Path]) -> list[str]:
 
 
 @dataclass(slots=True)
-class NodeState:
+class NodeStatus:
     """The state of a node. `phase` is "starting", "ready" or "draining"."""
 
     name: str
@@ -156,7 +156,7 @@ class NodeState:
         }
 
 
-def routes(state: NodeState) -> dict[str, Route]:
+def routes(state: NodeStatus) -> dict[str, Route]:
     """The pages of the status port."""
     page, metrics = Path(__file__).with_name("page.html").read_bytes(), Metrics(state)
     return {
@@ -168,7 +168,7 @@ def routes(state: NodeState) -> dict[str, Route]:
     }
 
 
-def _readyz(state: NodeState) -> Response:
+def _readyz(state: NodeStatus) -> Response:
     reasons = state.reasons()
     return _json({"ready": not reasons, "reasons": reasons}, 503 if reasons else 200)
 
@@ -208,7 +208,7 @@ class Metrics:
     number of label values is limited: configured peers have their own label, other peers are only counted.
     """
 
-    def __init__(self, state: NodeState) -> None:
+    def __init__(self, state: NodeStatus) -> None:
         self._state = state
         self._registry: CollectorRegistry | None = None
 

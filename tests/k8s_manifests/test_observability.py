@@ -14,7 +14,7 @@ from rendering import Manifests, matches
 
 from laila.common.secret import new_secret
 from laila.node.config import load
-from laila.node.daemon import Node, Secrets
+from laila.node.daemon import Daemon, Secrets
 
 pytestmark = pytest.mark.real
 
@@ -59,7 +59,7 @@ def metrics(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
         "replicas": f"store={place}/replica",
     }
     config = load(flags, {})
-    node = Node(config, Secrets.read(config))
+    node = Daemon(config, Secrets.read(config))
     try:
         node.start()
         return dict(_series(node))
@@ -67,7 +67,7 @@ def metrics(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
         node.close()
 
 
-def _series(node: Node) -> Iterator[tuple[str, set[str]]]:
+def _series(node: Daemon) -> Iterator[tuple[str, set[str]]]:
     from prometheus_client import CollectorRegistry, ProcessCollector
 
     from laila.node.status import Metrics
