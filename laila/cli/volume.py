@@ -12,7 +12,7 @@ from pathlib import Path
 from laila.cli.main import Parser
 from laila.cli.output import guarded, tell
 from laila.errors import BadConfig
-from laila.volumecheck.verdict import SAFE, UNSAFE, Verdict, assess
+from laila.volumecheck.verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
 _CHECK = """\
 Have two or more real nodes test a shared volume together: a held lock excludes the other nodes,
@@ -109,7 +109,7 @@ def _add_check(actions: argparse._SubParsersAction[Parser]) -> None:
 def _check(arguments: argparse.Namespace) -> int:
     from laila.common.secret import command_secret
     from laila.volumecheck.check import run
-    from laila.volumecheck.nodes import LOCAL, Nodes, ParticipantSpec, parse
+    from laila.volumecheck.nodes import LOCAL, NodeLinks, ParticipantSpec, parse
 
     path = Path(arguments.path)
     if arguments.not_here and not path.is_absolute():
@@ -120,7 +120,7 @@ def _check(arguments: argparse.Namespace) -> int:
         raise BadConfig(f"{path} is no directory here; with --not-here only the nodes of --with take part")
     specs = parse(arguments.nodes)
     here = () if arguments.not_here else (ParticipantSpec("here", LOCAL),)
-    with Nodes(lambda: command_secret(arguments.secret_file)) as nodes:
+    with NodeLinks(lambda: command_secret(arguments.secret_file)) as nodes:
         links = [nodes.open(spec) for spec in (*here, *specs)]
         return _told(arguments, run(str(path.absolute()), links, seconds=arguments.time, tell=_progress))
 
@@ -145,7 +145,7 @@ def _restored(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _told(arguments: argparse.Namespace, verdict: Verdict) -> int:
+def _told(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
     """Print the verdict; return the exit code."""
     lines = [f"{verdict.answer}: {verdict.reason}", f"mount: {verdict.mount}"]
     if verdict.nodes:

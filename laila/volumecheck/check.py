@@ -17,7 +17,6 @@ from .locking import FLOCK
 from .nodes import NodeLink
 from .participants import PATIENCE, NodeFailed, Participants, Tell
 from .probe_directory import LAILA, new_probe
-from .trials import ONE_VOLUME, RENAME, TRIALS, Unfit
 from .verdict import (
     BAD,
     FILE,
@@ -29,9 +28,10 @@ from .verdict import (
     UNKNOWN,
     UNSAFE,
     Evidence,
-    Verdict,
+    VolumeVerdict,
     shows_stale,
 )
+from .volume_trials import ONE_VOLUME, RENAME, TRIALS, Unfit
 
 LEAST_SECONDS, MOST_SECONDS = 1.0, 600.0
 _NOWHERE = Mount("unknown", "", (), "")
@@ -57,7 +57,7 @@ def run(
     seconds: float = 10.0,
     tell: Tell = lambda line: None,
     patience: float = PATIENCE,
-) -> Verdict:
+) -> VolumeVerdict:
     """Let the nodes test the volume at `path` (absolute; a node's own `path` takes precedence), and return the verdict.
 
     `seconds`: for all trials that are repeated for some time; the rest takes a few more. `tell`: gets lines of
@@ -135,12 +135,12 @@ def _clients(party: Participants) -> set[tuple[str, int]]:
     return {(member.boot, member.device) for member in party.members}
 
 
-def _judge(party: Participants, evidence: list[Evidence]) -> Verdict:
+def _judge(party: Participants, evidence: list[Evidence]) -> VolumeVerdict:
     members = party.members
     mounts = tuple(member.mount for member in members)
     one_kernel = bool(members) and len({m.boot for m in members}) == 1 and all(m.one_kernel for m in mounts)
     answer, reason = _answer(party, evidence, mounts, one_kernel)
-    return Verdict(
+    return VolumeVerdict(
         answer,
         reason,
         tuple(evidence),
@@ -196,7 +196,7 @@ def _unsafe(bad: Sequence[Evidence], mounts: Sequence[Mount]) -> str:
     return f"{first.text}{known}; {instead(stale=stale)}"
 
 
-def _kept(party: Participants, verdict: Verdict) -> Verdict:
+def _kept(party: Participants, verdict: VolumeVerdict) -> VolumeVerdict:
     """Store the verdict by the first node that can; an UNSAFE one by all, as they may see different directories."""
     problems: list[str] = []
     for member in party.members:

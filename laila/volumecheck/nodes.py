@@ -1,6 +1,6 @@
 """Links to the nodes of a check: a process that reads and writes lines, or a laila node over peering.
 
-`parse` reads the arguments of `--with`; `Nodes.open` connects to a node. The coordinator uses nodes through NodeLink
+`parse` reads the arguments of `--with`; `NodeLinks.open` connects to a node. The coordinator uses nodes through NodeLink
 only.
 """
 
@@ -290,7 +290,7 @@ def parse(texts: Sequence[str]) -> tuple[ParticipantSpec, ...]:
     return tuple(found)
 
 
-class Nodes(ExitStack):
+class NodeLinks(ExitStack):
     """The links to all nodes of a check, closed together.
 
     Links over peering share one policy and `secret`, which is called only when it is needed.

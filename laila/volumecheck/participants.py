@@ -42,7 +42,7 @@ class NodeFailed(Exception):
         self.gone = isinstance(error, LinkError | DeadlineExceeded)
 
 
-class StepResult(dict[str, Any]):
+class StepAnswer(dict[str, Any]):
     """A node's answer to a step. A missing field raises NodeFailed."""
 
     def __init__(self, name: str, words: Mapping[str, Any]) -> None:
@@ -153,12 +153,12 @@ class Participants:
 
     # ---- requests ----
 
-    def ask(self, member: Participant, do: str, **words: Any) -> StepResult:
+    def ask(self, member: Participant, do: str, **words: Any) -> StepAnswer:
         """Return the answer to one step. Raises NodeFailed."""
         bound = sum(float(words.get(name, 0)) for name in ("wait", "seconds")) + MAX_START
         return self._of(member.link, {"do": do, **words}, self._patience + bound)
 
-    def together(self, steps: Sequence[Request], seconds: float = 0.0) -> list[StepResult]:
+    def together(self, steps: Sequence[Request], seconds: float = 0.0) -> list[StepAnswer]:
         """Return the answers to several steps, sent at the same time. Raises NodeFailed once all have answered.
 
         With `seconds` it is a race: the steps start at one moment on all nodes, and last so long.
@@ -174,9 +174,9 @@ class Participants:
             waiting = [pool.submit(self.ask, member, do, **words) for member, do, words in steps]
         return [future.result() for future in waiting]
 
-    def _of(self, link: NodeLink, step: dict[str, Any], timeout: float) -> StepResult:
+    def _of(self, link: NodeLink, step: dict[str, Any], timeout: float) -> StepAnswer:
         try:
-            return StepResult(link.name, link.ask(step, timeout))
+            return StepAnswer(link.name, link.ask(step, timeout))
         except LailaError as error:
             failure = NodeFailed(link.name, error)
             if failure.gone:

@@ -35,7 +35,7 @@ from ..errors import BadValue
 from . import locking
 from .locking import EXCLUSIVE, FLOCK, HOWS, MODES, refusal, release, take
 from .probe_directory import ProbeDirectory, version_bytes, version_of
-from .verdict import Verdict, keep
+from .verdict import VolumeVerdict, keep
 
 MAX_WAIT = 5.0
 """Maximum seconds that one step may wait or work; a coordinator that wants more asks again."""
@@ -186,7 +186,7 @@ class StepRunner:
         """Store a verdict on the volume at `path`."""
         if not self._may_keep:
             raise BadValue("no verdict is kept over peering; run `laila volume check` on a node itself")
-        return {"at": str(keep(path, Verdict.from_dict(verdict)))}
+        return {"at": str(keep(path, VolumeVerdict.from_dict(verdict)))}
 
     # ---- steps: one file, one lock ----
 

@@ -63,7 +63,7 @@ def shows_stale(evidence: Iterable[Evidence]) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class VolumeVerdict:
     """The result of a check of a volume, or of its kind of file system alone.
 
     `answer`: "SAFE", "UNSAFE" or "UNKNOWN"; `reason`: one sentence, with an alternative; `mount`: the first node's;
@@ -100,12 +100,12 @@ class Verdict:
         return asdict(self)
 
     @classmethod
-    def from_dict(cls, value: object) -> Verdict:
+    def from_dict(cls, value: object) -> VolumeVerdict:
         """Parse the result of `to_dict`. Raises BadValue for anything else."""
         return build(cls, value, "the verdict", others=True, defaults=False)
 
 
-def keep(path: str | os.PathLike[str], verdict: Verdict) -> Path:
+def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
     """Write the verdict to `path`/.laila/volume.json, atomically and durably; return that path. Raises StorageError."""
     fresh = f"{FILE}.{secrets.token_hex(4)}"
     data = json.dumps(verdict.to_dict(), ensure_ascii=False, indent=1).encode("utf-8", "replace")
@@ -125,7 +125,7 @@ def keep(path: str | os.PathLike[str], verdict: Verdict) -> Path:
     return Path(path, LAILA, FILE)
 
 
-def stored(path: str | os.PathLike[str]) -> Verdict | None:
+def stored(path: str | os.PathLike[str]) -> VolumeVerdict | None:
     """Return the verdict of the last check of the volume, if `path` is still on a mount that was checked.
 
     The file is searched at `path` and then upwards to the mount point. Above `path` a file counts only if it belongs to
@@ -134,7 +134,7 @@ def stored(path: str | os.PathLike[str]) -> Verdict | None:
     return _found(path)[0]
 
 
-def assess(path: str | os.PathLike[str]) -> Verdict:
+def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
     """Return the verdict about the volume at `path` without other nodes.
 
     Raises StorageError when its mount is unknown.
@@ -149,15 +149,15 @@ def assess(path: str | os.PathLike[str]) -> Verdict:
             if mount.fstype == "overlay"
             else mount.fstype
         )
-        return Verdict(SAFE, f"{what}: {ONE_KERNEL}", (), mount, at=time.time(), one_kernel=True)
+        return VolumeVerdict(SAFE, f"{what}: {ONE_KERNEL}", (), mount, at=time.time(), one_kernel=True)
     reason = (
         f"{mount.fstype} may lock or not{f' ({why_not})' if why_not else ''}; "
         f"run `laila volume check {os.fspath(path)} --with NODE` from two nodes"
     )
-    return Verdict(UNKNOWN, reason, (), mount, at=time.time())
+    return VolumeVerdict(UNKNOWN, reason, (), mount, at=time.time())
 
 
-def _found(path: str | os.PathLike[str]) -> tuple[Verdict | None, str]:
+def _found(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, str]:
     """Return the stored verdict, or None and the reason why an existing file does not count."""
     mount = mount_of(path)
     start, why_not = Path(path).resolve(), ""
@@ -179,7 +179,7 @@ def _found(path: str | os.PathLike[str]) -> tuple[Verdict | None, str]:
     return None, why_not
 
 
-def _read(place: Path, *, above: bool) -> Verdict:
+def _read(place: Path, *, above: bool) -> VolumeVerdict:
     """Read a verdict. Raises OSError, BadValue or ValueError; FileNotFoundError when there is none."""
     directory = os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -197,4 +197,4 @@ def _read(place: Path, *, above: bool) -> Verdict:
         os.close(directory)
     if len(data) > _MAX_BYTES:
         raise BadValue(f"it has over {_MAX_BYTES} bytes")
-    return Verdict.from_dict(json.loads(data))
+    return VolumeVerdict.from_dict(json.loads(data))

@@ -33,7 +33,7 @@ from laila.stores.agents import summary as summary_module
 from laila.stores.agents.agent import AgentDirectory
 from laila.stores.agents.records import Registration
 from laila.stores.agents.signed_files import FencedHold
-from laila.volumecheck.verdict import UNSAFE, Verdict, assess, keep
+from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, assess, keep
 from tests.agents.conftest import Nodes
 from tests.agents.support import flip, ids, mounts, seed_class, until
 from tests.shared.child import at_once, run
@@ -378,7 +378,7 @@ def test_locks_by_address(make: Make, shared: Path, tmp_path: Path) -> None:
 def test_unsafe_volume(shared: Path, make: Make, tmp_path: Path) -> None:
     """Where locks are known not to exclude, flock on the volume is refused, and what to do instead is said."""
     shared.mkdir()
-    keep(shared, Verdict(UNSAFE, "two held one lock", (), assess(shared).mount))
+    keep(shared, VolumeVerdict(UNSAFE, "two held one lock", (), assess(shared).mount))
     with pytest.raises(UnsafeVolume, match=r"DistributedAgent\(id, path, locks="):
         make("worker-1")
     elsewhere = tmp_path / "locks"

@@ -13,7 +13,7 @@ from volume_nodes import Cluster, cluster
 import laila
 from laila.lab.drivers.base import NodeState
 from laila.lab.topology import NETWORK_KINDS, shared_volume
-from laila.volumecheck.verdict import BAD, SAFE, UNSAFE, Verdict
+from laila.volumecheck.verdict import BAD, SAFE, UNSAFE, VolumeVerdict
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("volumes_image")]
 IMAGE = shared_volume().volumes_image
@@ -48,7 +48,7 @@ def on(*kinds: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("nodes", kinds, indirect=True, scope="module")
 
 
-def bad(verdict: Verdict) -> set[str]:
+def bad(verdict: VolumeVerdict) -> set[str]:
     """The trials that the volume failed."""
     return {line.check for line in verdict.evidence if line.outcome == BAD}
 

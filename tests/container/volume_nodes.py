@@ -21,7 +21,7 @@ from laila.lab.process_id import ProcessId
 from laila.lab.topology import shared_volume
 from laila.volumecheck import check
 from laila.volumecheck.nodes import PROBE, NodeLink, failure
-from laila.volumecheck.verdict import Verdict
+from laila.volumecheck.verdict import VolumeVerdict
 
 VOLUME = "shared"
 START = 90.0
@@ -93,7 +93,7 @@ class Cluster:
     def shell(self, name: str, command: str, timeout: float = 60) -> Output:
         return self.driver.exec(name, ["sh", "-c", command], timeout=timeout)
 
-    def check(self, seconds: float, names: Sequence[str] = ()) -> Verdict:
+    def check(self, seconds: float, names: Sequence[str] = ()) -> VolumeVerdict:
         """`laila volume check`, by agents beside these nodes."""
         with ExitStack() as links:
             nodes = [links.enter_context(DriverNode(self.driver, name)) for name in names or self.names]

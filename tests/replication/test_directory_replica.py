@@ -31,7 +31,7 @@ from laila.stores.replicated.replica import RESTORED, Replica, ReplicaIdentity
 from laila.stores.replicated.version_file import CHUNK, VersionFile
 from laila.stores.replicated.versions import Suspect
 from laila.stores.shared.store_directory import Fingerprint
-from laila.volumecheck.verdict import UNSAFE, Verdict, keep
+from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, keep
 from tests.replication.replica_conformance import ReplicaConformance, found, held
 from tests.replication.versions import (
     ANOTHER,
@@ -420,7 +420,7 @@ def test_damaged_records_are_told(replica, path, author, again) -> None:
 
 def test_an_unsafe_volume_is_refused(path, again) -> None:
     path.mkdir()
-    keep(path, Verdict(UNSAFE, "both nodes held the lock at once", (), mount_of(path), ("a", "b")))
+    keep(path, VolumeVerdict(UNSAFE, "both nodes held the lock at once", (), mount_of(path), ("a", "b")))
     with pytest.raises(UnsafeVolume, match="both nodes held the lock at once"):
         again().stamp()
 

@@ -10,7 +10,7 @@ import pytest
 from laila.common.mounts import mount_of
 from laila.errors import LockUnavailable, StorageError, UnsafeVolume
 from laila.stores.shared import SharedArtifactStore, store_directory
-from laila.volumecheck.verdict import BAD, SAFE, UNKNOWN, UNSAFE, Evidence, Verdict, keep
+from laila.volumecheck.verdict import BAD, SAFE, UNKNOWN, UNSAFE, Evidence, VolumeVerdict, keep
 from tests.shared.child import run
 from tests.shared.mounts import mounted
 
@@ -18,7 +18,10 @@ from tests.shared.mounts import mounted
 def judge(shared: Path, answer: str, failed: str = "flock") -> None:
     shared.mkdir(exist_ok=True)
     evidence = (Evidence(failed, BAD, "seen"),) if answer == UNSAFE else ()
-    keep(shared, Verdict(answer, "both nodes held the lock at once", evidence, mount_of(shared), ("a", "b")))
+    keep(
+        shared,
+        VolumeVerdict(answer, "both nodes held the lock at once", evidence, mount_of(shared), ("a", "b")),
+    )
 
 
 def test_a_volume_that_is_known_unsafe_is_refused(shared: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from laila.common.mounts import Mount, mount_of
 from laila.volumecheck.check import culprit, dead_machine, instead
-from laila.volumecheck.verdict import BAD, Evidence, Verdict
+from laila.volumecheck.verdict import BAD, Evidence, VolumeVerdict
 
 LOCAL = Mount("ext4", "/dev/vda", (), "254:0")
 LOCKS = [
@@ -66,7 +66,7 @@ def test_what_no_check_can_try_is_said() -> None:
 def test_lost_counts_under_locks_that_exclude_are_stale_reads(tmp_path: Path) -> None:
     def stale(*checks: str) -> bool:
         evidence = tuple(Evidence(check, BAD, "seen") for check in checks)
-        return Verdict("UNSAFE", "", evidence, mount_of(tmp_path)).stale
+        return VolumeVerdict("UNSAFE", "", evidence, mount_of(tmp_path)).stale
 
     assert stale("flock counter")
     assert not stale("flock", "flock counter")

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadValue
-from laila.volumecheck import trials
+from laila.volumecheck import volume_trials
 from laila.volumecheck.check import run
 from laila.volumecheck.nodes import LOCAL, AgentNode, NodeLink
-from laila.volumecheck.verdict import Verdict, stored
+from laila.volumecheck.verdict import VolumeVerdict, stored
 
 pytestmark = pytest.mark.real
 
@@ -32,7 +32,7 @@ def agents(*paths: Path | None, argv: Sequence[str] = LOCAL) -> list[NodeLink]:
     ]
 
 
-def checked(path: Path, links: Sequence[NodeLink], **options: object) -> Verdict:
+def checked(path: Path, links: Sequence[NodeLink], **options: object) -> VolumeVerdict:
     try:
         for link in links:
             link.ask({"do": "time"}, 120)  # that it starts is not what is bounded here
@@ -42,7 +42,7 @@ def checked(path: Path, links: Sequence[NodeLink], **options: object) -> Verdict
             link.close()
 
 
-def outcomes(verdict: Verdict) -> dict[str, str]:
+def outcomes(verdict: VolumeVerdict) -> dict[str, str]:
     """The worst outcome of each check."""
     order = ("ok", "note", "unknown", "bad")
     found: dict[str, str] = {}
@@ -145,8 +145,8 @@ MUTANTS = {
 @pytest.mark.parametrize("how", MUTANTS)
 def test_a_broken_volume_is_unsafe(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each way of being broken is caught, by the checks that are about it, and named in the reason."""
-    monkeypatch.setattr(trials, "INHERIT", 0.3)
-    monkeypatch.setattr(trials, "MAX_WAIT", 0.3)
+    monkeypatch.setattr(volume_trials, "INHERIT", 0.3)
+    monkeypatch.setattr(volume_trials, "MAX_WAIT", 0.3)
     caught, words = MUTANTS[how]
     verdict = checked(tmp_path, agents(None, None, argv=(sys.executable, str(BROKEN), how)))
     assert verdict.answer == "UNSAFE", str(verdict)

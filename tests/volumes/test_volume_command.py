@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from laila.common.mounts import mount_of
-from laila.volumecheck.verdict import Verdict, stored
+from laila.volumecheck.verdict import VolumeVerdict, stored
 
 pytestmark = pytest.mark.real
 
@@ -29,7 +29,7 @@ def test_check_says_safe_and_show_remembers(tmp_path: Path) -> None:
     assert "all nodes lock, count and unlock" in checked.stderr
     shown = laila("show", str(tmp_path / "store"), "--json")
     assert shown.returncode == 0
-    assert Verdict.from_dict(json.loads(shown.stdout)) == stored(tmp_path)
+    assert VolumeVerdict.from_dict(json.loads(shown.stdout)) == stored(tmp_path)
     assert laila("show", str(tmp_path)).stdout == checked.stdout
 
 

@@ -19,7 +19,7 @@ from laila.errors import (
     RemoteError,
     StorageError,
 )
-from laila.volumecheck.nodes import LOCAL, PROBE, AgentNode, Nodes, ParticipantSpec, parse
+from laila.volumecheck.nodes import LOCAL, PROBE, AgentNode, NodeLinks, ParticipantSpec, parse
 
 pytestmark = pytest.mark.real
 
@@ -58,12 +58,12 @@ def test_what_is_no_node_is_refused(text: str) -> None:
 
 
 def test_a_peer_needs_the_secret() -> None:
-    with Nodes() as nodes, pytest.raises(BadConfig, match="give --secret-file"):
+    with NodeLinks() as nodes, pytest.raises(BadConfig, match="give --secret-file"):
         nodes.open(ParticipantSpec.parse("127.0.0.1:1"))
 
 
 def test_one_node_named_twice_is_told_apart() -> None:
-    with Nodes() as nodes:
+    with NodeLinks() as nodes:
         assert [nodes.open(spec).name for spec in parse(["local,local=/x"])] == ["local", "local #2"]
 
 

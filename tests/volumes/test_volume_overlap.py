@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from laila.volumecheck.trials import CONTENDED, HeldSpan, judged, lost, overlaps
 from laila.volumecheck.verdict import BAD
+from laila.volumecheck.volume_trials import CONTENDED, HeldSpan, judged, lost, overlaps
 
 
 def hold(node: str, entered: float, left: float, number: int = 0, slack: float = 0.0) -> HeldSpan:

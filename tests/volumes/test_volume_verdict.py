@@ -12,14 +12,14 @@ import pytest
 
 from laila.common.mounts import Mount, mount_of
 from laila.errors import BadValue, StorageError
-from laila.volumecheck.verdict import Evidence, Verdict, assess, keep, stored
+from laila.volumecheck.verdict import Evidence, VolumeVerdict, assess, keep, stored
 
 EVIDENCE = (Evidence("flock", "bad", "both held it \N{SNOWMAN}", {"times": 3, "share": 0.5, "who": "n2"}),)
 
 
-def verdict(path: Path, answer: str = "UNSAFE") -> Verdict:
+def verdict(path: Path, answer: str = "UNSAFE") -> VolumeVerdict:
     mount = mount_of(path)
-    return Verdict(answer, "as tried", EVIDENCE, mount, ("n1", "n2"), 1000.5, False, (mount,))
+    return VolumeVerdict(answer, "as tried", EVIDENCE, mount, ("n1", "n2"), 1000.5, False, (mount,))
 
 
 def test_it_comes_back_as_it_was_kept(tmp_path: Path) -> None:
@@ -104,14 +104,14 @@ def test_a_damaged_file_is_no_verdict(content: bytes, tmp_path: Path) -> None:
 def test_every_field_is_checked(tmp_path: Path) -> None:
     """A field that is missing or of another kind makes it no verdict."""
     good = verdict(tmp_path).to_dict()
-    assert Verdict.from_dict(json.loads(json.dumps(good))) == verdict(tmp_path)
+    assert VolumeVerdict.from_dict(json.loads(json.dumps(good))) == verdict(tmp_path)
     for name in good:
         for wrong in ({key: value for key, value in good.items() if key != name}, {**good, name: object()}):
             with pytest.raises(BadValue):
-                Verdict.from_dict(wrong)
+                VolumeVerdict.from_dict(wrong)
     for name in good["evidence"][0]:
         with pytest.raises(BadValue, match="Evidence"):
-            Verdict.from_dict({**good, "evidence": [{**good["evidence"][0], name: 1}]})
+            VolumeVerdict.from_dict({**good, "evidence": [{**good["evidence"][0], name: 1}]})
 
 
 def test_links_are_not_followed(tmp_path: Path) -> None:
@@ -160,4 +160,4 @@ def test_what_cannot_be_written_says_why(tmp_path: Path) -> None:
 
 def test_there_are_three_answers(tmp_path: Path) -> None:
     with pytest.raises(BadValue, match="SAFE, UNSAFE, UNKNOWN"):
-        Verdict("PROBABLY", "", (), mount_of(tmp_path))
+        VolumeVerdict("PROBABLY", "", (), mount_of(tmp_path))

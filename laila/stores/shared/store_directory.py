@@ -31,7 +31,7 @@ from ...common.name_rules import check_name, is_name
 from ...errors import StorageError, UnsafeVolume
 
 if TYPE_CHECKING:
-    from ...volumecheck.verdict import Verdict
+    from ...volumecheck.verdict import VolumeVerdict
 
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
@@ -194,7 +194,7 @@ class UnprobedVolume(UserWarning):
 
 def admit(
     path: Path, *, serviced: bool = False, example: str = 'SharedArtifactStore(path, locks="redis://HOST")'
-) -> Verdict:
+) -> VolumeVerdict:
     """The verdict on the volume of a store that locks there with flock, or, if `serviced`, with a lock service.
 
     Raises UnsafeVolume when locks are known not to exclude, unless `serviced`, and when nodes are known to read stale
