@@ -70,7 +70,7 @@ class AgentDirectory:
 
         >>> import tempfile
         >>> from laila.artifacts import TrustSet
-        >>> Directory(tempfile.mkdtemp(), TrustSet()).agents()
+        >>> AgentDirectory(tempfile.mkdtemp(), TrustSet()).agents()
         []
 
     Raises: ArtifactNotFound when there is no such directory (with `make` it is made), StorageError.
