@@ -298,9 +298,9 @@ class Session:
         most = self._rules()[1]
         if length > most:
             raise ProtocolError(
-                f"the other side announced a {Kind(kind).name} frame of {length} bytes; at most {most} are allowed"
+                f"the other side announced a {FrameKind(kind).name} frame of {length} bytes; at most {most} are allowed"
             )
-        raise ProtocolError(f"the other side sent {Kind(kind).name} in phase {self.phase.value}")
+        raise ProtocolError(f"the other side sent {FrameKind(kind).name} in phase {self.phase.value}")
 
     def _start_chunk(
         self, kind: int, request_id: int, length: int, start: int, end: int, events: list[Event]
