@@ -174,7 +174,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"do": "hammer", "how": "flock", "lock": "l", "file": "f", "seconds": True}, "a number from 0 to 5"),
     ({"do": "look", "file": "f", "seconds": 1, "start": 1e12}, "`start` is a time"),
     ({"do": "look", "file": "f", "seconds": 1, "start": float("nan")}, "`start` is a time"),
-    ({"do": "keep", "path": "/nowhere", "verdict": {}}, "Verdict needs answer"),
+    ({"do": "keep", "path": "/nowhere", "verdict": {}}, "VolumeVerdict needs answer"),
     *(
         ({"do": "write", "file": name, "text": ""}, "is no name for a file")
         for name in ("../x", "/etc/x", "a/b", "..", ".", "", ".hidden", "a\0b", "x" * 65, "é")
