@@ -15,14 +15,15 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from laila.common.deprecation import warn_renamed
 from laila.errors import BadConfig
 
-from .base import Capabilities, Hold, Holder, Lock, LockService
+from .base import Hold, Holder, Lock, LockCapabilities, LockService
 
 if TYPE_CHECKING:
     from .flock import FlockService
 
-__all__ = ["Capabilities", "FlockService", "Hold", "Holder", "Lock", "LockService", "connect"]
+__all__ = ["FlockService", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "connect"]
 
 
 def connect(url: str, **options: Any) -> LockService:
@@ -71,4 +72,7 @@ def __getattr__(name: str) -> Any:
         from .flock import FlockService
 
         return FlockService
+    if name == "Capabilities":
+        warn_renamed("laila.locks.Capabilities", "LockCapabilities")
+        return LockCapabilities
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

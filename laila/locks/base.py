@@ -28,11 +28,11 @@ from laila.errors import BadValue, LockError, LockLost, LockReentered, LockTimeo
 
 from .callers import Deadline, Holder, current_owner, in_thread, node_name, plain, shares_thread
 
-__all__ = ["Capabilities", "Deadline", "Hold", "Holder", "Lock", "LockService", "node_name", "plain"]
+__all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name", "plain"]
 
 
 @dataclass(frozen=True, slots=True)
-class Capabilities:
+class LockCapabilities:
     """The guarantees of a kind of lock service."""
 
     leased: bool
@@ -329,7 +329,7 @@ class LockService(ABC):
 
     kind: ClassVar[str]
     """Short name of the backend, such as "flock", for addresses and messages."""
-    capabilities: ClassVar[Capabilities]
+    capabilities: ClassVar[LockCapabilities]
 
     def __init__(self, node: str = "") -> None:
         self.node = node_name(node)

@@ -40,7 +40,7 @@ PAUSE = 0.05
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Session:
+class EtcdSession:
     """A lease at the server, for all keys of a service, and how long it is certainly valid."""
 
     gateway: EtcdGateway
@@ -93,7 +93,7 @@ class EtcdHold(LeasedHold):
         token = self._join(session, queue)
         return self._turn() if token is None and self.queued else token
 
-    def _join(self, session: Session, queue: bool) -> int | None:
+    def _join(self, session: EtcdSession, queue: bool) -> int | None:
         """Return the token if the lock is free; else, with `queue`, put the key into the queue. One round trip."""
         put = {"request_put": {**self._record(self.key), "lease": session.lease}}
         # Without `queue` too: an earlier attempt of this request may have run, and its answer may have been lost.
@@ -191,7 +191,7 @@ class EtcdService(LeasedLockService):
         self.server = self._address.server()
 
     def _after_fork(self) -> None:
-        self._session: Session | None = None
+        self._session: EtcdSession | None = None
         self._opening = threading.Lock()
         self.gateway = EtcdGateway(self._address)
         super()._after_fork()
@@ -201,7 +201,7 @@ class EtcdService(LeasedLockService):
         session = self._session
         return session.term.ttl if session is not None else self.settings.ttl
 
-    def session(self) -> Session:
+    def session(self) -> EtcdSession:
         """Return a lease with enough time left: the present one, or a new one."""
         with self._opening:
             session = self._session
@@ -210,7 +210,7 @@ class EtcdService(LeasedLockService):
             if session is None or session.term.left <= 0:
                 sent = now()
                 lease, ttl = self.gateway.grant(self.settings.timeout, math.ceil(self.settings.ttl))
-                self._session = session = Session(self.gateway, lease, Lease(sent, ttl))
+                self._session = session = EtcdSession(self.gateway, lease, Lease(sent, ttl))
             return session
 
     def renews(self, term: Lease) -> bool:
@@ -227,7 +227,7 @@ class EtcdService(LeasedLockService):
         else:
             self._give_up(session, "its lease was not renewed in time, or the server ended it")
 
-    def _give_up(self, session: Session, why: str) -> None:
+    def _give_up(self, session: EtcdSession, why: str) -> None:
         """End the lease, with all its holds and waiters."""
         session.term.broken(why)
         with self._mutex:

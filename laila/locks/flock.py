@@ -31,10 +31,10 @@ from laila.common.durable_files import make_directory
 from laila.common.mounts import remember, require_mounted
 from laila.errors import LockUnavailable, StorageError
 
-from .base import Capabilities, Hold, Holder, Lock, LockService
+from .base import Hold, Holder, Lock, LockCapabilities, LockService
 from .callers import Deadline
 from .lock_file_state import LockFileState
-from .lockfile import Directory, LockFile
+from .lockfile import LockDirectory, LockFile
 
 _KEPT_NAMES = 128
 """Names whose files stay open between acquisitions, per service."""
@@ -62,11 +62,11 @@ class FlockService(LockService):
     """
 
     kind: ClassVar[str] = "flock"
-    capabilities: ClassVar[Capabilities] = Capabilities(leased=False, survives_holder_pause=True)
+    capabilities: ClassVar[LockCapabilities] = LockCapabilities(leased=False, survives_holder_pause=True)
 
     def __init__(self, directory: str | os.PathLike[str], *, node: str = "", create: bool = True) -> None:
         self.directory = Path(directory).absolute()
-        self._directory = Directory(self.directory)
+        self._directory = LockDirectory(self.directory)
         self._mutex = threading.Lock()
         self._places: weakref.WeakValueDictionary[str, LockFileState] = weakref.WeakValueDictionary()
         self._kept: collections.OrderedDict[str, LockFileState] = collections.OrderedDict()

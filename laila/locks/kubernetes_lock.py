@@ -25,7 +25,7 @@ from collections import OrderedDict
 from .base import Deadline, Holder, Lock
 from .callers import told
 from .kubernetes_gateway import KubernetesAddress, KubernetesGateway
-from .kubernetes_queue import QueueEntry, State
+from .kubernetes_queue import QueueEntry, QueueState
 from .lease_cache import LeaseCache
 from .served import LeasedHold, LeasedLockService, now
 
@@ -48,7 +48,7 @@ class KubernetesHold(LeasedHold):
         self._last = 0
         self._sent: dict[int, float] = {}
         self._serial = 0
-        self._state: State | None = None  # None: nothing was asked, or the last answer did not arrive
+        self._state: QueueState | None = None  # None: nothing was asked, or the last answer did not arrive
 
     def beat(self) -> int:
         """Return a new beat, for a message that is sent after this call."""
@@ -57,7 +57,7 @@ class KubernetesHold(LeasedHold):
             self._sent[self._last] = now()
             return self._last
 
-    def saw(self, state: State, version: int) -> None:
+    def saw(self, state: QueueState, version: int) -> None:
         """Renew the lease from the time when the beat in the object was sent."""
         mine = state.find(self.who)
         if mine is None:
@@ -73,7 +73,7 @@ class KubernetesHold(LeasedHold):
         """Do what the state allows: join the queue, take the turn, remove dead entries."""
         view = self.view
 
-        def wish(state: State, version: int) -> State | None:
+        def wish(state: QueueState, version: int) -> QueueState | None:
             living = state.without(view.dead(state, but=self.who))
             turn = not living.ahead(self.who, self.shared)
             mine = living.find(self.who)
@@ -106,7 +106,7 @@ class KubernetesHold(LeasedHold):
     def doze(self, wait: Deadline) -> None:
         """Wait until the object has changed, or an entry before this one may be dead."""
         view, service = self.view, self.service
-        longest = max(0.01, view.until_death(self._state or State(), self.who, self.shared) + 0.01)
+        longest = max(0.01, view.until_death(self._state or QueueState(), self.who, self.shared) + 0.01)
         seconds = min(service.slice, longest, wait.left(service.slice))
         view.wait(self._serial, seconds, service.settings.timeout)
 
@@ -120,7 +120,7 @@ class KubernetesHold(LeasedHold):
     def remove(self, timeout: float) -> None:
         written = self._state is not None
 
-        def wish(state: State, version: int) -> State | None:
+        def wish(state: QueueState, version: int) -> QueueState | None:
             nonlocal written
             if written and state.find(self.who) is None:
                 return None
@@ -190,7 +190,7 @@ class KubernetesService(LeasedLockService):
     def _renew_in(self, view: LeaseCache, mine: dict[str, KubernetesHold], timeout: float) -> None:
         held = [each for each in mine.values() if each.held]
 
-        def wish(state: State, version: int) -> State | None:
+        def wish(state: QueueState, version: int) -> QueueState | None:
             beats = {who: each.beat() for who, each in mine.items() if state.find(who)}
             return state.without(view.dead(state) - mine.keys()).beaten(beats) if beats else None
 

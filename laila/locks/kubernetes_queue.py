@@ -78,7 +78,7 @@ class QueueEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class QueueState:
     """A queue at one moment. Its methods return a changed copy."""
 
     writes: int = 0
@@ -88,7 +88,7 @@ class State:
     queue: tuple[QueueEntry, ...] = ()
 
     @classmethod
-    def of(cls, text: str) -> State:
+    def of(cls, text: str) -> QueueState:
         """Parse the annotation. Raises ValueError, KeyError or TypeError for an invalid one."""
         found = json.loads(text)
         return cls(
@@ -130,20 +130,20 @@ class State:
         """Return the shared holders."""
         return tuple(each for each in self.queue if each.shared and not self.ahead(each.who, True))
 
-    def joined(self, member: QueueEntry) -> State:
+    def joined(self, member: QueueEntry) -> QueueState:
         return dataclasses.replace(self, queue=(*self.queue, member))
 
-    def without(self, whos: Collection[str]) -> State:
+    def without(self, whos: Collection[str]) -> QueueState:
         if not whos:
             return self
         return dataclasses.replace(self, queue=tuple(each for each in self.queue if each.who not in whos))
 
-    def beaten(self, beats: Mapping[str, int]) -> State:
+    def beaten(self, beats: Mapping[str, int]) -> QueueState:
         """Return a copy with the new beats of those members."""
         queue = tuple(dataclasses.replace(each, beat=beats.get(each.who, each.beat)) for each in self.queue)
         return dataclasses.replace(self, queue=queue)
 
-    def sealed(self, who: str, version: int, beat: int, since: float) -> State:
+    def sealed(self, who: str, version: int, beat: int, since: float) -> QueueState:
         """Return a copy in which that writer holds the lock.
 
         Its token is above all earlier ones, also if `version` is not.
@@ -172,13 +172,13 @@ def fresh(namespace: str, name: str, full: str) -> dict[str, Any]:
             "name": name,
             "namespace": namespace,
             "labels": dict(LABELS),
-            "annotations": {NAME: full, QUEUE: State().text()},
+            "annotations": {NAME: full, QUEUE: QueueState().text()},
         },
         "spec": {"leaseTransitions": 0},
     }
 
 
-def state_of(lease: Mapping[str, Any], full: str) -> State:
+def state_of(lease: Mapping[str, Any], full: str) -> QueueState:
     """Return the queue in a Lease. Raises ValueError with a readable clause when the Lease is not of this lock."""
     notes = lease["metadata"].get("annotations") or {}
     if notes.get(NAME) != full:
@@ -186,7 +186,7 @@ def state_of(lease: Mapping[str, Any], full: str) -> State:
             f"it is not laila's Lease of {full!r}: its annotation {NAME} says {notes.get(NAME)!r}"
         )
     try:
-        return State.of(notes[QUEUE])
+        return QueueState.of(notes[QUEUE])
     except (ValueError, KeyError, TypeError, AttributeError):
         raise ValueError(
             f"its annotation {QUEUE} was changed by another program, and cannot be read"
@@ -201,7 +201,7 @@ def version_of(lease: Mapping[str, Any]) -> int:
     return int(text)
 
 
-def written(lease: Mapping[str, Any], old: State, new: State, at: float) -> dict[str, Any]:
+def written(lease: Mapping[str, Any], old: QueueState, new: QueueState, at: float) -> dict[str, Any]:
     """Return the changed object; `at` in seconds since the epoch. Raises ValueError when the queue is too long."""
     text = dataclasses.replace(new, writes=old.writes + 1).text()
     if len(text.encode()) > MAX_BYTES:

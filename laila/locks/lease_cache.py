@@ -20,7 +20,7 @@ from typing import Any
 from laila.errors import LockUnavailable
 
 from .kubernetes_gateway import Expired, KubernetesGateway
-from .kubernetes_queue import QueueEntry, State, fresh, object_name, state_of, version_of, written
+from .kubernetes_queue import QueueEntry, QueueState, fresh, object_name, state_of, version_of, written
 from .served import now
 
 WATCH = 20
@@ -29,7 +29,7 @@ POLL, BLIND = 5.0, 0.5
 CALM = 0.02
 """Maximum seconds before the next try after a lost race; it doubles each time, up to sixteen times that."""
 
-Wish = Callable[[State, int], State | None]
+Wish = Callable[[QueueState, int], QueueState | None]
 """Returns the state that a caller wants, given the present state and its resourceVersion; None for no change."""
 
 
@@ -42,7 +42,7 @@ class LeaseCache:
         self.changed = threading.Condition()
         self.serial = 0
         """Rises with every change that was seen."""
-        self.state = State()
+        self.state = QueueState()
         self.version = 0
         self._gateway = gateway
         self._lease: dict[str, Any] | None = None
@@ -56,7 +56,7 @@ class LeaseCache:
 
     # --- reading and changing
 
-    def look(self, timeout: float) -> State:
+    def look(self, timeout: float) -> QueueState:
         """Read the state from the server. Raises LockUnavailable, as the methods below do."""
         before = self.serial
         lease = self._gateway.get(timeout, self.name)
@@ -64,7 +64,7 @@ class LeaseCache:
 
     def change(
         self, timeout: float, wish: Wish, *, trusting: bool = False, create: bool = True
-    ) -> tuple[State, int]:
+    ) -> tuple[QueueState, int]:
         """Apply a wish; return the resulting state and its version. `create`: create a missing object.
 
         With `trusting`, a wish that changes nothing is checked against the cached state only. A write may have been
@@ -97,8 +97,8 @@ class LeaseCache:
                 current = True
 
     def _write(
-        self, lease: dict[str, Any], old: State, new: State, timeout: float
-    ) -> tuple[State, int] | None:
+        self, lease: dict[str, Any], old: QueueState, new: QueueState, timeout: float
+    ) -> tuple[QueueState, int] | None:
         try:
             body = written(lease, old, new, time.time())
         except ValueError as error:
@@ -127,14 +127,14 @@ class LeaseCache:
             if got:
                 self._turn.release()
 
-    def _present(self) -> tuple[dict[str, Any] | None, State, int]:
+    def _present(self) -> tuple[dict[str, Any] | None, QueueState, int]:
         with self.changed:
             return self._lease, self.state, self.version
 
-    def _saw(self, lease: dict[str, Any] | None, *, unless: int | None = None) -> State:
+    def _saw(self, lease: dict[str, Any] | None, *, unless: int | None = None) -> QueueState:
         """Store the object as it is now; return its state. An older one is stored only if the serial is `unless`."""
         try:
-            state = State() if lease is None else state_of(lease, self.full)
+            state = QueueState() if lease is None else state_of(lease, self.full)
             version = self.version if lease is None else version_of(lease)
         except (ValueError, KeyError, TypeError) as error:
             raise self._gateway.failed(
@@ -159,11 +159,11 @@ class LeaseCache:
 
     # --- dead members
 
-    def dead(self, state: State, *, but: str = "") -> frozenset[str]:
+    def dead(self, state: QueueState, *, but: str = "") -> frozenset[str]:
         """Return the members whose beat has not changed for their whole lease, except `but`."""
         return frozenset(each.who for each in state.queue if each.who != but and self._left(each) <= 0)
 
-    def until_death(self, state: State, who: str, shared: bool) -> float:
+    def until_death(self, state: QueueState, who: str, shared: bool) -> float:
         """Return the seconds until the first member that blocks `who` may count as dead."""
         return min((self._left(each) for each in state.ahead(who, shared)), default=0.0)
 

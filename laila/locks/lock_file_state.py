@@ -27,7 +27,7 @@ from laila.errors import LockUnavailable
 from .callers import Deadline, Holder, host_name, told
 from .lockfile import (
     RECORD_SIZE,
-    Directory,
+    LockDirectory,
     LockFile,
     holder_in,
     record_template,
@@ -76,7 +76,7 @@ _KEPT = 4  # idle descriptors of one name; more are open only while more threads
 class LockFileState:
     """A lock file and its gate file. Thread-safe; the lock itself guards the tokens."""
 
-    def __init__(self, name: str, path: str, gate: str, directory: Directory, node: str) -> None:
+    def __init__(self, name: str, path: str, gate: str, directory: LockDirectory, node: str) -> None:
         self.name = name
         self.closed = False
         self._directory = directory

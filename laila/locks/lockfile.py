@@ -211,7 +211,7 @@ def _quoted(text: str) -> str:
     return quoted
 
 
-class Directory:
+class LockDirectory:
     """The directory of lock files: notices that its volume is not mounted any more."""
 
     __slots__ = ("_identity", "_point", "path")

@@ -36,7 +36,7 @@ from ..common.postgres_session import (
     keepalives,
 )
 from ..common.server_address import client_library
-from .base import Capabilities, Deadline, Hold, Holder, Lock
+from .base import Deadline, Hold, Holder, Lock, LockCapabilities
 from .callers import told
 from .served import LockServer, ServedLockService
 
@@ -89,7 +89,7 @@ class PostgresService(ServedLockService):
     """
 
     kind = "postgresql"
-    capabilities = Capabilities(leased=False, survives_holder_pause=True)
+    capabilities = LockCapabilities(leased=False, survives_holder_pause=True)
     slice = SLICE
 
     def _configure(self, address: str) -> None:

@@ -26,7 +26,7 @@ from typing import Any, ClassVar, Protocol, Self
 from laila.common.server_address import ServerAddress, split
 from laila.errors import BadConfig, LockUnavailable
 
-from .base import Capabilities, Deadline, Hold, Lock, LockService
+from .base import Deadline, Hold, Lock, LockCapabilities, LockService
 
 MAX_PREFIX = 200
 
@@ -313,7 +313,7 @@ class LeasedLockService(ServedLockService):
     Waiters are served in order of arrival, readers together. A waiter's place ends with its lease.
     """
 
-    capabilities = Capabilities(leased=True, survives_holder_pause=False)
+    capabilities = LockCapabilities(leased=True, survives_holder_pause=False)
     slice = 0.5
 
     holds: ClassVar[Callable[..., LeasedHold]]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from laila.pools.base import Capabilities, Pool
+from laila.common.deprecation import warn_renamed
+from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.memory import DefaultPool, MemoryPool
 
 if TYPE_CHECKING:
@@ -15,11 +16,11 @@ if TYPE_CHECKING:
     from laila.pools.sqlite import SqlitePool
 
 __all__ = [
-    "Capabilities",
     "DefaultPool",
     "FilesystemPool",
     "MemoryPool",
     "Pool",
+    "PoolCapabilities",
     "PostgresPool",
     "RedisPool",
     "S3Pool",
@@ -27,7 +28,10 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> type[Pool]:
+def __getattr__(name: str) -> type[Pool | PoolCapabilities]:
+    if name == "Capabilities":
+        warn_renamed("laila.pools.Capabilities", "PoolCapabilities")
+        return PoolCapabilities
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module

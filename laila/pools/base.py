@@ -35,7 +35,7 @@ _linking = threading.Lock()  # one for all pools: the check for a cycle and the 
 
 
 @dataclass(frozen=True, slots=True)
-class Capabilities:
+class PoolCapabilities:
     """The guarantees of a kind of pool."""
 
     durable: bool
@@ -69,7 +69,7 @@ class Pool(ABC):
     records unchanged. Thread-safe. Use it as a context manager or call `close()`.
     """
 
-    capabilities: ClassVar[Capabilities]
+    capabilities: ClassVar[PoolCapabilities]
     kind: ClassVar[str]
     """Short name of the store, such as "memory", for configuration and status pages."""
 

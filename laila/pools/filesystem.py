@@ -46,7 +46,7 @@ from laila.common.durable_files import (
 )
 from laila.common.mounts import Disk, remember, require_mounted
 from laila.errors import StorageError
-from laila.pools.base import Capabilities, StoredPool
+from laila.pools.base import PoolCapabilities, StoredPool
 from laila.pools.record_format import HASHED_SUFFIX, RECORD_SUFFIX, content, file_name, key_of, pack, unpack
 
 _GROUP = 128  # files of a batch that are open at once
@@ -69,7 +69,7 @@ class FilesystemPool(StoredPool):
     `count`, `keys` and `nbytes` (here: the sizes of the files) list the whole directory.
     """
 
-    capabilities: ClassVar[Capabilities] = Capabilities(durable=True, blocking=True, shared=True)
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "filesystem"
 
     def __init__(self, path: str | os.PathLike[str]) -> None:

@@ -17,7 +17,7 @@ from typing import ClassVar
 from laila.codec import Encoded
 from laila.common.buffers import readonly, same
 from laila.errors import LimitExceeded
-from laila.pools.base import Capabilities, Pool, check_key
+from laila.pools.base import Pool, PoolCapabilities, check_key
 
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
 
@@ -41,7 +41,7 @@ class MemoryPool(Pool):
     nothing; entries are never evicted.
     """
 
-    capabilities: ClassVar[Capabilities] = Capabilities(durable=False, blocking=False, shared=False)
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=False, shared=False)
     kind: ClassVar[str] = "memory"
 
     def __init__(self, *, max_entries: int | None = None, max_bytes: int | None = None) -> None:

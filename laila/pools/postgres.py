@@ -23,7 +23,7 @@ from laila.codec import Encoded
 from laila.common import buffers
 from laila.common.postgres_session import Failed, PostgresAddress, PostgresSession, PostgresSessions
 from laila.errors import Corrupt
-from laila.pools.base import Capabilities
+from laila.pools.base import PoolCapabilities
 from laila.pools.record_format import pack, unpack
 from laila.pools.server import PoolServer, ServerPool, system_reason
 
@@ -92,7 +92,7 @@ class PostgresPool(ServerPool):
     Raises BadConfig for an address that cannot be used, and when psycopg is not installed.
     """
 
-    capabilities: ClassVar[Capabilities] = Capabilities(durable=True, blocking=True, shared=True)
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "postgres"
     client: ClassVar[str] = "psycopg"
 

@@ -18,7 +18,7 @@ from laila.codec import Buffer, Encoded
 from laila.common import buffers
 from laila.common.server_address import redis_client, redis_server
 from laila.errors import LimitExceeded, StorageError
-from laila.pools.base import Capabilities
+from laila.pools.base import PoolCapabilities
 from laila.pools.record_format import pack, unpack
 from laila.pools.server import PoolServer, ServerPool, system_reason
 
@@ -55,7 +55,7 @@ class RedisPool(ServerPool):
     Raises BadConfig for an address that cannot be used, and when redis-py is not installed.
     """
 
-    capabilities: ClassVar[Capabilities] = Capabilities(durable=False, blocking=True, shared=True)
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
     kind: ClassVar[str] = "redis"
     client: ClassVar[str] = "redis"
 

@@ -27,7 +27,7 @@ from urllib.parse import unquote, urlsplit
 from laila.codec import Encoded
 from laila.common import buffers
 from laila.errors import BadConfig, Corrupt, StorageError
-from laila.pools.base import MAX_KEY_BYTES, Capabilities
+from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities
 from laila.pools.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,
@@ -92,7 +92,7 @@ class S3Pool(ServerPool):
     Raises BadConfig for an address that cannot be used, and when boto3 is not installed.
     """
 
-    capabilities: ClassVar[Capabilities] = Capabilities(durable=True, blocking=True, shared=True)
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "s3"
     client: ClassVar[str] = "boto3"
     options: ClassVar[tuple[str, ...]] = ("pool", "timeout", "endpoint", "region", "profile")

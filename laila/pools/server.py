@@ -1,4 +1,4 @@
-"""What pools in a server share: the address, the settings, and the errors of the client library.
+"""The base of pools in a server: the address, the settings, and the errors of the client library.
 
 Connections are opened when they are needed. So a node also starts while its server is down, and reports that on use.
 """

@@ -21,7 +21,7 @@ from typing import ClassVar, TypeVar
 from laila.codec import Encoded
 from laila.common import buffers
 from laila.errors import Corrupt
-from laila.pools.base import Capabilities, StoredPool
+from laila.pools.base import PoolCapabilities, StoredPool
 from laila.pools.record_format import chunks
 from laila.pools.sqlite_database import Database
 
@@ -48,7 +48,7 @@ class SqlitePool(StoredPool):
     support SQLite's log. The file keeps the space of deleted entries for new ones.
     """
 
-    capabilities: ClassVar[Capabilities] = Capabilities(durable=True, blocking=True, shared=True)
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "sqlite"
 
     def __init__(self, path: str | os.PathLike[str]) -> None:

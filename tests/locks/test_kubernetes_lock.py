@@ -29,7 +29,7 @@ from laila.errors import BadConfig, LockLost, LockUnavailable
 from laila.lab.clients.base import RequestRefused
 from laila.locks import connect
 from laila.locks.kubernetes_gateway import VERBS, KubernetesAddress
-from laila.locks.kubernetes_queue import QueueEntry, State, object_name, state_of, version_of, written
+from laila.locks.kubernetes_queue import QueueEntry, QueueState, object_name, state_of, version_of, written
 from laila.locks.lease_cache import LeaseCache
 from tests.locks.locker import Locker
 
@@ -416,13 +416,13 @@ class TestQueue:
 
     def test_it_comes_back_as_it_was_written(self):
         """Text and state are the same thing."""
-        state = State(3, 4, (self.member("a", token=4), self.member("b", shared=True)))
-        assert State.of(state.text()) == state
+        state = QueueState(3, 4, (self.member("a", token=4), self.member("b", shared=True)))
+        assert QueueState.of(state.text()) == state
 
     @given(st.lists(st.booleans(), max_size=6))
     def test_a_writer_holds_alone_and_readers_together(self, modes):
         """Whoever is in the queue: the first alone, or all readers before the first writer."""
-        state = State()
+        state = QueueState()
         for place, shared in enumerate(modes):
             state = state.joined(self.member(str(place), shared=shared))
         first = next((place for place, shared in enumerate(modes) if not shared), len(modes))
@@ -436,9 +436,9 @@ class TestQueue:
 
     def test_tokens_rise_whatever_the_version(self):
         """A cluster that was restored begins at smaller versions; what the object knows is above them."""
-        state = State(token=5000, queue=(self.member("a"),)).sealed("a", 12, 2, 0.0)
+        state = QueueState(token=5000, queue=(self.member("a"),)).sealed("a", 12, 2, 0.0)
         assert (state.token, state.queue[0].token) == (5001, 5001)
-        assert State(queue=(self.member("a"),)).sealed("a", 12, 2, 0.0).token == 12
+        assert QueueState(queue=(self.member("a"),)).sealed("a", 12, 2, 0.0).token == 12
 
     @given(st.text(min_size=1, max_size=120))
     def test_names_of_objects(self, name):
@@ -448,10 +448,10 @@ class TestQueue:
 
     def test_too_long_a_queue_is_refused(self):
         """Before the API server would refuse the object."""
-        state = State(queue=tuple(self.member(f"{place:024}") for place in range(4000)))
+        state = QueueState(queue=tuple(self.member(f"{place:024}") for place in range(4000)))
         lease = {"metadata": {"annotations": {}}, "spec": {}}
         with pytest.raises(ValueError, match="4000 hold it or wait"):
-            written(lease, State(), state, 0.0)
+            written(lease, QueueState(), state, 0.0)
 
     @pytest.mark.parametrize("version", ["", "abc", "12.5", None])
     def test_versions_that_are_no_numbers(self, version):
@@ -471,7 +471,7 @@ class TestView:
         member = QueueEntry("a", False, 1, 10, 5, "n", "h", 1, 0.0, "")
 
         def seen(beat: int, version: int) -> frozenset[str]:
-            state = State(queue=(QueueEntry(*[*member.row()[:1], False, beat, *member.row()[3:]]),))
+            state = QueueState(queue=(QueueEntry(*[*member.row()[:1], False, beat, *member.row()[3:]]),))
             notes = {"laila/lock": "laila/locks/a", "laila/queue": state.text()}
             view._saw({"metadata": {"annotations": notes, "resourceVersion": str(version)}})
             return view.dead(state)

@@ -15,7 +15,7 @@ import pytest
 
 import laila.locks
 from laila.errors import BadConfig, BadValue, LockUnavailable
-from laila.locks import Capabilities, FlockService, Holder, connect
+from laila.locks import FlockService, Holder, LockCapabilities, connect
 from laila.locks.base import Deadline
 from laila.locks.callers import in_thread
 from laila.locks.lock_file_state import find
@@ -33,11 +33,11 @@ SOON = 60.0
 def test_public_names() -> None:
     """What `laila.locks` offers; each of it is there."""
     assert laila.locks.__all__ == [
-        "Capabilities",
         "FlockService",
         "Hold",
         "Holder",
         "Lock",
+        "LockCapabilities",
         "LockService",
         "connect",
     ]
@@ -107,7 +107,7 @@ class TestConnect:
 
 def test_flock_says_what_it_promises() -> None:
     """No lease; a stopped holder keeps its lock."""
-    assert FlockService.capabilities == Capabilities(leased=False, survives_holder_pause=True)
+    assert FlockService.capabilities == LockCapabilities(leased=False, survives_holder_pause=True)
 
 
 class TestHolder:

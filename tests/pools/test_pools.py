@@ -15,8 +15,8 @@ from laila.pools.server import PoolServer
 
 def test_the_public_names_are_these() -> None:
     assert pools.__all__ == [
-        "Capabilities", "DefaultPool", "FilesystemPool", "MemoryPool", "Pool", "PostgresPool", "RedisPool", "S3Pool",
-        "SqlitePool",
+        "DefaultPool", "FilesystemPool", "MemoryPool", "Pool", "PoolCapabilities", "PostgresPool", "RedisPool",
+        "S3Pool", "SqlitePool",
     ]  # fmt: skip
     assert {getattr(pools, name).__name__ for name in pools.__all__} == set(pools.__all__) - {"DefaultPool"}
     with pytest.raises(AttributeError):
@@ -24,8 +24,10 @@ def test_the_public_names_are_these() -> None:
 
 
 def test_promises_are_data() -> None:
-    on_disk = pools.Capabilities(durable=True, blocking=True, shared=True)
-    assert pools.MemoryPool.capabilities == pools.Capabilities(durable=False, blocking=False, shared=False)
+    on_disk = pools.PoolCapabilities(durable=True, blocking=True, shared=True)
+    assert pools.MemoryPool.capabilities == pools.PoolCapabilities(
+        durable=False, blocking=False, shared=False
+    )
     assert pools.FilesystemPool.capabilities == pools.SqlitePool.capabilities == on_disk
     assert [pool.kind for pool in (pools.MemoryPool, pools.FilesystemPool, pools.SqlitePool)] == [
         "memory", "filesystem", "sqlite",

@@ -11,7 +11,7 @@ from pool_conformance import content, record
 from served_conformance import ServedPoolConformance
 
 from laila import errors
-from laila.pools import Capabilities, RedisPool
+from laila.pools import PoolCapabilities, RedisPool
 from laila.pools import redis as redis_module
 from tests.locks.servers import PASSWORD, RedisServer, running, started
 
@@ -44,7 +44,7 @@ class TestRedisPool(ServedPoolConformance):
 
 
 def test_it_promises_no_more_than_the_server() -> None:
-    assert RedisPool.capabilities == Capabilities(durable=False, blocking=True, shared=True)
+    assert RedisPool.capabilities == PoolCapabilities(durable=False, blocking=True, shared=True)
 
 
 def test_a_full_server_is_enospc_and_the_old_value_stays(server: RedisServer) -> None:
