@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.channel import Channel
+from laila.lab.line_channel import LineChannel
 
 BAD_ANSWER = "BadAnswer"
 """The error of a malformed answer: its parts do not have the types that the protocol requires."""
@@ -55,7 +55,7 @@ class Outcome:
 class RemoteClient:
     """A client program beside `node` that has already started: see `Driver.client`. Thread-safe."""
 
-    def __init__(self, channel: Channel, node: str) -> None:
+    def __init__(self, channel: LineChannel, node: str) -> None:
         self.node = node
         self._channel = channel
         self._numbers = itertools.count(1)
@@ -153,7 +153,7 @@ class RemoteClient:
 class AgentClient(RemoteClient):
     """The controller's side of a fault agent. `must` raises LabError with the agent's message."""
 
-    def __init__(self, channel: Channel, node: str) -> None:
+    def __init__(self, channel: LineChannel, node: str) -> None:
         super().__init__(channel, node)
         self._closed = threading.Event()
         hello = self.call("hello", timeout=AGENT_START)

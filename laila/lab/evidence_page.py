@@ -1,4 +1,4 @@
-"""What the report shows of a run's evidence: results, skipped parts, faults, explanations of illegal histories, the
+"""The evidence of a run in the report: results, skipped parts, faults, explanations of illegal histories, the
 checks of a shared volume, and all operations as columns of small numbers: some twenty bytes for each.
 
 All data comes from the facts that the steps stored and from the events of the history; the page only draws it.
@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 from laila.lab.checkers.locks import ACQUIRE, tenures
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, short
 from laila.lab.history import Invoked, Told
-from laila.lab.result import Result
+from laila.lab.result import RunResult
 
 T = TypeVar("T")
 NAMES = 24
@@ -36,7 +36,7 @@ Facts = Mapping[str, Any]
 # -- results ------------------------------------------------------------------------------------------------
 
 
-def shown(result: Result) -> list[dict[str, Any]]:
+def shown(result: RunResult) -> list[dict[str, Any]]:
     """One line for each check and verdict, the worst first. Without judgements: the steps that were ok."""
     groups: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
     for one in result.facts.get("judgements", ()):
@@ -62,7 +62,7 @@ def _group(check: str, verdict: str, judged: Sequence[Mapping[str, Any]]) -> dic
     }
 
 
-def not_shown(result: Result, environment: Mapping[str, Any]) -> list[dict[str, str]]:
+def not_shown(result: RunResult, environment: Mapping[str, Any]) -> list[dict[str, str]]:
     """The skipped parts with reasons: faults that could not be injected, skipped steps, limits of the driver."""
     faults = result.facts.get("skipped_faults", {})
     found = [{"what": f"the fault {spec}", "why": str(why)} for spec, why in faults.items()]
@@ -101,8 +101,8 @@ def label(spec: str) -> str:
     return spec.partition("@")[0].replace(":", " ").strip()
 
 
-def _same(bite: Mapping[str, Any], node: str, at: float) -> bool:
-    return node in bite["nodes"] and bool(bite["from"] - 0.01 <= at <= bite["healed"] + 0.01)
+def _same(record: Mapping[str, Any], node: str, at: float) -> bool:
+    return node in record["nodes"] and bool(record["from"] - 0.01 <= at <= record["healed"] + 0.01)
 
 
 # -- explanations of illegal histories ----------------------------------------------------------------------

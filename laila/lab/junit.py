@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from xml.etree import ElementTree as xml
 
-from laila.lab.result import Result
+from laila.lab.result import RunResult
 
 FILE = "junit.xml"
 _NOT_XML = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
@@ -21,12 +21,12 @@ _STATES: Mapping[str, str] = {"failed": "failure", "illegal": "failure", "error"
 """Bad states of a step, a judgement or a run, and the XML element for each."""
 
 
-def write(result: Result, folder: Path) -> None:
+def write(result: RunResult, folder: Path) -> None:
     """Write the file beside the report."""
     (folder / FILE).write_bytes(render(result))
 
 
-def render(result: Result) -> bytes:
+def render(result: RunResult) -> bytes:
     """The file's bytes, in UTF-8. Names are the same in every run of the same steps."""
     root = xml.Element("testsuites", {"name": "laila lab"})
     suite = xml.SubElement(root, "testsuite", {"name": f"laila lab, {result.topology}"})
@@ -65,7 +65,7 @@ Case = tuple[str, str, str, str, Sequence[str], float]
 """The arguments of `_add` for one test case."""
 
 
-def _cases(result: Result) -> Iterator[Case]:
+def _cases(result: RunResult) -> Iterator[Case]:
     for step in result.steps:
         bad = "skipped" if step.state == "skipped" else _STATES.get(step.state, "")
         yield "steps", step.title, bad, step.detail, step.evidence, step.seconds

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, registry, topology_file
+from laila.lab import drivers, run_registry, topology_file
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import fault_journal, healing
 from laila.lab.process_id import ProcessId
@@ -17,11 +17,11 @@ from laila.lab.runner import undisturbed
 from laila.lab.topology import replicated
 
 
-def find(run_id: str | None) -> registry.Run:
+def find(run_id: str | None) -> run_registry.Run:
     """The lab with this id, or the only standing one. Raises BadConfig that lists the standing labs."""
     if run_id is not None:
-        return registry.load(run_id)
-    standing = [run for run in registry.runs() if run.state == "standing"]
+        return run_registry.load(run_id)
+    standing = [run for run in run_registry.runs() if run.state == "standing"]
     if len(standing) == 1:
         return standing[0]
     if not standing:
@@ -32,7 +32,7 @@ def find(run_id: str | None) -> registry.Run:
 
 
 @contextmanager
-def attached(run: registry.Run) -> Iterator[Driver]:
+def attached(run: run_registry.Run) -> Iterator[Driver]:
     """The driver of a run that another command started."""
     driver = drivers.make(run, topology_file.from_dict(dict(run.topology)))
     try:
@@ -41,7 +41,7 @@ def attached(run: registry.Run) -> Iterator[Driver]:
         driver.close()
 
 
-def down(run: registry.Run) -> None:
+def down(run: run_registry.Run) -> None:
     """End a lab. Raises LabError with a list of what could not be removed."""
     with attached(run) as driver, undisturbed():
         if left := healing.end(driver):
@@ -98,14 +98,14 @@ def collect(*, everything: bool = False) -> list[Collected]:
     engine's and the cluster's objects. Runs that another machine started there are left alone.
     """
     done: list[Collected] = []
-    for run in registry.runs():
+    for run in run_registry.runs():
         gone = run.abandoned or (everything and not (run.state == "working" and run.controller.alive))
         if gone or run.state == "standing":
             done += _collected(run, gone)
     return done + _collect_unregistered(everything)
 
 
-def _collected(run: registry.Run, gone: bool = True) -> list[Collected]:
+def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
     """Remove a run that is gone. In another one, heal the faults whose controller is dead; empty when there are none.
 
     An error becomes part of the result, so that the other runs are still collected.
@@ -130,7 +130,7 @@ def _collected(run: registry.Run, gone: bool = True) -> list[Collected]:
 
 
 def _collect_unregistered(everything: bool) -> list[Collected]:
-    known = {run.run_id for run in registry.runs()}
+    known = {run.run_id for run in run_registry.runs()}
     done = []
     for run in labelled():
         gone = run.controller.here and not run.controller.alive
@@ -139,7 +139,7 @@ def _collect_unregistered(everything: bool) -> list[Collected]:
     return done
 
 
-def labelled() -> Iterator[registry.Run]:
+def labelled() -> Iterator[run_registry.Run]:
     """Find runs by the labels of their containers and namespaces, on this machine's engine and in the kubeconfig's
     cluster, also those without a record here. An engine or cluster that does not answer is skipped.
     """
@@ -150,7 +150,7 @@ def labelled() -> Iterator[registry.Run]:
             continue
         for run_id, mode, controller in found:
             if (process := ProcessId.from_text(controller)) is not None:
-                yield registry.Run(run_id, driver, replicated().to_dict(), mode, process, facts=facts)
+                yield run_registry.Run(run_id, driver, replicated().to_dict(), mode, process, facts=facts)
 
 
 Labels = tuple[list[tuple[str, str, str]], dict[str, Any]]
@@ -165,7 +165,7 @@ def _containers() -> Labels:
 
 
 def _namespaces() -> Labels:
-    home = registry.home_id()
+    home = run_registry.home_id()
     if not home:
         return [], {}  # this machine has never made a namespace
     from laila.lab.drivers.kubernetes import objects

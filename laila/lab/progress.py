@@ -32,7 +32,7 @@ class Row:
     seconds: float = 0.0
 
 
-class Progress:
+class ProgressDisplay:
     """The steps by key, in order. This display shows nothing."""
 
     def __init__(self) -> None:
@@ -61,7 +61,7 @@ class Progress:
         """End the display."""
 
 
-class Lines(Progress):
+class LineProgress(ProgressDisplay):
     """One line when a step ends: for CI, files and pipes."""
 
     def __init__(self, stream: IO[str]) -> None:
@@ -77,7 +77,7 @@ class Lines(Progress):
         self.say(f"{state:7}  {row.seconds:6.1f} s  {row.title}{': ' if detail else ''}{detail}")
 
 
-class Live(Progress):
+class Live(ProgressDisplay):
     """A table that rich redraws in place."""
 
     def __init__(self, stream: IO[str], title: str) -> None:
@@ -117,13 +117,13 @@ class Live(Progress):
         return table
 
 
-def for_stream(stream: IO[str], title: str) -> Progress:
+def for_stream(stream: IO[str], title: str) -> ProgressDisplay:
     """The display for this stream: live on a terminal outside CI if rich is installed, else lines."""
     if stream.isatty() and not os.environ.get("CI"):
         try:
             return Live(stream, title)
         except ImportError:
             pass  # rich is not installed: use lines
-    lines = Lines(stream)
+    lines = LineProgress(stream)
     lines.say(title)
     return lines

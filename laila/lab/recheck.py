@@ -17,7 +17,7 @@ from typing import Any
 from laila.lab import junit, report, run_folder, saved_history
 from laila.lab.checkers import verdict as verdicts
 from laila.lab.checkers.verdict import Judgement
-from laila.lab.result import Result, StepResult, Verdict
+from laila.lab.result import RunResult, RunVerdict, StepResult
 
 STATES: Mapping[verdicts.Verdict, str] = {
     verdicts.Verdict.OK: "ok",
@@ -35,7 +35,7 @@ LISTED = 40
 class Rechecked:
     """The result of a recheck. `verdict` is the run's, with these judgements in place of its own."""
 
-    verdict: Verdict
+    verdict: RunVerdict
     judgements: tuple[Judgement, ...]
     same: bool
     """Whether every judgement, and the verdict, is the same as in the run."""
@@ -64,7 +64,7 @@ def _recheck(run: run_folder.SavedRun, write: bool) -> Rechecked:
             "unknown: nothing in this history can be judged again; "
             f"the run said {run.result.verdict.value}: {run.result.sentence}"
         )
-        return Rechecked(Verdict.UNKNOWN, (), False, text)
+        return Rechecked(RunVerdict.UNKNOWN, (), False, text)
     result = _again(run, found)
     differing = _differences(run.result, found)
     if write:
@@ -78,7 +78,7 @@ def _recheck(run: run_folder.SavedRun, write: bool) -> Rechecked:
 # -- comparison with the run --------------------------------------------------------------------------------
 
 
-def _again(run: run_folder.SavedRun, found: Sequence[Judgement]) -> Result:
+def _again(run: run_folder.SavedRun, found: Sequence[Judgement]) -> RunResult:
     """The run's result with these judgements, and with the states of steps that follow from them."""
     by_step: dict[str, list[Judgement]] = {}
     for one in found:
@@ -91,7 +91,7 @@ def _again(run: run_folder.SavedRun, found: Sequence[Judgement]) -> Result:
     return replace(run.result, steps=tuple(steps), facts=facts)
 
 
-def _step_of(one: Judgement, result: Result) -> str:
+def _step_of(one: Judgement, result: RunResult) -> str:
     """The key of the step that made this judgement in the run; empty when there is none."""
     keys = {step.key for step in result.steps}
     judge = f"judge-{one.workload}"
@@ -110,7 +110,7 @@ def _restated(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
     return step
 
 
-def _differences(result: Result, found: Sequence[Judgement]) -> list[str]:
+def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
     """The judgements that differ from the run's, as text."""
     before = {_key(one): str(one["verdict"]) for one in result.facts.get("judgements", ())}
     now = {_key(one.to_dict()): one for one in found}
@@ -128,7 +128,7 @@ def _key(one: Mapping[str, Any]) -> tuple[str, str, str]:
     return str(one.get("workload", "")), str(one["check"]), str(one["name"])
 
 
-def _said(one: Judgement, result: Result) -> str:
+def _said(one: Judgement, result: RunResult) -> str:
     """The verdict on this judgement in an older run, whose step did more than judge; empty when there is none."""
     step = next((step for step in result.steps if step.key == one.workload), None)
     if step is None:
@@ -160,7 +160,7 @@ def _badness(one: Judgement) -> int:
 
 
 def _text(
-    run: run_folder.SavedRun, result: Result, found: Sequence[Judgement], differing: Sequence[str]
+    run: run_folder.SavedRun, result: RunResult, found: Sequence[Judgement], differing: Sequence[str]
 ) -> str:
     operations = sum(one.operations for one in found)
     lines = [f"{result.verdict.value}: {len(found)} histories of {operations:,} operations judged again"]
@@ -172,7 +172,7 @@ def _text(
         lines += [f"differs: {line}" for line in differing]
     else:
         lines[0] += ", each as the run judged it"
-    if not run.interrupted and result.verdict is not Verdict.OK:
+    if not run.interrupted and result.verdict is not RunVerdict.OK:
         lines.append(result.sentence)
     shown = sorted(found, key=_badness)
     lines += [f"  {one} ({one.operations:,} operations)" for one in shown[:LISTED]]

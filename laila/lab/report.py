@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from laila.lab import evidence_page, junit, run_folder
 from laila.lab.evidence_page import tile
 from laila.lab.history import Told
-from laila.lab.result import Result, StepResult, Verdict
+from laila.lab.result import RunResult, RunVerdict, StepResult
 from laila.lab.run_folder import Folder
 
 if TYPE_CHECKING:
@@ -32,7 +32,11 @@ EVENTS = 2000
 _ENDINGS: Mapping[str, str] = {"kill": "killed", "exit": "exited by itself", "down": "stopped"}
 """Events that end a node, with the page's words for them."""
 _LIFE = ("up", *_ENDINGS)
-HEADLINES: Mapping[Verdict, str] = {Verdict.OK: "OK", Verdict.FAILED: "FAILED", Verdict.UNKNOWN: "UNKNOWN"}
+HEADLINES: Mapping[RunVerdict, str] = {
+    RunVerdict.OK: "OK",
+    RunVerdict.FAILED: "FAILED",
+    RunVerdict.UNKNOWN: "UNKNOWN",
+}
 MEANING: Mapping[str, str] = {
     "prepare": "The lab could not make the nodes' network, volumes or secrets, so no check ran. The reason is the "
     "engine's or the system's.",
@@ -72,38 +76,38 @@ MEANING: Mapping[str, str] = {
 
 def write(
     folder: Folder,
-    stage: CheckContext,
+    context: CheckContext,
     steps: Iterable[StepResult],
     environment: Mapping[str, Any],
     *,
     started: float,
     reason: str,
     left: Sequence[str] = (),
-) -> Result:
+) -> RunResult:
     """Write the result of a run into its folder, with junit.xml and the page. `reason`: why it has this driver."""
-    facts = {k: v for k, v in stage.facts.items() if isinstance(v, str | int | float | dict | list | tuple)}
-    result = Result(
-        run_id=stage.driver.run.run_id,
-        topology=stage.topology.name,
-        driver=stage.driver.name,
+    facts = {k: v for k, v in context.facts.items() if isinstance(v, str | int | float | dict | list | tuple)}
+    result = RunResult(
+        run_id=context.driver.run.run_id,
+        topology=context.topology.name,
+        driver=context.driver.name,
         driver_reason=reason,
-        nodes=stage.names,
+        nodes=context.names,
         seed=environment["seed"],
         command=environment["command"],
         started=started,
-        seconds=stage.history.now(),
+        seconds=context.history.now(),
         steps=tuple(steps),
-        facts={**facts, "operations": dict(stage.history.counts)},
+        facts={**facts, "operations": dict(context.history.counts)},
         left_behind=tuple(left),
     )
     result.save(folder.result)
     junit.write(result, folder.path)
-    folder.report.write_text(render(result, stage.history, environment), encoding="utf-8")
+    folder.report.write_text(render(result, context.history, environment), encoding="utf-8")
     return result
 
 
 def render(
-    result: Result, told: Told, environment: Mapping[str, Any], files: Sequence[str] | None = None
+    result: RunResult, told: Told, environment: Mapping[str, Any], files: Sequence[str] | None = None
 ) -> str:
     """The page as text. `files` are the files beside it that it links to; None: all files that a run writes."""
     data = page_data(result, told, environment)
@@ -131,7 +135,7 @@ def from_folder(folder: str | Path) -> str:
         return render(run.result, run.told, run.environment, run.files)
 
 
-def page_data(result: Result, told: Told, environment: Mapping[str, Any]) -> dict[str, Any]:
+def page_data(result: RunResult, told: Told, environment: Mapping[str, Any]) -> dict[str, Any]:
     """All data that the page draws. Times are seconds since the run began."""
     events = told.events
     end = max([result.seconds, *(event["t"] for event in events)])
@@ -248,7 +252,7 @@ def _spans(marks: Iterable[tuple[float, str]], end: float) -> list[dict[str, Any
     return spans
 
 
-def tiles(result: Result, nodes: int, events: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def tiles(result: RunResult, nodes: int, events: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """The numbers that readers need first."""
     found = evidence_page.tiles(result.facts)
     seen = {

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 
-class Verdict(enum.Enum):
+class RunVerdict(enum.Enum):
     """The verdict of a run. `unknown` is not a pass: nothing was shown."""
 
     OK = "ok"
@@ -21,7 +21,7 @@ class Verdict(enum.Enum):
 
     @property
     def exit_code(self) -> int:
-        return {Verdict.OK: 0, Verdict.FAILED: 1, Verdict.UNKNOWN: 2}[self]
+        return {RunVerdict.OK: 0, RunVerdict.FAILED: 1, RunVerdict.UNKNOWN: 2}[self]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class StepResult:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class RunResult:
     """The result of one run. `command` repeats its schedule (by the seed), but not the order of its operations."""
 
     run_id: str
@@ -58,17 +58,17 @@ class Result:
     left_behind: tuple[str, ...] = ()
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> RunVerdict:
         states = {step.state for step in self.steps if not step.excused}
         if "failed" in states:
-            return Verdict.FAILED
-        return Verdict.OK if states == {"ok"} and not self.left_behind else Verdict.UNKNOWN
+            return RunVerdict.FAILED
+        return RunVerdict.OK if states == {"ok"} and not self.left_behind else RunVerdict.UNKNOWN
 
     @property
     def sentence(self) -> str:
         """The verdict as a sentence."""
         bad = [step for state in ("failed", "error") for step in self.steps if step.state == state]
-        if self.verdict is Verdict.OK:
+        if self.verdict is RunVerdict.OK:
             return self._good + self._exits + self._not_shown
         if bad:
             return f"{bad[0].title}: {bad[0].detail}"

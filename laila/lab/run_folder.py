@@ -23,7 +23,7 @@ from laila.errors import BadConfig
 from laila.lab import saved_history
 from laila.lab.drivers.base import Driver
 from laila.lab.history import Told
-from laila.lab.result import Result, StepResult
+from laila.lab.result import RunResult, StepResult
 
 HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
 
@@ -104,7 +104,7 @@ class SavedRun:
     """The contents of one run's folder."""
 
     path: Path
-    result: Result
+    result: RunResult
     told: Told
     environment: Mapping[str, Any]
     interrupted: bool
@@ -136,7 +136,7 @@ def read(folder: str | Path, *, history: bool = True) -> SavedRun:
     if found is None:
         result = _interrupted(path, told, environment)
     else:
-        result = build(Result, found, str(path / RESULT), others=True)
+        result = build(RunResult, found, str(path / RESULT), others=True)
     return SavedRun(path, result, told, environment, found is None)
 
 
@@ -178,7 +178,7 @@ def _json(path: Path) -> dict[str, Any] | None:
     return found
 
 
-def _interrupted(path: Path, told: Told, environment: Mapping[str, Any]) -> Result:
+def _interrupted(path: Path, told: Told, environment: Mapping[str, Any]) -> RunResult:
     """A result for an interrupted run, made from its history and environment."""
     topology = environment.get("topology") or {}
     nodes = [str(node["name"]) for node in topology.get("nodes", ())]
@@ -189,7 +189,7 @@ def _interrupted(path: Path, told: Told, environment: Mapping[str, Any]) -> Resu
     where = f"during {begun[-1]!r}" if begun else "before its first step"
     detail = f"the run was killed {where}, {ended:.1f} s after it began; it left no result"
     driver = environment.get("driver") or {}
-    return Result(
+    return RunResult(
         run_id=path.resolve().name,
         topology=str(topology.get("name", "")) or "unknown",
         driver=str(driver.get("name", "unknown")),

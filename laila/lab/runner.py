@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Any
 
 from laila.errors import LabError, LailaError
-from laila.lab import drivers, registry, report
+from laila.lab import drivers, report, run_registry
 from laila.lab.checks import (
     READY,
     CheckContext,
@@ -28,9 +28,9 @@ from laila.lab.checks import (
     Step,
     Thresholds,
     Unsupported,
-    effort,
     for_faults,
     job,
+    thresholds_for,
     trials,
     usual_trial,
     with_requirements,
@@ -41,8 +41,8 @@ from laila.lab.drivers.base import Driver
 from laila.lab.faults import healing
 from laila.lab.history import History
 from laila.lab.process_id import ProcessId
-from laila.lab.progress import Progress
-from laila.lab.result import Result, StepResult
+from laila.lab.progress import ProgressDisplay
+from laila.lab.result import RunResult, StepResult
 from laila.lab.run_folder import HISTORY, Folder, environment
 from laila.lab.topology import Topology
 
@@ -64,7 +64,7 @@ class CheckOptions:
     command: str
     out: str = "lab-runs"
     keep: bool = False
-    effort: Thresholds | None = None
+    thresholds: Thresholds | None = None
     """None: the usual values for this topology."""
     steps: tuple[Step, ...] = ()
     """Empty: all steps for this topology."""
@@ -106,7 +106,7 @@ def _handled(handler: Any) -> Iterator[None]:
 def begin(topology: Topology, choice: Choice, mode: str) -> Driver:
     """Register a new run, before any part of it exists, and return its driver."""
     controller = ProcessId.of(os.getpid())
-    run = registry.Run(registry.new_run_id(), choice.name, topology.to_dict(), mode, controller)
+    run = run_registry.Run(run_registry.new_run_id(), choice.name, topology.to_dict(), mode, controller)
     run.save()
     try:
         return drivers.make(run, topology)
@@ -115,7 +115,7 @@ def begin(topology: Topology, choice: Choice, mode: str) -> Driver:
         raise
 
 
-def check(order: CheckOptions, progress: Progress) -> tuple[Result, Folder]:
+def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Folder]:
     """Run the steps and judge. Nothing keeps running afterwards, unless `keep` is set."""
     trial = None if order.steps else order.trial or usual_trial(order.topology)
     wanted = for_faults(with_requirements(order.topology), () if trial is None else trial.kinds())
@@ -136,7 +136,7 @@ def check(order: CheckOptions, progress: Progress) -> tuple[Result, Folder]:
             work.run()
         result = report.write(
             folder,
-            work.stage,
+            work.context,
             sorted(work.results, key=lambda result: result.key == "remove"),
             work.environment,
             started=work.started,
@@ -147,7 +147,7 @@ def check(order: CheckOptions, progress: Progress) -> tuple[Result, Folder]:
     return result, folder
 
 
-def up(topology: Topology, choice: Choice, progress: Progress) -> registry.Run:
+def up(topology: Topology, choice: Choice, progress: ProgressDisplay) -> run_registry.Run:
     """Start all nodes, wait until every directed link is up, and leave them running. Raises LabError with the reason
     after a failure, which removes all.
     """
@@ -165,16 +165,16 @@ def up(topology: Topology, choice: Choice, progress: Progress) -> registry.Run:
     return driver.run
 
 
-def attempt(step: Step, stage: CheckContext) -> StepResult:
+def attempt(step: Step, context: CheckContext) -> StepResult:
     """Run one step. Its result is `error` after an unexpected error, because nothing was shown."""
-    began = stage.history.now()
+    began = context.history.now()
 
     def ended(state: str, detail: str, evidence: Sequence[str] = (), excused: bool = False) -> StepResult:
-        seconds = stage.history.now() - began
+        seconds = context.history.now() - began
         return StepResult(step.key, step.title, state, detail, began, seconds, tuple(evidence), excused)
 
     try:
-        return ended("ok", step.run(stage))
+        return ended("ok", step.run(context))
     except CheckFailed as failure:
         return ended("failed", str(failure), failure.evidence)
     except Unsupported as hindrance:
@@ -192,10 +192,10 @@ class _Work:
     order: CheckOptions
     driver: Driver
     history: History
-    progress: Progress
+    progress: ProgressDisplay
     folder: Folder | None = None
     """None for a lab that stays: it leaves no evidence."""
-    stage: CheckContext = field(init=False)
+    context: CheckContext = field(init=False)
     results: list[StepResult] = field(default_factory=list)
     started: float = field(default_factory=time.time)
     left: Sequence[str] = ()
@@ -203,12 +203,12 @@ class _Work:
 
     def __post_init__(self) -> None:
         self.environment = {"seed": self.order.seed, "command": self.order.command}
-        self.stage = CheckContext(
+        self.context = CheckContext(
             self.driver,
             self.history,
             self.progress,
             seed=self.order.seed,
-            effort=self.order.effort or effort(self.order.topology),
+            thresholds=self.order.thresholds or thresholds_for(self.order.topology),
         )
 
     def run(self) -> None:
@@ -238,23 +238,23 @@ class _Work:
             vital = step.vital or self.order.fail_fast
             vital_failed = (not self._one(step) and vital) or vital_failed
 
-    def _prepare(self, stage: CheckContext) -> str:
+    def _prepare(self, context: CheckContext) -> str:
         self.environment = environment(self.driver, self.order.seed, self.order.command)
         if self.folder is not None:
             self.folder.write_environment(self.environment)
         self.driver.prepare()
         if self.order.trial is not None:
-            trials.foresee(stage, self.order.trial)
+            trials.foresee(context, self.order.trial)
         return f"{self.driver.name} driver ({self.order.choice.reason}), run {self.driver.run.run_id}"
 
     def _one(self, step: Step) -> bool:
         """Run one step; False when it did not succeed. One that is impossible here does not count."""
-        self.stage.step = step.key
+        self.context.step = step.key
         began = self.history.now()
         self.progress.begin(step.key)
         self.history.event("step", step.title)
         try:
-            result = attempt(step, self.stage)
+            result = attempt(step, self.context)
         except KeyboardInterrupt:
             self._record(step, "error", "interrupted", began)
             raise
@@ -274,15 +274,15 @@ class _Work:
             for line in result.evidence[:SHOWN]:
                 self.progress.say(f"         {line}")
 
-    def _remove(self, stage: CheckContext) -> str:
+    def _remove(self, context: CheckContext) -> str:
         """Save the logs, then remove the run; both always, also after an interrupt."""
         try:
-            stage.close()
+            context.close()
             if self.folder is not None:
                 self.folder.save_logs(self.driver)
             needed = "start" if self.folder is not None else self.order.steps[-1].key
             if self.order.keep and any((one.key, one.state) == (needed, "ok") for one in self.results):
-                self.driver.run = registry.stand(self.driver.run)
+                self.driver.run = run_registry.stand(self.driver.run)
                 return f"kept, as asked; end it with: laila lab down {self.driver.run.run_id}"
             self.left = healing.end(self.driver)
             if not self.left:

@@ -54,7 +54,7 @@ _WRITTEN = 10.0
 """Seconds that a keeper may take to write down the exit code of its node, on a busy machine."""
 
 
-class Refused(Exception):
+class SupervisorError(Exception):
     """The request cannot be done. The controller shows the message."""
 
 
@@ -214,7 +214,7 @@ def remove_tree(path: Path) -> list[str]:
     return [] if until(gone, 2.0) else [str(path)]
 
 
-class Nodes:
+class Supervisor:
     """The nodes below one directory, and the operations on them that all drivers use. The methods named `op_…` are the
     operations; their arguments are the words of the request.
     """
@@ -247,7 +247,7 @@ class Nodes:
         state = Path(settings.get("LAILA_STATE_DIR") or self.node(name) / "state").resolve()
         target = (state / path).resolve()
         if target != state and state not in target.parents:
-            raise Refused(f"{path!r} is not inside the state directory of {name}")
+            raise SupervisorError(f"{path!r} is not inside the state directory of {name}")
         return target
 
     def pid(self, name: str) -> int | None:
@@ -286,7 +286,7 @@ class Nodes:
         """Start a node by its keeper. In a pod the keeper runs already, and has the node's environment."""
         directory, state = self.node(node), self.state(node)
         if state not in ("absent", "exited"):
-            raise Refused(f"cannot start {node}: it is {state}")
+            raise SupervisorError(f"cannot start {node}: it is {state}")
         written = directory / "exit"
         if state == "exited":
             until(written.exists, _WRITTEN)
@@ -311,7 +311,7 @@ class Nodes:
             )
         until(lambda: self.pid(node) or written.exists(), 20.0)
         if complaint := read_json(written).get("error"):
-            raise Refused(f"cannot start {node}: {complaint}")
+            raise SupervisorError(f"cannot start {node}: {complaint}")
         return {}
 
     def op_terminate(self, node: str) -> dict[str, Any]:
@@ -377,7 +377,7 @@ class Nodes:
         return part(path, offset, limit) if path.exists() else {"data": ""}
 
 
-class Host(Nodes):
+class Host(Supervisor):
     """The operations on a whole host, which the ssh driver uses."""
 
     def __init__(self, root: Path) -> None:
@@ -391,7 +391,7 @@ class Host(Nodes):
         done = subprocess.run(words, capture_output=True, text=True, timeout=60, cwd="/")
         if done.returncode:
             why = (done.stderr.strip().splitlines() or ["it printed nothing"])[-1]
-            raise Refused(f"{sys.executable} has no laila that works: {why}")
+            raise SupervisorError(f"{sys.executable} has no laila that works: {why}")
         return {"version": done.stdout.split()[1]}
 
     def op_make(
@@ -467,7 +467,7 @@ class Host(Nodes):
                 pair = [held.getsockname()[1] for held in self._held[-2:]]
                 if not taken & set(pair):
                     return pair
-        raise Refused("no free ports are left here")
+        raise SupervisorError("no free ports are left here")
 
     def _hold(self, ports: list[int], ipv6: bool) -> bool:
         """Bind all of these ports, or none. Returns whether that worked."""
@@ -508,14 +508,16 @@ class Host(Nodes):
             words = [*way, sys.executable, "-BIS", str(program), "--try"]
             tried = subprocess.run(words, capture_output=True, text=True, timeout=60)
         if tried.returncode:
-            raise Refused((tried.stderr.strip().splitlines() or ["the fault agent cannot be tried"])[-1])
+            raise SupervisorError(
+                (tried.stderr.strip().splitlines() or ["the fault agent cannot be tried"])[-1]
+            )
         return {**found, "lacks": json.loads(tried.stdout)}
 
     def op_resolve(self, host: str) -> dict[str, Any]:
         try:
             return {"ips": sorted({str(found[4][0]) for found in socket.getaddrinfo(host, None)})}
         except OSError as error:
-            raise Refused(f"cannot find the address of {host}: {error.strerror or error}") from None
+            raise SupervisorError(f"cannot find the address of {host}: {error.strerror or error}") from None
 
     def op_sources(self, targets: list[str]) -> dict[str, Any]:
         """This host's own addresses from which it sends packets to these targets."""
@@ -535,7 +537,9 @@ def make_volume(spec: dict[str, Any]) -> str:
     """
     path, limited = Path(spec["path"]), bool(spec["size_mib"])
     if not limited and not spec["read_only_of"] and not Path(spec["at"]).is_dir():
-        raise Refused(f"there is no directory {spec['at']}: mount the volume {spec['name']!r} there first")
+        raise SupervisorError(
+            f"there is no directory {spec['at']}: mount the volume {spec['name']!r} there first"
+        )
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     if limited:
         return "the ssh driver uses the hosts' mounts as volumes, and does not limit their size"
@@ -566,7 +570,7 @@ def tidy(root: Path) -> None:
 # -- the ways in which this program runs
 
 
-def serve(nodes: Nodes) -> None:
+def serve(nodes: Supervisor) -> None:
     """Answer requests until the input ends."""
     signal.alarm(IDLE)
     for line in sys.stdin.buffer:
@@ -574,11 +578,11 @@ def serve(nodes: Nodes) -> None:
         say(json.dumps(answer(nodes, json.loads(line))))
 
 
-def answer(nodes: Nodes, request: dict[str, Any]) -> dict[str, Any]:
+def answer(nodes: Supervisor, request: dict[str, Any]) -> dict[str, Any]:
     number, op, _ = request.pop("id"), request.pop("op"), request.pop("timeout", 0)
     try:
         return {"id": number, "ok": True, "result": getattr(nodes, f"op_{op}")(**request)}
-    except Refused as error:
+    except SupervisorError as error:
         why = str(error)
     except OSError as error:
         why = f"{error.filename}: {error.strerror}" if error.filename else str(error)
@@ -598,11 +602,11 @@ def program_of(argv: list[str], environment: dict[str, str]) -> tuple[str, list[
     if argv[0] == "laila" and not POD:
         return sys.executable, [sys.executable, "-m", "laila.cli.main", *argv[1:]]
     if (found := shutil.which(argv[0], path=environment.get("PATH"))) is None:
-        raise Refused(f"there is no program {argv[0]!r}")
+        raise SupervisorError(f"there is no program {argv[0]!r}")
     return found, argv
 
 
-def beside(nodes: Nodes, node: str, argv: list[str]) -> None:
+def beside(nodes: Supervisor, node: str, argv: list[str]) -> None:
     """Become this program beside a node. Before that, print one line: `+`, or `!` with the reason why it cannot
     start.
     """
@@ -613,7 +617,7 @@ def beside(nodes: Nodes, node: str, argv: list[str]) -> None:
         os.chdir(nodes.node(node))
     try:
         program, argv = program_of(argv, environment)
-    except Refused as error:
+    except SupervisorError as error:
         return say(f"! {error}")
     with contextlib.suppress(OSError):  # it leads a session already
         os.setsid()
@@ -623,7 +627,7 @@ def beside(nodes: Nodes, node: str, argv: list[str]) -> None:
     os.execve(program, argv, environment)  # noqa: S606  its argv is the caller's
 
 
-def keep(nodes: Nodes, node: str, argv: list[str]) -> int:
+def keep(nodes: Supervisor, node: str, argv: list[str]) -> int:
     """Start a node, wait for it and write its exit code. On a host, end with the node; in a pod, start it again on
     SIGUSR1 and end on a signal to end. Returns the node's exit code.
     """
@@ -664,7 +668,7 @@ def launch(directory: Path, argv: list[str]) -> int:
         program, argv = program_of(argv, environment)
         # `setsid`: signals to the node's process group do not reach the keeper.
         pid = os.posix_spawn(program, argv, environment, file_actions=outputs, setsid=True, setsigmask=[])
-    except (Refused, OSError) as error:
+    except (SupervisorError, OSError) as error:
         write_whole(directory / "exit", json.dumps({"code": None, "error": str(error)}))
         print(f"the lab cannot start the node: {error}", file=sys.stderr, flush=True)
         return 0
@@ -687,7 +691,7 @@ def main(way: str, *words: str) -> int:
         root = Path.home() / Path(words[0] or "~").expanduser() / FOLDER / os.environ[RUN]
         serve(Host(root))
         return 0
-    nodes = Nodes(Path(os.environ[PLACE]) if POD else Path(__file__).resolve().parent)
+    nodes = Supervisor(Path(os.environ[PLACE]) if POD else Path(__file__).resolve().parent)
     if way == "serve":
         serve(nodes)
     elif way == "keep":

@@ -243,7 +243,7 @@ class ServedReplica:
         here = {
             one["id"] for one in found["replicas"] if one["id"] == self._own or one["where"] == self.where
         }
-        return completed(view, found, store.keeper.status(), here, dict(self._reached))
+        return completed(view, found, store.anti_entropy.status(), here, dict(self._reached))
 
     def end(self) -> None:
         """Stop the maintenance thread. Waits at most about 10 seconds for it. Idempotent."""
@@ -270,7 +270,7 @@ class ServedReplica:
             return
         for one in found["replicas"]:
             if one["state"] == UNREACHABLE and one["id"] != self._own:
-                store.keeper.record_hint(one["id"], name)
+                store.anti_entropy.record_hint(one["id"], name)
 
     def _run(self, open_store: Callable[[str], ReplicatedStore]) -> None:
         pause = EVERY
@@ -298,7 +298,7 @@ class ServedReplica:
         warnings.simplefilter("ignore", MembershipDiffers)
         self._own = self.replica.stamp().replica
         store = open_store(self._own)
-        store.keeper.wake()
+        store.anti_entropy.wake()
         with self._lock:
             if not self._over.is_set():
                 self._store = store
@@ -324,13 +324,13 @@ class ServedReplica:
             self._renew_at = started + max(RENEWED, SHARE * (time.monotonic() - started))
         found = store.status(timeout=PATIENCE)
         if not found["quorum"]:
-            store.keeper.note_quorum_lost()
+            store.anti_entropy.note_quorum_lost()
         now = time.time()
         self._reached.update({one["id"]: now for one in found["replicas"] if one["behind"] is not None})
         self._found = found
         own = next((one for one in found["replicas"] if one["id"] == self._own), None)
         if own is not None and own["state"] in (BEHIND, REBUILDING):
-            store.keeper.wake(self._own)
+            store.anti_entropy.wake(self._own)
         return max(COMPARED, SHARE * (time.monotonic() - started))
 
 

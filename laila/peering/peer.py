@@ -149,8 +149,8 @@ class RemoteMemory(MemoryApi):
         return dict(answer.words)
 
     def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
-        """Ask a service and return a future of an `ServiceAnswer`. `buffers` are sent without a copy and must not change until
-        the answer is here.
+        """Ask a service and return a future of a `ServiceAnswer`. `buffers` are sent without a copy and must not
+        change until the answer is here.
 
         Raises PeerLost. The future also raises the errors that `ask` lists.
         """

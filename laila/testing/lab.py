@@ -14,8 +14,8 @@ from types import TracebackType
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import drivers, registry, report, topology_file, workloads
-from laila.lab.checks import READY, effort, for_faults, links, trials
+from laila.lab import drivers, report, run_registry, topology_file, workloads
+from laila.lab.checks import READY, for_faults, links, thresholds_for, trials
 from laila.lab.checks.base import CheckContext, CheckFailed, Step
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
@@ -28,7 +28,7 @@ from laila.lab.faults import (
 )
 from laila.lab.faults import known as known_fault
 from laila.lab.history import History
-from laila.lab.progress import Progress
+from laila.lab.progress import ProgressDisplay
 from laila.lab.result import StepResult
 from laila.lab.run_folder import HISTORY, Folder, environment
 from laila.lab.runner import attempt, begin, undisturbed
@@ -63,7 +63,7 @@ class Lab:
     _history: History = field(init=False)
     """The actions by hand since the test began. They are copied to `out` only if the test fails."""
     _struck: list[ScheduledFault] = field(default_factory=list)
-    _scene: FaultContext | None = None
+    _fault_context: FaultContext | None = None
     _count: int = 0
 
     def __post_init__(self) -> None:
@@ -93,9 +93,9 @@ class Lab:
             if faults is not None:
                 trials.well_written(lab.driver, TrialOptions(faults=faults))
             lab.driver.prepare()
-            with closing(lab._stage(lab._history)) as stage:
+            with closing(lab._check_context(lab._history)) as context:
                 for step in READY[: 1 if shape.foreign else 2]:
-                    step.run(stage)
+                    step.run(context)
         return lab
 
     @classmethod
@@ -178,7 +178,7 @@ class Lab:
         try:
             with ExitStack() as stack:
                 try:
-                    done = stack.enter_context(broken(self._the_scene(), turns[0], self._strikes))
+                    done = stack.enter_context(broken(self._shared_fault_context(), turns[0], self._strikes))
                 except LailaError as error:
                     asked, said = "+".join(map(str, turns[0])), str(error)
                     self._note("note", said if said.startswith(asked) else f"{asked}: {said}")
@@ -204,22 +204,24 @@ class Lab:
             if why := known_fault(spec).hindrance_of(self.driver, spec):
                 raise LabError(f"{spec} cannot be done here: {why}")
 
-    def _the_scene(self) -> FaultContext:
-        if self._scene is None:
+    def _shared_fault_context(self) -> FaultContext:
+        if self._fault_context is None:
             chance = random.Random(self.seed)  # noqa: S311  repeatable on purpose
-            self._scene = FaultContext(self.driver, self.topology.names, chance, ready=self.wait_ready)
-        return self._scene
+            self._fault_context = FaultContext(
+                self.driver, self.topology.names, chance, ready=self.wait_ready
+            )
+        return self._fault_context
 
     def wait_ready(self, name: str) -> None:
         """Wait until a node that was started works: by its health check, and one of laila's also by an answer to a
         client beside it. Raises LabError with its last output.
         """
-        within = effort(self.topology).ready_within
+        within = thresholds_for(self.topology).ready_within
         self.driver.wait_ready(name, within)
         if self.topology.foreign:
             return
-        with closing(self._stage(self._history)) as stage:
-            stage.join(name, watch=False)
+        with closing(self._check_context(self._history)) as context:
+            context.join(name, watch=False)
 
     def mend(self) -> None:
         """Heal all faults, and start the nodes that do not run. Raises LabError when that fails."""
@@ -291,8 +293,8 @@ class Lab:
             except Exception as error:  # whatever the user's class raises
                 raise LabError(f"no client of {who.node}: {type(error).__name__}: {error}") from error
 
-        return lambda stage, order: trials.play(
-            stage, order, made, start if client else partial(stage.programs.start, subjects)
+        return lambda context, order: trials.play(
+            context, order, made, start if client else partial(context.programs.start, subjects)
         )
 
     @property
@@ -308,45 +310,47 @@ class Lab:
     def _played(
         self, play: Callable[[CheckContext, TrialOptions], str], order: TrialOptions, folder: Folder
     ) -> TrialResult:
-        def work(stage: CheckContext) -> str:
+        def work(context: CheckContext) -> str:
             if not self.topology.foreign:
-                stage.each(stage.join, stage.names)
-                links.shake_hands(stage)
-            return play(stage, order)
+                context.each(context.join, context.names)
+                links.shake_hands(context)
+            return play(context, order)
 
         began = time.time()
-        with History(folder.history) as history, closing(self._stage(history)) as stage:
-            done = attempt(Step("trial", PLAYED, work), stage)
+        with History(folder.history) as history, closing(self._check_context(history)) as context:
+            done = attempt(Step("trial", PLAYED, work), context)
             judged = [
-                attempt(Step(f"judge-{name}", f"{name}: judged", trials.verdict_of(name)), stage)
-                for name in dict.fromkeys(one.workload for one in stage.judged)
+                attempt(Step(f"judge-{name}", f"{name}: judged", trials.verdict_of(name)), context)
+                for name in dict.fromkeys(one.workload for one in context.judged)
             ]
-            self._write(folder, stage, [done, *judged], began)
+            self._write(folder, context, [done, *judged], began)
         said, trouble = done.detail, ""
         if done.state != "ok":
             said, trouble = "", "; ".join((done.detail, *done.evidence[:3]))
-        bites = tuple(stage.facts.get("bites", ()))
-        return TrialResult(said, tuple(stage.judged), bites, folder.path, self._repeat, trouble)
+        records = tuple(context.facts.get("bites", ()))
+        return TrialResult(said, tuple(context.judged), records, folder.path, self._repeat, trouble)
 
     def _write(
-        self, folder: Folder, stage: CheckContext, steps: Sequence[StepResult], started: float
+        self, folder: Folder, context: CheckContext, steps: Sequence[StepResult], started: float
     ) -> None:
         """Write report, result, junit.xml, environment and logs beside the history, as a check does."""
         facts = environment(self.driver, self.seed, self._repeat)
         folder.write_environment(facts)
         folder.save_logs(self.driver)
-        report.write(folder, stage, steps, facts, started=started, reason="a test")
+        report.write(folder, context, steps, facts, started=started, reason="a test")
 
     @property
     def _repeat(self) -> str:
         return self.command or f"the same test with seed={self.seed}"
 
-    def _stage(self, history: History) -> CheckContext:
-        quiet = Progress()
+    def _check_context(self, history: History) -> CheckContext:
+        quiet = ProgressDisplay()
         quiet.plan({"trial": PLAYED})
-        stage = CheckContext(self.driver, history, quiet, seed=self.seed, effort=effort(self.topology))
-        stage.step = "trial"
-        return stage
+        context = CheckContext(
+            self.driver, history, quiet, seed=self.seed, thresholds=thresholds_for(self.topology)
+        )
+        context.step = "trial"
+        return context
 
     # -- the end
 
@@ -365,11 +369,11 @@ class Lab:
         with suppress(LailaError, OSError):
             name = self.name or f"{self.topology.name}-{self.driver.run.run_id}"
             folder = Folder.make(str(self.out), name)
-            stage = self._stage(self._history)
-            stage.facts["bites"] = [turn.bite.to_dict(began) for turn in turns]
+            context = self._check_context(self._history)
+            context.facts["bites"] = [turn.record.to_dict(began) for turn in turns]
             self._history.close()
             shutil.copyfile(self.driver.run.path / HISTORY, folder.history)
-            self._write(folder, stage, [step], time.time() - (now - began))
+            self._write(folder, context, [step], time.time() - (now - began))
             return folder.path
         return None
 
@@ -383,7 +387,7 @@ class Lab:
         """Leave the nodes running after this process ends. Returns how to look at them, and how to end them."""
         self._let_go()
         self._history.close()
-        self.driver.run = registry.stand(self.driver.run)
+        self.driver.run = run_registry.stand(self.driver.run)
         run_id = self.driver.run.run_id
         self.driver.close()
         return f"look at it with `laila lab status {run_id}`, end it with `laila lab down {run_id}`"
@@ -403,9 +407,9 @@ class Lab:
             raise LabError(f"left behind: {', '.join(left)}; try laila lab gc")
 
     def _let_go(self) -> None:
-        if self._scene is not None:
-            self._scene.dismiss()
-            self._scene = None
+        if self._fault_context is not None:
+            self._fault_context.dismiss()
+            self._fault_context = None
 
     def __repr__(self) -> str:
         return f"<Lab {self.topology.name}, {self.driver.name} driver, run {self.driver.run.run_id}>"

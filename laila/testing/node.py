@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from laila.lab.channel import Output
+from laila.common.deprecation import warn_renamed
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
+from laila.lab.line_channel import Output
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,13 +75,19 @@ class TrialResult:
     said: str
     """A sentence that says what was done."""
     judgements: tuple[Judgement, ...]
-    bites: tuple[dict[str, Any], ...]
+    faults: tuple[dict[str, Any], ...]
     """The faults with their proofs: `spec`, `nodes`, `proof`, `proof_of_healing`, times."""
     folder: Path
     command: str = ""
     """The command that repeats the same operations and faults."""
     trouble: str = ""
     """Why the trial shows nothing; empty if it does."""
+
+    @property
+    def bites(self) -> tuple[dict[str, Any], ...]:
+        """The old name of `faults`."""
+        warn_renamed("TrialResult.bites", "TrialResult.faults")
+        return self.faults
 
     @property
     def verdict(self) -> str:

@@ -1,7 +1,7 @@
 """Links to the nodes of a check: a process that reads and writes lines, or a laila node over peering.
 
-`parse` reads the arguments of `--with`; `NodeLinks.open` connects to a node. The coordinator uses nodes through NodeLink
-only.
+`parse` reads the arguments of `--with`; `NodeLinks.open` connects to a node. The coordinator uses nodes through
+NodeLink only.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))  # the conformance suite and what supports it
 
-from laila.lab.drivers import agents
 from laila.lab.drivers import engine as docker_engine
+from laila.lab.drivers import fault_agents
 from laila.lab.topology import replicated
 
 
@@ -45,8 +45,8 @@ def volumes_image(engine: Any) -> str:
 @pytest.fixture(scope="session")
 def faults_image(engine: Any) -> str:
     """The name of the image for side containers of fault agents, which the engine has."""
-    _need(agents.IMAGE)
-    return agents.IMAGE
+    _need(fault_agents.IMAGE)
+    return fault_agents.IMAGE
 
 
 @pytest.fixture(autouse=True)

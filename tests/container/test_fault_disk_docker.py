@@ -18,7 +18,7 @@ from fault_conformance import FaultConformance
 from lab_support import collects, lab, until
 
 from laila.errors import LabError
-from laila.lab import drivers, faults, registry
+from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers import disks
 from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.faults import FaultContext, FaultSpec, NotHealed, fault_journal
@@ -35,28 +35,28 @@ SMALL = VolumeSpec("small", "/mnt/small", size_mib=4)
 
 
 @contextmanager
-def scene_of(driver: Driver) -> Iterator[FaultContext]:
+def context_of(driver: Driver) -> Iterator[FaultContext]:
     chance = random.Random(1)  # noqa: S311  repeatable on purpose
-    scene = FaultContext(driver, driver.topology.names, chance, within=5.0)
+    context = FaultContext(driver, driver.topology.names, chance, within=5.0)
     try:
-        yield scene
+        yield context
     finally:
-        scene.dismiss()
+        context.dismiss()
 
 
 @contextmanager
 def broken(driver: Driver, text: str) -> Iterator[str]:
     """A fault that has bitten; its proof. Afterwards it is healed, and that is proved."""
-    with scene_of(driver) as scene:
-        fault = faults.make(scene, FaultSpec.parse(text))
+    with context_of(driver) as context:
+        fault = faults.make(context, FaultSpec.parse(text))
         entry = fault_journal.inject(fault)
         try:
             yield fault.prove()
-            scene.within = 1.0
+            context.within = 1.0
             with pytest.raises(NotHealed):
                 fault.prove_healed()
         finally:
-            scene.within = 5.0
+            context.within = 5.0
             fault_journal.heal(fault, entry)
         fault.prove_healed()
 
@@ -103,7 +103,9 @@ class TestDiskFaultsOfContainers(FaultConformance):
 
 
 def made(shape: Topology) -> Driver:
-    run = registry.Run(registry.new_run_id(), "docker", shape.to_dict(), "check", ProcessId.of(os.getpid()))
+    run = run_registry.Run(
+        run_registry.new_run_id(), "docker", shape.to_dict(), "check", ProcessId.of(os.getpid())
+    )
     run.save()
     return drivers.make(run, shape)
 
@@ -124,8 +126,8 @@ def test_without_disks_state_is_in_memory_that_outlives_a_killed_node(engine: An
             until(lambda: driver.exec("node1", ["laila", "health"]).code == 0, "node1 to be healthy", 90)
             with broken(driver, "disk-full@node1") as proof:
                 assert "ENOSPC" in proof
-            with scene_of(driver) as scene, pytest.raises(LabError, match="File exists"):
-                fault_journal.inject(faults.make(scene, FaultSpec.parse("slow-fsync@node1")))
+            with context_of(driver) as context, pytest.raises(LabError, match="File exists"):
+                fault_journal.inject(faults.make(context, FaultSpec.parse("slow-fsync@node1")))
             (driver.run.path / "disks").unlink()
             assert driver.remove() == []
     finally:
@@ -141,7 +143,8 @@ def test_gc_removes_the_disks_of_a_killed_run(engine: Any) -> None:
         "from laila.lab.process_id import ProcessId\n"
         "from laila.lab.topology import replicated\n"
         "shape = replace(replicated(2), state_mib=16)\n"
-        "run = registry.Run(registry.new_run_id(), 'docker', shape.to_dict(), 'check', ProcessId.of(os.getpid()))\n"
+        "run = run_registry.Run(run_registry.new_run_id(), 'docker', shape.to_dict(), 'check',"
+        " ProcessId.of(os.getpid()))\n"
         "run.save()\n"
         "driver = drivers.make(run, shape)\n"
         "driver.prepare()\n"
@@ -157,7 +160,7 @@ def test_gc_removes_the_disks_of_a_killed_run(engine: Any) -> None:
     assert run_id in collected.stdout + collected.stderr
     assert run_id not in loops()
     assert run_id not in Path("/proc/self/mounts").read_text()
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def loops() -> str:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from lab_support import QUICK, collects, command, interrupted, lab, run_check, typed
 
-from laila.lab import registry
+from laila.lab import run_registry
 from laila.lab.checks import INSIDE, ON_REPLICAS, PEERING, READY, trials
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.topology import replicated
@@ -28,11 +28,11 @@ def left(engine: Any, run_id: str) -> list[str]:
 
 @pytest.mark.long
 def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
-    """Every step of it, with little effort; test_mutants.py has the whole trials, on processes."""
+    """Every step of it, with low thresholds; test_mutants.py has the whole trials, on processes."""
     shape = replicated()
     trial = trials.steps(shape, TrialOptions(usual=("kill", "isolate", "reset")))
     steps = (*READY, *PEERING, *ON_REPLICAS, *trial, *INSIDE)
-    result, folder = run_check(shape, "docker", tmp_path, steps=steps, effort=QUICK)
+    result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)
     assert {step.state for step in result.steps} == {"ok"}, [str(step) for step in result.steps]
     facts = result.facts
     assert max(facts["crash"]["lost_seen"].values()) < 6
@@ -61,7 +61,7 @@ def test_an_interrupted_run_of_containers_leaves_nothing(engine: Any, tmp_path: 
     assert code == 2, output
     (folder,) = tmp_path.iterdir()
     assert left(engine, folder.name) == []
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 @collects
@@ -75,7 +75,7 @@ def test_gc_removes_containers_of_a_killed_run(engine: Any, tmp_path: Path, with
         assert json.loads(lab("gc", "--json").stdout) == [], "a living run is left alone"
         killed.send_signal(signal.SIGKILL)
         killed.communicate()
-    (run,) = registry.runs()
+    (run,) = run_registry.runs()
     if not with_record:
         run.forget()
     assert len(left(engine, run.run_id)) > 8

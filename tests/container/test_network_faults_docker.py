@@ -11,12 +11,12 @@ from fault_conformance import FaultConformance, made
 from lab_support import until
 
 from laila.errors import BadConfig, LabError
-from laila.lab import faults, persistent_labs, registry
+from laila.lab import faults, persistent_labs, run_registry
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers import agents
-from laila.lab.drivers.agents import AGENT_LABEL, CHOICE
+from laila.lab.drivers import fault_agents
 from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.drivers.engine import RUN_LABEL
+from laila.lab.drivers.fault_agents import AGENT_LABEL, CHOICE
 from laila.lab.faults import fault_journal, healing
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
@@ -47,11 +47,11 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         with made(driver, "partition@node1") as (fault,):
             entry = fault_journal.inject(fault)
             fault.prove()
-            before = fault.scene.agent("node1")
+            before = fault.context.agent("node1")
             driver.kill("node1")
             driver.start("node1")
             assert before.stale
-            assert fault.scene.agent("node1") is not before
+            assert fault.context.agent("node1") is not before
             assert "timed out" in fault.prove()
             fault_journal.heal(fault, entry)
             fault.prove_healed()
@@ -77,7 +77,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
     def test_a_detached_fault_outlives_its_controller_until_it_is_healed(self, driver: Driver) -> None:
         with made(driver, "partition@node3") as (fault,):
             fault_journal.inject(fault)
-            for agent in fault.scene.agents.values():
+            for agent in fault.context.agents.values():
                 agent.must("detach", seconds=120)
         assert len(self.agents(driver)) >= 1
         with made(driver, "partition@node3") as (again,):
@@ -102,8 +102,8 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv(CHOICE, "side")
-        monkeypatch.setattr(agents, "IMAGE", "laila-faults:none")
-        with persistent_labs.attached(registry.load(driver.run.run_id)) as other:
+        monkeypatch.setattr(fault_agents, "IMAGE", "laila-faults:none")
+        with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
             why = other.lever(FaultCapability.PACKETS)
             assert why.endswith("the engine has no image laila-faults:none; build it with tools/faults-image")
             assert faults.KINDS["partition"].hindrance(other) == why
@@ -111,7 +111,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
             with pytest.raises(LabError, match="build it with tools/faults-image"):
                 other.agent("node1")
         monkeypatch.setenv(CHOICE, "nowhere")
-        with persistent_labs.attached(registry.load(driver.run.run_id)) as other:
+        with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
             with pytest.raises(BadConfig, match="must be auto, host or side, not 'nowhere'"):
                 other.lever(FaultCapability.PACKETS)
 
@@ -163,13 +163,13 @@ class TestBySideContainers(FaultConformance):
         agent.close()
 
     def test_a_node_that_starts_anew_gets_another_one(self, driver: Driver, engine: Any) -> None:
-        scene = fault_holder.scene_of(driver, 1)
-        before = scene.agent("node2")
+        context = fault_holder.context_of(driver, 1)
+        before = context.agent("node2")
         (old,) = [one.id for one in self.sides(driver, engine) if one.name.endswith("node2")]
         driver.kill("node2")
         driver.start("node2")
         assert before.stale
-        assert scene.agent("node2").must("hello")["alive"]
+        assert context.agent("node2").must("hello")["alive"]
         (new,) = [one.id for one in self.sides(driver, engine) if one.name.endswith("node2")]
         assert new != old
-        scene.dismiss()
+        context.dismiss()

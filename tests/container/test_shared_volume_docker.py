@@ -51,14 +51,16 @@ def said(result: dict[str, Any], key: str) -> str:
 @pytest.mark.long
 @pytest.mark.usefixtures("volumes_image")
 def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> None:
-    """Each container has a client of its own, so this is evidence for a network volume. With little effort: the whole
+    """Each container has a client of its own, so this is evidence for a network volume. With low thresholds: the whole
     trial of a network volume is played on a plain one (test_lab_shared_volume.py).
     """
     shape = shared_volume(kind="glusterfs")
     few = "kill-holder:node=1:within=60,kill-client:workload=register:times=3"
     trial = trials.steps(shape, TrialOptions(trials.OF_A_NETWORK, few))
     steps = (*READY, *ON_THE_VOLUME, *trial, *INSIDE)
-    result, _ = run_check(shape, "docker", tmp_path, steps=steps, effort=replace(NETWORKED, volume_for=3.0))
+    result, _ = run_check(
+        shape, "docker", tmp_path, steps=steps, thresholds=replace(NETWORKED, volume_for=3.0)
+    )
     assert {step.state for step in result.steps} == {"ok"}, [str(step) for step in result.steps]
     verdict = result.facts["volume"]
     assert (verdict["answer"], verdict["one_kernel"], verdict["mount"]["fstype"]) == (

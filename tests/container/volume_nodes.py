@@ -14,9 +14,9 @@ from typing import Any
 from lab_support import until
 
 from laila.errors import DeadlineExceeded, PeerLost
-from laila.lab import drivers, registry
-from laila.lab.channel import Output
+from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.line_channel import Output
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import shared_volume
 from laila.volumecheck import check
@@ -105,7 +105,7 @@ def cluster(kind: str) -> Iterator[Cluster]:
     """Three healthy nodes on a volume of this kind; nothing of them is left afterwards."""
     shape = shared_volume(3, kind=kind)
     controller = ProcessId.of(os.getpid())
-    run = registry.Run(registry.new_run_id(), "docker", shape.to_dict(), "check", controller)
+    run = run_registry.Run(run_registry.new_run_id(), "docker", shape.to_dict(), "check", controller)
     run.save()
     driver = drivers.make(run, shape)
     try:

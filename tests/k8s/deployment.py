@@ -17,9 +17,9 @@ from typing import Any
 from rendering import render, tree
 
 from laila.errors import LabError
-from laila.lab.channel import Channel, Output, run_to_end
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
+from laila.lab.line_channel import LineChannel, Output, run_to_end
 
 IMAGE = os.environ.get("LAILA_TEST_IMAGE", "laila-node:dev")
 RESTRICTED = {"pod-security.kubernetes.io/enforce": "restricted"}
@@ -334,7 +334,7 @@ class Deployment:
         if self.pod(CLIENT) is None:
             self.start_client()
         words = ["python3", "-c", LOAD]
-        work = Load(Channel(PodProgram(self.cluster, (self.namespace, CLIENT, CLIENT), words)))
+        work = Load(LineChannel(PodProgram(self.cluster, (self.namespace, CLIENT, CLIENT), words)))
         self.until(
             lambda: work.saved >= 3, f"the load to begin; {work.said[-3:]} {work.channel.stderr()}", 60
         )
@@ -352,7 +352,7 @@ class Deployment:
 class Load:
     """What a program that saves has said."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: LineChannel) -> None:
         self.said: list[dict[str, Any]] = []
         self.saved = 0
         self.result: dict[str, Any] = {}

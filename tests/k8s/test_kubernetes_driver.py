@@ -8,7 +8,7 @@ from typing import ClassVar
 import pytest
 from driver_conformance import DriverConformance
 
-from laila.lab import persistent_labs, registry
+from laila.lab import persistent_labs, run_registry
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
@@ -43,8 +43,8 @@ class TestKubernetesDriver(DriverConformance):
 def test_what_a_dead_controller_left_is_collected(with_record: bool) -> None:
     """By its record, and by its namespace alone when the record is lost too."""
     shape = replicated(2)
-    run = registry.Run(
-        registry.new_run_id(), "kubernetes", shape.to_dict(), "check", ProcessId.of(os.getpid())
+    run = run_registry.Run(
+        run_registry.new_run_id(), "kubernetes", shape.to_dict(), "check", ProcessId.of(os.getpid())
     )
     run.save()
     driver = KubernetesDriver(run, shape)
@@ -52,7 +52,7 @@ def test_what_a_dead_controller_left_is_collected(with_record: bool) -> None:
     driver.start("node1")
     assert persistent_labs.collect() == [], "a living run is left alone"
     dead = ProcessId(1 << 22, "1", run.controller.host)
-    gone = registry.Run(run.run_id, run.driver, run.topology, "check", dead, facts=driver.run.facts)
+    gone = run_registry.Run(run.run_id, run.driver, run.topology, "check", dead, facts=driver.run.facts)
     gone.save()
     if not with_record:
         note = {"metadata": {"annotations": {objects.CONTROLLER: str(dead)}}}

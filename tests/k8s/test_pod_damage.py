@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from test_fault_damage import DamageFaults
-from test_fault_life import LifeFaults
+from test_process_faults import LifeFaults
 
 
 class TestDamageToPods(DamageFaults):

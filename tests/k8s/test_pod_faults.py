@@ -16,12 +16,12 @@ from lab_support import lab
 from shelf import shelf
 
 from laila.errors import LabError
-from laila.lab.channel import run_to_end
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.faults import fault_journal
+from laila.lab.line_channel import run_to_end
 from laila.lab.topology import ClusterSpec, Topology, replicated
 
 KILL_AGENTS = """
@@ -158,4 +158,4 @@ def test_a_check_while_pods_are_replaced(cluster: Cluster, tmp_path: Path, topol
     assert done.returncode == 0, done.stdout + done.stderr
     (folder,) = tmp_path.iterdir()
     bites = json.loads((folder / "result.json").read_text())["facts"]["bites"]
-    assert sorted(bite["what"] for bite in bites) == sorted(faults.split(","))
+    assert sorted(record["what"] for record in bites) == sorted(faults.split(","))

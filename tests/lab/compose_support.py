@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from laila.lab import drivers, registry
+from laila.lab import drivers, run_registry
 from laila.lab.drivers import compose_file, engine
 from laila.lab.drivers.base import Driver
 from laila.lab.process_id import ProcessId
@@ -38,10 +38,10 @@ def need_engine(image: str = IMAGE) -> None:
         pytest.skip(why)
 
 
-def new_run(shape: Topology) -> registry.Run:
+def new_run(shape: Topology) -> run_registry.Run:
     """A registered run of this process."""
     controller = ProcessId.of(os.getpid())
-    run = registry.Run(registry.new_run_id(), "compose", shape.to_dict(), "check", controller)
+    run = run_registry.Run(run_registry.new_run_id(), "compose", shape.to_dict(), "check", controller)
     run.save()
     return run
 

@@ -17,7 +17,7 @@ import pytest
 from lab_support import until
 
 from laila.errors import BadConfig, DeadlineExceeded, LabError
-from laila.lab import drivers, persistent_labs, registry
+from laila.lab import drivers, persistent_labs, run_registry
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.process_id import ProcessId
@@ -34,7 +34,9 @@ class DriverConformance:
         """A new run, registered, nothing made yet."""
         shape = replicated(2)
         controller = ProcessId.of(os.getpid())
-        run = registry.Run(registry.new_run_id(), cls.driver_name, shape.to_dict(), "check", controller)
+        run = run_registry.Run(
+            run_registry.new_run_id(), cls.driver_name, shape.to_dict(), "check", controller
+        )
         run.save()
         return drivers.make(run, shape)
 
@@ -244,7 +246,7 @@ class DriverConformance:
         client.close()
 
     def test_another_command_finds_the_same_nodes(self, driver: Driver, node: str) -> None:
-        with persistent_labs.attached(registry.load(driver.run.run_id)) as again:
+        with persistent_labs.attached(run_registry.load(driver.run.run_id)) as again:
             assert again.state(node) is NodeState.RUNNING
             assert again.address(node) == driver.address(node)
             assert again.exec(node, ["laila", "health"]).code == 0

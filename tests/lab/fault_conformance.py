@@ -31,7 +31,7 @@ import fault_holder
 import pytest
 from lab_support import processes_of
 
-from laila.lab import drivers, faults, registry
+from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import (
     Fault,
@@ -73,7 +73,9 @@ class FaultConformance:
         """A new run, registered, nothing made yet."""
         shape = cls.shape()
         controller = ProcessId.of(os.getpid())
-        run = registry.Run(registry.new_run_id(), cls.driver_name, shape.to_dict(), "check", controller)
+        run = run_registry.Run(
+            run_registry.new_run_id(), cls.driver_name, shape.to_dict(), "check", controller
+        )
         run.save()
         return drivers.make(run, shape)
 
@@ -130,7 +132,7 @@ class FaultConformance:
         """All nodes answer, those too that a healed fault has just started: one that is starting ends when it finds its
         disk read-only.
         """
-        scene = fault_holder.scene_of(driver, SEED)
+        context = fault_holder.context_of(driver, SEED)
         for name in driver.topology.names:
             if (state := driver.state(name)) is NodeState.PAUSED:
                 driver.resume(name)
@@ -138,7 +140,7 @@ class FaultConformance:
                 driver.start(name)
         for name in driver.topology.names:
             if (life := driver.started_at(name) or str(driver.main_pid(name))) != self.answered.get(name):
-                scene.ready(name)
+                context.ready(name)
                 self.answered[name] = life
 
     # -- the promises
@@ -209,19 +211,19 @@ class FaultConformance:
 @contextmanager
 def made(driver: Driver, turn: str) -> Iterator[list[Fault]]:
     """Faults that are not done yet."""
-    scene = fault_holder.scene_of(driver, SEED)
+    context = fault_holder.context_of(driver, SEED)
     try:
-        yield fault_holder.made(scene, turn)
+        yield fault_holder.made(context, turn)
     finally:
-        scene.dismiss()
+        context.dismiss()
 
 
 @contextmanager
 def hurried(fault: Fault) -> Iterator[None]:
     """Its proofs give up soon."""
-    within, fault.scene.within = fault.scene.within, SHORT
+    within, fault.context.within = fault.context.within, SHORT
     yield
-    fault.scene.within = within
+    fault.context.within = within
 
 
 @contextmanager

@@ -14,13 +14,13 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 
-from laila.lab import faults, persistent_labs, registry
+from laila.lab import faults, persistent_labs, run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import Fault, FaultContext, FaultSpec, fault_journal
 from laila.lab.polling import wait_until
 
 
-def scene_of(driver: Driver, seed: int) -> FaultContext:
+def context_of(driver: Driver, seed: int) -> FaultContext:
     """Nodes are ready when they say so themselves; those that are not laila's when they run."""
 
     def ready(node: str) -> None:
@@ -35,9 +35,9 @@ def _works(driver: Driver, node: str) -> bool:
     return driver.exec(node, ["laila", "health"]).code == 0
 
 
-def made(scene: FaultContext, text: str) -> list[Fault]:
+def made(context: FaultContext, text: str) -> list[Fault]:
     """Faults of one turn, that are not done yet."""
-    return [faults.make(scene, FaultSpec.parse(one)) for one in text.split("+")]
+    return [faults.make(context, FaultSpec.parse(one)) for one in text.split("+")]
 
 
 def stuck_with(name: str, node: str, pid: str) -> Callable[[], Mapping[str, tuple[str, int]]]:
@@ -57,22 +57,22 @@ def stuck_with(name: str, node: str, pid: str) -> Callable[[], Mapping[str, tupl
 @contextlib.contextmanager
 def held(driver: Driver, text: str, seed: int, *holder: str) -> Iterator[str]:
     """The faults, proved; healed afterwards."""
-    scene, done = scene_of(driver, seed), []
+    context, done = context_of(driver, seed), []
     if holder:
-        scene.holders = stuck_with(*holder)
+        context.holders = stuck_with(*holder)
     try:
-        for fault in made(scene, text):
+        for fault in made(context, text):
             done.append((fault, fault_journal.inject(fault)))
         yield "; ".join(fault.prove() for fault, _ in done)
     finally:
         for fault, entry in reversed(done):
             fault_journal.heal(fault, entry)
-        scene.dismiss()
+        context.dismiss()
 
 
 def main(run_id: str, text: str, seed: str, *holder: str) -> None:
     with (
-        persistent_labs.attached(registry.load(run_id)) as driver,
+        persistent_labs.attached(run_registry.load(run_id)) as driver,
         held(driver, text, int(seed), *holder) as proof,
     ):
         print(proof, flush=True)

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from fault_conformance import kill_agents_of
 from lab_support import command, lab, until
 
-from laila.lab import registry
+from laila.lab import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_journal
 
@@ -50,14 +50,14 @@ def breaking(*words: str) -> Iterator[subprocess.Popen[str]]:
             controller.kill()
 
 
-def run_of(controller: subprocess.Popen[str]) -> registry.Run:
+def run_of(controller: subprocess.Popen[str]) -> run_registry.Run:
     """The run that it registers."""
-    until(lambda: [one for one in registry.runs() if one.controller.pid == controller.pid], "its run", 60)
-    return next(one for one in registry.runs() if one.controller.pid == controller.pid)
+    until(lambda: [one for one in run_registry.runs() if one.controller.pid == controller.pid], "its run", 60)
+    return next(one for one in run_registry.runs() if one.controller.pid == controller.pid)
 
 
 def kill_when(
-    controller: subprocess.Popen[str], run: registry.Run, faults: int, broken: Callable[[], bool]
+    controller: subprocess.Popen[str], run: run_registry.Run, faults: int, broken: Callable[[], bool]
 ) -> None:
     """-9 in the very moment in which so many faults are in the ledger and all is `broken`: it stands still while that
     is looked at.

@@ -19,11 +19,11 @@ import pytest
 from laila.cli.main import main
 from laila.errors import LabError
 from laila.lab import supervisor
-from laila.lab.channel import Channel
 from laila.lab.checks import MAIN_JOB, Step, Thresholds
 from laila.lab.drivers import Choice
-from laila.lab.progress import Progress
-from laila.lab.result import Result
+from laila.lab.line_channel import LineChannel
+from laila.lab.progress import ProgressDisplay
+from laila.lab.result import RunResult
 from laila.lab.run_folder import Folder
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import PoolSpec, Topology, replicated
@@ -51,12 +51,12 @@ def break_nodes(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
 
 
-def run_check(topology: Topology, driver: str, out: Path, **changes: object) -> tuple[Result, Folder]:
+def run_check(topology: Topology, driver: str, out: Path, **changes: object) -> tuple[RunResult, Folder]:
     """A small check in this process."""
     order = CheckOptions(
-        topology, Choice(driver, "a test"), seed=7, command="a test", out=str(out), effort=QUICK
+        topology, Choice(driver, "a test"), seed=7, command="a test", out=str(out), thresholds=QUICK
     )
-    return check(replace(order, **changes), Progress())  # type: ignore[arg-type]  # fields of Order
+    return check(replace(order, **changes), ProgressDisplay())  # type: ignore[arg-type]  # fields of Order
 
 
 def only(*keys: str) -> tuple[Step, ...]:
@@ -64,11 +64,11 @@ def only(*keys: str) -> tuple[Step, ...]:
     return tuple(step for step in MAIN_JOB if step.key in ("start", "links", *keys))
 
 
-def states(result: Result) -> dict[str, str]:
+def states(result: RunResult) -> dict[str, str]:
     return {step.key: step.state for step in result.steps}
 
 
-def evidence(result: Result, key: str) -> str:
+def evidence(result: RunResult, key: str) -> str:
     """What a step said, all of it."""
     return next("\n".join((step.detail, *step.evidence)) for step in result.steps if step.key == key)
 
@@ -135,7 +135,7 @@ def until(done: Callable[[], object], what: str, timeout: float = 60.0) -> None:
         time.sleep(0.02)
 
 
-class TestedEnd(Channel):
+class TestedEnd(LineChannel):
     """A channel: what is sent to it lies in `sent`, what it says is put into `says` (None ends it)."""
 
     __test__ = False  # not a test class, though its name begins like one

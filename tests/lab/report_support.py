@@ -18,7 +18,7 @@ from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.faults import FaultRecord
 from laila.lab.history import History
-from laila.lab.result import Result, StepResult
+from laila.lab.result import RunResult, StepResult
 from laila.lab.workloads import make
 
 sys.path.append(
@@ -96,7 +96,7 @@ class Made:
     path: Path
     ops: list[Op]
     judgements: list[Judgement]
-    result: Result
+    result: RunResult
 
     @property
     def page(self) -> str:
@@ -143,7 +143,7 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
         }
         fields: dict[str, Any] = {"steps": steps, "facts": facts, **changes}
         command = "laila lab check replicated --seed 7"
-        result = Result(
+        result = RunResult(
             path.name, "replicated", "docker", "asked for", NODES, 7, command, 1.8e9, seconds, **fields
         )
         environment = {"topology": {"name": "replicated", "nodes": [{"name": name} for name in NODES]}}

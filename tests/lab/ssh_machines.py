@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from lab_support import until
 
 import laila
-from laila.lab import registry
+from laila.lab import run_registry
 from laila.lab.drivers import engine
 from laila.lab.drivers.engine import CONTROLLER_LABEL, MODE_LABEL, RUN_LABEL, tar_of
 from laila.lab.process_id import ProcessId
@@ -100,7 +100,7 @@ class Machines:
 @contextmanager
 def machines(folder: Path, count: int = 3) -> Iterator[Machines]:
     need_image()
-    run_id = registry.new_run_id()
+    run_id = run_registry.new_run_id()
     labels = {RUN_LABEL: run_id, MODE_LABEL: "check", CONTROLLER_LABEL: str(ProcessId.of(os.getpid()))}
     client = engine.connect()
     network = client.networks.create(f"laila-{run_id}-network", internal=True, labels=labels)

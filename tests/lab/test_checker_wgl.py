@@ -28,14 +28,14 @@ from hypothesis import strategies as st
 from laila.lab.checkers import atomic, swaps, wing_gong
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
-from laila.lab.checkers.wing_gong import Bounds, Found
+from laila.lab.checkers.wing_gong import Bounds, SearchResult
 
 
 def judged(*ops: Op) -> Judgement:
     return swaps.judge(ops, "x")
 
 
-def decided(ops: list[Op]) -> Found:
+def decided(ops: list[Op]) -> SearchResult:
     return swaps.decide([call for op in ops if (call := swaps.call_of(op)) is not None])
 
 
@@ -192,7 +192,7 @@ def test_the_time_for_a_small_explanation_is_bounded() -> None:
     blocked = swaps.decide(calls).blocked
     assert blocked is not None
 
-    def judge(kept: object, bounds: Bounds) -> Found:
+    def judge(kept: object, bounds: Bounds) -> SearchResult:
         raise AssertionError("there is no time to ask")
 
     own = next(call for call in calls if call.op is blocked.op)

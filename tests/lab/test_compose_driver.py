@@ -13,7 +13,7 @@ from driver_conformance import DriverConformance
 from lab_support import collects, only, run_check, until
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, persistent_labs, registry
+from laila.lab import drivers, persistent_labs, run_registry
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers import engine
 from laila.lab.drivers.base import Driver, NodeState
@@ -321,7 +321,7 @@ def test_what_a_killed_controller_left_is_collected(tmp_path: Path) -> None:
         done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
         assert done.returncode == -9, done.stderr
         ids.append(done.stdout.strip())
-    registry.load(ids[1]).forget()
+    run_registry.load(ids[1]).forget()
     collected = {one.run_id: one.left for one in persistent_labs.collect()}
     assert {run_id: collected.get(run_id) for run_id in ids} == {ids[0]: (), ids[1]: ()}
     client = engine.connect()

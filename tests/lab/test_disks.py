@@ -16,8 +16,8 @@ import pytest
 from lab_support import collects, lab, processes_of, until
 
 from laila.errors import BadConfig, LabError
-from laila.lab import registry, supervisor
-from laila.lab.drivers import disks, mounts
+from laila.lab import run_registry, supervisor
+from laila.lab.drivers import disks, volume_mounts
 from laila.lab.drivers.disks import Disks
 
 pytestmark = [
@@ -177,7 +177,7 @@ def test_a_disk_that_lost_power_again_and_again_is_whole(made: Disks) -> None:
                 assert len(words) == 500, f"{path.name} was fsynced, and is not whole"
         made.unmount("a")
         checked = subprocess.run(
-            [str(mounts.program("e2fsck")), "-fn", made.device("a")],
+            [str(volume_mounts.program("e2fsck")), "-fn", made.device("a")],
             capture_output=True,
             text=True,
             check=False,
@@ -267,7 +267,8 @@ def test_gc_removes_the_disks_of_a_killed_run(lab_home: Path, tmp_path: Path) ->
         "from laila.lab.process_id import ProcessId\n"
         "from laila.lab.topology import replicated\n"
         "shape = replace(replicated(2), state_mib=16)\n"
-        "run = registry.Run(registry.new_run_id(), 'process', shape.to_dict(), 'check', ProcessId.of(os.getpid()))\n"
+        "run = run_registry.Run(run_registry.new_run_id(), 'process', shape.to_dict(), 'check',"
+        " ProcessId.of(os.getpid()))\n"
         "run.save()\n"
         "driver = drivers.make(run, shape)\n"
         "driver.prepare()\n"
@@ -283,7 +284,7 @@ def test_gc_removes_the_disks_of_a_killed_run(lab_home: Path, tmp_path: Path) ->
     collected = lab("gc")
     assert run_id in collected.stdout + collected.stderr
     assert processes_of(run_id) == []
-    assert registry.runs() == []
+    assert run_registry.runs() == []
     until(lambda: run_id not in attached(), "the devices to go", 120)
     assert run_id not in Path("/proc/self/mounts").read_text()
 

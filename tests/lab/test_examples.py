@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from compose_support import ROOT, need_engine
 
-from laila.lab import registry
+from laila.lab import run_registry
 from laila.lab.checkers import atomic
 
 EXAMPLE = ROOT / "docs" / "examples" / "keyvalue"
@@ -42,7 +42,7 @@ def test_the_example_passes(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout
     assert "1 passed" in done.stdout
     assert not (tmp_path / "keyvalue" / "lab-runs").exists()
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 @pytest.mark.container
@@ -60,13 +60,13 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
     illegal = [one for one in result["facts"]["judgements"] if one["verdict"] == "illegal"]
     assert illegal
     assert {one["why"]["kind"] for one in illegal} <= {atomic.STALE, atomic.BACK, atomic.LOST}
-    bites = [bite["spec"] for bite in result["facts"]["bites"]]
+    bites = [record["spec"] for record in result["facts"]["bites"]]
     assert bites[:2] == ["partition@leader/east", "pause@west"], "in turns, until the time is over"
     assert len(bites) > 2
     assert set(bites) == set(bites[:2])
     assert "illegal" in (folder / "report.html").read_text()
     assert (folder / "logs" / "leader.log").exists()
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_the_document_shows_the_example_as_it_is() -> None:

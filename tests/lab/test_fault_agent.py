@@ -19,17 +19,17 @@ import pytest
 from lab_support import until
 
 from laila.errors import LabError
-from laila.lab import registry, supervisor
+from laila.lab import run_registry, supervisor
 from laila.lab.client_connection import RemoteClient
-from laila.lab.drivers import agents
-from laila.lab.faults.agent import Hold, Refused
+from laila.lab.drivers import fault_agents
+from laila.lab.faults.agent import AgentError, QueueProcess
 from laila.lab.faults.link_faults import NEW, OPEN, REJECT
 
-RUN = registry.new_run_id()
+RUN = run_registry.new_run_id()
 
 
 def _needs() -> str:
-    if why := agents.no_rights():
+    if why := fault_agents.no_rights():
         return why
     missing = [
         name for name in ("ip", "iptables", "unshare", "nsenter", "setpriv") if shutil.which(name) is None
@@ -94,7 +94,7 @@ class Agent(RemoteClient):
 
     def __init__(self, place: Place, *, lease: float = 0.0) -> None:
         self.place = place
-        self.channel: Any = agents.start_here(place.pid, RUN, lease=lease)
+        self.channel: Any = fault_agents.start_here(place.pid, RUN, lease=lease)
         super().__init__(self.channel, "a place")
         self.pid = int(self.must("hello")["pid"])
 
@@ -287,12 +287,12 @@ def test_traffic_flows_again_when_the_holder_of_packets_dies(crew: list[Agent]) 
 def test_a_warning_of_the_system_is_no_failure_of_the_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     warns = "echo 'ERROR: ld.so: object gone.so cannot be preloaded: ignored.' >&2; echo ready; exec cat"
     monkeypatch.setattr("laila.lab.faults.agent.child", lambda *words: ["timeout", "20", "sh", "-c", warns])
-    Hold(1, 0.1).end()
+    QueueProcess(1, 0.1).end()
     monkeypatch.setattr(
         "laila.lab.faults.agent.child", lambda *words: ["sh", "-c", "echo one; echo 'no such queue'"]
     )
-    with pytest.raises(Refused, match="here: no such queue$"):
-        Hold(1, 0.1)
+    with pytest.raises(AgentError, match="here: no such queue$"):
+        QueueProcess(1, 0.1)
 
 
 def test_one_peer_gets_little_and_another_all(crew: list[Agent]) -> None:
@@ -473,7 +473,7 @@ def test_it_says_when_what_it_was_started_for_is_gone() -> None:
 def test_no_agent_where_there_is_no_such_process() -> None:
     place = Place(9)
     place.end()
-    channel = agents.start_here(place.pid, RUN)
+    channel = fault_agents.start_here(place.pid, RUN)
     assert list(channel.lines()) == []
     assert f"cannot enter the net namespace of process {place.pid}: No such file" in channel.stderr()
     assert channel.close() == 2
@@ -516,7 +516,7 @@ BAD: tuple[Any, ...] = (
 
 
 def test_bad_requests_are_answered_and_change_nothing(places: list[Place], clean: list[str]) -> None:
-    channel = agents.start_here(places[0].pid, RUN)
+    channel = fault_agents.start_here(places[0].pid, RUN)
     lines = channel.lines()
     for request in BAD:
         channel.send(json.dumps(request).encode())
@@ -543,14 +543,14 @@ def test_answers_are_told_apart_when_many_are_asked_at_once(crew: list[Agent]) -
 
 
 def test_the_trial_says_for_each_feature_whether_it_can_be_had() -> None:
-    found = agents.trial()
+    found = fault_agents.trial()
     assert set(found) == {"drop", "reject", "chance", "delay", "shape"}
     assert found["drop"] == ""
 
 
 def test_the_trial_names_the_right_that_is_missing() -> None:
     without = subprocess.run(
-        ["setpriv", "--bounding-set=-all", "--", sys.executable, "-I", str(agents.AGENT), "--try"],
+        ["setpriv", "--bounding-set=-all", "--", sys.executable, "-I", str(fault_agents.AGENT), "--try"],
         capture_output=True,
         text=True,
         check=True,
@@ -563,7 +563,7 @@ def test_the_trial_names_the_program_that_is_missing() -> None:
     place = Place(9)
     try:
         place.run("mount", "-t", "tmpfs", "none", "/usr/sbin")
-        said = json.loads(place.run(sys.executable, "-I", str(agents.AGENT), "--try"))
+        said = json.loads(place.run(sys.executable, "-I", str(fault_agents.AGENT), "--try"))
         assert said["drop"] == said["shape"] == "there is no iptables here; install iptables"
     finally:
         place.end()

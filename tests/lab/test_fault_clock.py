@@ -18,7 +18,7 @@ from fault_conformance import SEED, FaultConformance
 from lab_support import until
 
 import laila.lab.drivers.clock_shift as clock_shift
-import laila.lab.faults.clock as clock
+import laila.lab.faults.clock_faults as clock
 from laila.errors import BadConfig, LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, FaultCapability
@@ -40,7 +40,7 @@ class ClockFaults(FaultConformance):
         return replace(replicated(2), clocks=True)
 
     def fault(self, driver: Driver, text: str) -> Fault:
-        return faults.make(fault_holder.scene_of(driver, SEED), FaultSpec.parse(text))
+        return faults.make(fault_holder.context_of(driver, SEED), FaultSpec.parse(text))
 
     def test_the_node_itself_goes_by_it(self, driver: Driver) -> None:
         """By what it writes into its log when it is started anew; so does `date` beside it, and nobody on node2."""
@@ -84,7 +84,7 @@ class TestClocksOfProcesses(ClockFaults):
 
     def test_a_jump_that_is_too_small_to_be_seen_is_no_bite(self, driver: Driver) -> None:
         fault = self.fault(driver, "clock:seconds=0.000001@node1")
-        fault.scene.within = 0.5
+        fault.context.within = 0.5
         entry = fault_journal.inject(fault)
         with pytest.raises(FaultHadNoEffect, match="the clock of node1 to show it"):
             fault.prove()

@@ -57,7 +57,7 @@ class DamageFaults(FaultConformance):
             assert damage.KEPT not in kept
 
     def fault(self, driver: Driver, text: str) -> Fault:
-        return faults.make(fault_holder.scene_of(driver, SEED), FaultSpec.parse(text))
+        return faults.make(fault_holder.context_of(driver, SEED), FaultSpec.parse(text))
 
     def test_one_bit_is_flipped_in_place(self, driver: Driver, originals: dict[str, bytes]) -> None:
         """The file is the same one, with its owner, mode and time; one bit of it is not."""
@@ -115,7 +115,7 @@ class DamageFaults(FaultConformance):
 
     def test_what_never_changes_cannot_be_rolled_back(self, driver: Driver) -> None:
         fault = self.fault(driver, f"rollback:files={ONE}:after=0@node1")
-        fault.scene.within = 0.5
+        fault.context.within = 0.5
         with pytest.raises(
             FaultHadNoEffect, match="waited 0.5 s for 1 of the 1 files probe/one.bin of node1 to change"
         ):

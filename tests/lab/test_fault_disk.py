@@ -13,7 +13,7 @@ from fault_conformance import FaultConformance
 from lab_support import until
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, faults, registry
+from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers import disks
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.faults import FaultContext, FaultHadNoEffect, FaultSpec, NotHealed, fault_journal
@@ -41,7 +41,9 @@ CHANCE = random.Random(1)  # noqa: S311  repeatable on purpose
 
 
 def made(shape: Topology) -> Driver:
-    run = registry.Run(registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid()))
+    run = run_registry.Run(
+        run_registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid())
+    )
     run.save()
     return drivers.make(run, shape)
 
@@ -68,13 +70,13 @@ def volumes() -> Iterator[FaultContext]:
         yield FaultContext(driver, driver.topology.names, CHANCE, within=1.0)
 
 
-def fault(scene: FaultContext, text: str) -> faults.Fault:
-    return faults.make(scene, FaultSpec.parse(text))
+def fault(context: FaultContext, text: str) -> faults.Fault:
+    return faults.make(context, FaultSpec.parse(text))
 
 
-def goes(scene: FaultContext, text: str) -> tuple[str, str]:
+def goes(context: FaultContext, text: str) -> tuple[str, str]:
     """Do it and undo it; both proofs."""
-    one = fault(scene, text)
+    one = fault(context, text)
     entry = fault_journal.inject(one)
     proof = one.prove()
     with pytest.raises(NotHealed):
@@ -114,10 +116,10 @@ def test_nobody_elses_disk_is_filled(volumes: FaultContext) -> None:
 @needs_disks
 def test_a_file_system_that_is_not_the_one_that_was_made_is_left_alone(volumes: FaultContext) -> None:
     """Its mount was lost, say: beneath it is the disk of this machine."""
-    from laila.lab.drivers import mounts
+    from laila.lab.drivers import volume_mounts
 
     one, place = fault(volumes, "disk-full@node1"), Path(volumes.driver.volume_path("node1", "small"))
-    mounts.unmount(place)
+    volume_mounts.unmount(place)
     with pytest.raises(LabError, match="and not the 4 that the lab gave it; it is left alone"):
         fault_journal.inject(one)
     assert list(place.iterdir()) == []
@@ -152,8 +154,8 @@ def test_a_full_disk_is_healed_also_when_the_node_is_down() -> None:
     with made(replace(replicated(2), state_mib=16)) as driver:
         driver.prepare()
         started(driver, "node1")
-        scene = FaultContext(driver, ("node1",), CHANCE)
-        one = fault(scene, "disk-full")
+        context = FaultContext(driver, ("node1",), CHANCE)
+        one = fault(context, "disk-full")
         entry = fault_journal.inject(one)
         assert "ENOSPC" in one.prove()
         driver.kill("node1")
@@ -168,11 +170,11 @@ def test_a_power_failure_that_was_broken_off_ends_with_a_node_that_works() -> No
     """Whatever was reached: frozen, without a disk, dead."""
     with made(replace(replicated(2), state_mib=16)) as driver:
         driver.prepare()
-        scene = FaultContext(driver, ("node1",), CHANCE)
+        context = FaultContext(driver, ("node1",), CHANCE)
         for reached in range(4):
             if driver.state("node1") is not NodeState.RUNNING:
                 driver.start("node1")
-            one = fault(scene, "power-loss@node1")
+            one = fault(context, "power-loss@node1")
             if reached > 0:
                 driver.pause("node1")
             if reached > 1:
@@ -195,8 +197,8 @@ def test_disks_that_cannot_be_are_memory_which_can_be_full_and_keeps_nothing(tmp
         assert driver.run.facts[disks.FACT]["kind"] == disks.TMPFS
         started(driver, "node1")
         assert "File exists" in driver.lever(FaultCapability.DISK)
-        scene = FaultContext(driver, ("node1",), CHANCE, within=1.0)
-        assert "of 16384 KiB free" in goes(scene, "disk-full")[1]
+        context = FaultContext(driver, ("node1",), CHANCE, within=1.0)
+        assert "of 16384 KiB free" in goes(context, "disk-full")[1]
         for kind in ("power-loss", "slow-fsync"):
             assert "File exists" in faults.KINDS[kind].hindrance(driver)
         (driver.run.path / "disks").unlink()

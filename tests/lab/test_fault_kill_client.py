@@ -88,7 +88,7 @@ class KillsOfHolders(FaultConformance):
         made.close()
 
     @pytest.fixture
-    def scene(self, driver: Driver, contenders: Contenders) -> FaultContext:
+    def context(self, driver: Driver, contenders: Contenders) -> FaultContext:
         return FaultContext(
             driver,
             driver.topology.names,
@@ -98,9 +98,9 @@ class KillsOfHolders(FaultConformance):
         )
 
     def test_a_holder_dies_and_the_next_one_gets_the_lock(
-        self, driver: Driver, scene: FaultContext, contenders: Contenders
+        self, driver: Driver, context: FaultContext, contenders: Contenders
     ) -> None:
-        fault = faults.make(scene, FaultSpec.parse("kill-holder"))
+        fault = faults.make(context, FaultSpec.parse("kill-holder"))
         with pytest.raises(FaultHadNoEffect, match="no client was killed"):
             fault.prove()
         entry = fault_journal.inject(fault)
@@ -116,12 +116,12 @@ class KillsOfHolders(FaultConformance):
         print(f"\n{proof}")
 
     def test_a_whole_node_dies_with_the_holder_beside_it(
-        self, driver: Driver, scene: FaultContext, contenders: Contenders
+        self, driver: Driver, context: FaultContext, contenders: Contenders
     ) -> None:
         told: list[str] = []
-        scene.dying = lambda node: told.append(f"{node} is {driver.state(node).value}")
-        scene.left = lambda node: told.append(f"{node} is {driver.state(node).value}")
-        fault = faults.make(scene, FaultSpec.parse("kill-holder:node=1@node1"))
+        context.dying = lambda node: told.append(f"{node} is {driver.state(node).value}")
+        context.left = lambda node: told.append(f"{node} is {driver.state(node).value}")
+        fault = faults.make(context, FaultSpec.parse("kill-holder:node=1@node1"))
         entry = fault_journal.inject(fault)
         assert told == ["node1 is running", "node1 is exited"]
         assert "client of node2 held a lock " in fault.prove()
@@ -140,9 +140,9 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         made.close()
 
     def test_it_is_proven_while_another_fault_pauses_the_node(
-        self, driver: Driver, scene: FaultContext
+        self, driver: Driver, context: FaultContext
     ) -> None:
-        fault = faults.make(scene, FaultSpec.parse("kill-holder"))
+        fault = faults.make(context, FaultSpec.parse("kill-holder"))
         entry = fault_journal.inject(fault)
         [node] = fault.nodes
         driver.pause(node)
@@ -191,7 +191,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
     ) -> None:
         program, pid = client
         fault = self.fault(driver, dict, "kill-client:workload=set")
-        fault.scene.writers = lambda: {"node1/set/0": ("node1", pid), "node1/register/0": ("node1", 1)}
+        fault.context.writers = lambda: {"node1/set/0": ("node1", pid), "node1/register/0": ("node1", 1)}
         fault.inject()
         assert f"was in the middle of a change, and was killed: node1/set/0 (pid {pid} " in fault.prove()
         until(lambda: program.gone, "the program to be gone")
@@ -204,7 +204,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         fault = self.fault(driver, lambda: {"the client": ("node1", pid)})
         facts: dict[str, object] = {}
         fault._keep = facts.update  # the ledger's end of it
-        fault.scene.holders = once_then(fault.scene.holders(), KeyboardInterrupt)
+        fault.context.holders = once_then(fault.context.holders(), KeyboardInterrupt)
         with pytest.raises(KeyboardInterrupt):
             fault.inject()
         assert state(pid) == "T"
@@ -236,8 +236,8 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
 
     def fault(self, driver: Driver, holders: object, spec: str = "kill-holder:within=1") -> faults.Fault:
         chance = random.Random(SEED)  # noqa: S311  a seed that is told
-        scene = FaultContext(driver, driver.topology.names, chance, holders=holders, within=1.0)
-        return faults.make(scene, FaultSpec.parse(spec))
+        context = FaultContext(driver, driver.topology.names, chance, holders=holders, within=1.0)
+        return faults.make(context, FaultSpec.parse(spec))
 
 
 @pytest.mark.container

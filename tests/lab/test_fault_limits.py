@@ -16,7 +16,7 @@ from laila.lab import faults
 from laila.lab.drivers import cgroups
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import FaultSpec, fault_journal
-from laila.lab.faults.limits import files
+from laila.lab.faults.limit_faults import files
 from laila.lab.topology import ClientSpec, Topology, replicated
 
 pytestmark = pytest.mark.real
@@ -34,9 +34,9 @@ class LimitFaults(FaultConformance):
     def test_limits_are_what_they_were(self, driver: Driver) -> None:
         """Also those that the driver set itself, and the numbers of files of every process."""
         before = [driver.usage("node1"), [one.soft for one in files(driver, "node2")]]
-        scene = fault_holder.scene_of(driver, SEED)
+        context = fault_holder.context_of(driver, SEED)
         for spec in self.specs:
-            fault = faults.make(scene, FaultSpec.parse(spec))
+            fault = faults.make(context, FaultSpec.parse(spec))
             entry = fault_journal.inject(fault)
             fault.prove()
             fault_journal.heal(fault, entry)

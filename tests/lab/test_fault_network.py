@@ -13,7 +13,7 @@ import pytest
 from fault_conformance import FaultConformance, made
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, faults, registry
+from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.faults import FaultContext, FaultSpec, fault_journal, link_selection
 from laila.lab.process_id import ProcessId
@@ -46,7 +46,7 @@ class TestNetworkFaultsOfProcesses(FaultConformance):
 
     def test_only_new_connections_cannot_be_told_from_others(self, driver: Driver) -> None:
         with pytest.raises(BadConfig, match="use --driver docker for new=1"):
-            faults.make(scene(driver), FaultSpec.parse("one-way:new=1"))
+            faults.make(context(driver), FaultSpec.parse("one-way:new=1"))
 
 
 class TestShapesOfPartitions(FaultConformance):
@@ -110,19 +110,21 @@ def connected(driver: Driver) -> set[tuple[str, str]]:
 def driver() -> Iterator[Driver]:
     """Of a run in which nothing was made."""
     shape = replicated(5)
-    run = registry.Run(registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid()))
+    run = run_registry.Run(
+        run_registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid())
+    )
     run.save()
     found = drivers.make(run, shape)
     yield found
     found.close()
 
 
-def scene(driver: Driver, seed: int = 1) -> FaultContext:
+def context(driver: Driver, seed: int = 1) -> FaultContext:
     return FaultContext(driver, driver.topology.names, random.Random(seed))  # noqa: S311  a seed that is told
 
 
 def of(driver: Driver, text: str, seed: int = 1) -> link_selection.LinkSelection:
-    fault = faults.make(scene(driver, seed), FaultSpec.parse(text))
+    fault = faults.make(context(driver, seed), FaultSpec.parse(text))
     found: link_selection.LinkSelection = fault.sides  # type: ignore[attr-defined]  # every fault of the network has them
     return found
 
@@ -223,12 +225,14 @@ def test_the_seed_chooses_and_chooses_the_same_again(driver: Driver) -> None:
 )
 def test_what_makes_no_sense_is_refused_with_what_does(driver: Driver, text: str, why: str) -> None:
     with pytest.raises(BadConfig, match=why):
-        faults.make(scene(driver), FaultSpec.parse(text))
+        faults.make(context(driver), FaultSpec.parse(text))
 
 
 def test_a_small_lab_has_no_ring() -> None:
     shape = replicated(3)
-    run = registry.Run(registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid()))
+    run = run_registry.Run(
+        run_registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid())
+    )
     small = drivers.make(run, shape)
     with pytest.raises(BadConfig, match="a ring needs 4 nodes or more, not 3"):
         of(small, "partition:shape=ring")

@@ -46,7 +46,7 @@ class Checked:
 
     @property
     def bites(self) -> set[str]:
-        return {bite["spec"] for bite in self.result["facts"]["bites"] if bite["proof_of_healing"]}
+        return {record["spec"] for record in self.result["facts"]["bites"] if record["proof_of_healing"]}
 
     @property
     def offenders(self) -> set[tuple[str, Any]]:

@@ -180,8 +180,8 @@ def test_faults_bite_and_heal_and_lose_nothing(driver: Driver, spec: str) -> Non
     client = RemoteClient(driver.open_client(REDIS), REDIS)
     assert ask(client, "write", spec, "acknowledged").ok
     chance = random.Random(7)  # noqa: S311  repeatable on purpose
-    scene = FaultContext(driver, (REDIS,), chance, ready=driver.wait_ready)
-    fault = faults.make(scene, FaultSpec.parse(spec))
+    context = FaultContext(driver, (REDIS,), chance, ready=driver.wait_ready)
+    fault = faults.make(context, FaultSpec.parse(spec))
     if why := type(fault).hindrance(driver):
         if os.environ.get("CI"):
             pytest.fail(why)
@@ -195,7 +195,7 @@ def test_faults_bite_and_heal_and_lose_nothing(driver: Driver, spec: str) -> Non
     driver.wait_ready(REDIS)
     again = RemoteClient(driver.open_client(REDIS), REDIS)
     assert told("read", ask(again, "read", spec)) == ("ok", "acknowledged")
-    for one in (client, again, *scene.agents.values()):
+    for one in (client, again, *context.agents.values()):
         one.close()
 
 

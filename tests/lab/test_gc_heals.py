@@ -12,7 +12,7 @@ from compose_support import IMAGE, need_engine, project
 from killed_controller import breaking, collected, kill_when, run_of, silent
 from lab_support import collects, lab, processes_of, typed
 
-from laila.lab import persistent_labs, registry
+from laila.lab import persistent_labs, run_registry
 from laila.lab.drivers.base import NodeState
 from laila.lab.faults import fault_journal
 from laila.lab.process_id import ProcessId
@@ -20,10 +20,10 @@ from laila.lab.process_id import ProcessId
 pytestmark = pytest.mark.real
 
 
-def up(driver: str, nodes: int) -> registry.Run:
+def up(driver: str, nodes: int) -> run_registry.Run:
     made = typed("up", "replicated", "--driver", driver, "--nodes", str(nodes), "--json")
     assert made.returncode == 0, made.stderr
-    return registry.load(json.loads(made.stdout)["run_id"])
+    return run_registry.load(json.loads(made.stdout)["run_id"])
 
 
 @collects
@@ -54,7 +54,7 @@ def test_a_lab_of_processes_works_again_and_what_was_broken_to_stay_stays() -> N
     finally:
         (ended,) = collected("--all")
     assert (ended["run_id"], ended["left"]) == (run.run_id, [])
-    assert registry.runs() == []
+    assert run_registry.runs() == []
     assert processes_of(run.run_id) == []
 
 
@@ -126,7 +126,7 @@ def test_a_project_of_somebody_is_as_it_was_before_a_check_that_was_killed(tmp_p
                 assert not silent(driver, "b", "a")
                 assert driver.state("c") is NodeState.RUNNING
         assert containers(name) == before
-        assert registry.runs() == []
+        assert run_registry.runs() == []
         assert processes_of(run.run_id) == []
 
 

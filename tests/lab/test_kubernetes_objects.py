@@ -19,7 +19,7 @@ import yaml
 from lab_support import until
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, faults, persistent_labs, registry, supervisor, topology, topology_file
+from laila.lab import drivers, faults, persistent_labs, run_registry, supervisor, topology, topology_file
 from laila.lab.checks import trials
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers.base import FaultCapability
@@ -42,9 +42,9 @@ KUBECONFIG = {
 }
 
 
-def run_of(shape: topology.Topology) -> registry.Run:
+def run_of(shape: topology.Topology) -> run_registry.Run:
     controller = ProcessId.of(os.getpid())
-    return registry.Run(registry.new_run_id(), "kubernetes", shape.to_dict(), "check", controller)
+    return run_registry.Run(run_registry.new_run_id(), "kubernetes", shape.to_dict(), "check", controller)
 
 
 def pod_of(shape: topology.Topology, name: str = "node1", *, claimed: bool = False) -> dict[str, Any]:
@@ -126,11 +126,11 @@ def test_a_run_is_known_by_its_namespace_alone_to_who_made_it() -> None:
 
 
 def test_a_registry_has_one_name_for_good() -> None:
-    assert registry.home_id() == ""
-    made = registry.home_id(make=True)
+    assert run_registry.home_id() == ""
+    made = run_registry.home_id(make=True)
     assert len(made) == 32
-    assert registry.home_id(make=True) == registry.home_id() == made
-    assert registry.runs() == []
+    assert run_registry.home_id(make=True) == run_registry.home_id() == made
+    assert run_registry.runs() == []
 
 
 def test_gc_asks_no_cluster_where_no_namespace_was_made(nobody: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,19 +140,19 @@ def test_gc_asks_no_cluster_where_no_namespace_was_made(nobody: str, monkeypatch
         asked.append(label)
         controller = replace(ProcessId.of(os.getpid()), pid=1 << 22)
         run = replace(run_of(replicated()), controller=controller)
-        return [objects.namespace(run, registry.home_id())["metadata"]]
+        return [objects.namespace(run, run_registry.home_id())["metadata"]]
 
     monkeypatch.setattr(Cluster, "namespaces", namespaces)
     assert [run for run in persistent_labs.labelled() if run.driver == "kubernetes"] == []
     assert asked == []
-    registry.home_id(make=True)
+    run_registry.home_id(make=True)
     (found,) = (run for run in persistent_labs.labelled() if run.driver == "kubernetes")
     assert asked == [objects.RUN_LABEL]
     assert (found.mode, found.controller.pid) == ("check", 1 << 22)
 
 
 def test_gc_goes_on_without_a_cluster_that_answers(nobody: str) -> None:
-    registry.home_id(make=True)
+    run_registry.home_id(make=True)
     assert [run for run in persistent_labs.labelled() if run.driver == "kubernetes"] == []
     Path(nobody).write_text("{ no yaml")
     assert [run for run in persistent_labs.labelled() if run.driver == "kubernetes"] == []

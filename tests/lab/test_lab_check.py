@@ -31,9 +31,9 @@ from lab_support import (
     with_node,
 )
 
-from laila.lab import persistent_labs, registry
+from laila.lab import persistent_labs, run_registry
 from laila.lab.checks import MAIN_JOB, ON_THE_VOLUME, job
-from laila.lab.result import Verdict
+from laila.lab.result import RunVerdict
 from laila.lab.topology import replicated, shared_volume
 
 pytestmark = pytest.mark.real
@@ -44,8 +44,8 @@ ALL = ("prepare", "start", "links", "lists", "memory", "stranger", "crash", "dur
 def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Path) -> None:
     result, folder = run_check(replicated(), "process", tmp_path, steps=MAIN_JOB)
     assert states(result) == dict.fromkeys(ALL, "ok"), result
-    assert result.verdict is Verdict.OK
-    assert registry.runs() == []
+    assert result.verdict is RunVerdict.OK
+    assert run_registry.runs() == []
     assert processes_of(result.run_id) == []
     files = {str(path.relative_to(folder.path)) for path in folder.path.rglob("*") if path.is_file()}
     logs = {f"logs/{name}.log" for name in ("node1", "node2", "node3", "stranger")}
@@ -107,18 +107,18 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
 
 def test_a_durable_pool_that_forgets_is_caught(tmp_path: Path) -> None:
     result, folder = run_check(forgetful(), "process", tmp_path, steps=only("crash", "durable"))
-    assert result.verdict is Verdict.FAILED
+    assert result.verdict is RunVerdict.FAILED
     assert states(result)["durable"] == "failed"
     assert "acknowledged durable writes are lost" in evidence(result, "durable")
     assert "FAILED" in folder.report.read_text()
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_a_node_that_lets_the_stranger_in_is_caught(tmp_path: Path) -> None:
     open_house = replicated()
     open_house = replace(open_house, stranger=replace(open_house.stranger, secret="main"))  # noqa: S106  a name
     result, _ = run_check(open_house, "process", tmp_path, steps=only("stranger"))
-    assert result.verdict is Verdict.FAILED
+    assert result.verdict is RunVerdict.FAILED
     assert states(result) == {
         "prepare": "ok",
         "start": "ok",
@@ -132,15 +132,15 @@ def test_a_node_that_lets_the_stranger_in_is_caught(tmp_path: Path) -> None:
 def test_a_node_that_refuses_its_peers_is_caught(tmp_path: Path) -> None:
     grumpy = with_node(replicated(), "node2", access=("deny * *", "allow lab-client read,write *"))
     result, _ = run_check(grumpy, "process", tmp_path, steps=only("memory"))
-    assert result.verdict is Verdict.FAILED
+    assert result.verdict is RunVerdict.FAILED
     assert states(result)["memory"] == "failed"
     assert "AccessDenied" in evidence(result, "memory")
 
 
 def test_nodes_that_do_not_accept_each_other_are_named(tmp_path: Path) -> None:
     split = with_node(replicated(), "node3", secret="other")  # noqa: S106  a name
-    result, _ = run_check(split, "process", tmp_path, effort=replace(QUICK, ready_within=4.0))
-    assert result.verdict is Verdict.FAILED
+    result, _ = run_check(split, "process", tmp_path, thresholds=replace(QUICK, ready_within=4.0))
+    assert result.verdict is RunVerdict.FAILED
     assert states(result)["links"] == "failed"
     assert states(result)["crash"] == "skipped"
     said = evidence(result, "links")
@@ -152,7 +152,7 @@ def test_nodes_that_do_not_accept_each_other_are_named(tmp_path: Path) -> None:
 def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_path: Path) -> None:
     broken = with_node(replicated(), "node2", access=("this is no rule",))
     result, _ = run_check(broken, "process", tmp_path)
-    assert result.verdict is Verdict.UNKNOWN
+    assert result.verdict is RunVerdict.UNKNOWN
     assert states(result)["start"] == "error"
     assert "node2 ended right after its start" in evidence(result, "start")
     assert "access" in evidence(result, "start")
@@ -160,9 +160,9 @@ def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_
 
 def test_a_run_that_did_too_little_says_nothing(tmp_path: Path) -> None:
     result, _ = run_check(
-        replicated(2), "process", tmp_path, effort=replace(QUICK, least_writes=10**6), steps=only("crash")
+        replicated(2), "process", tmp_path, thresholds=replace(QUICK, least_writes=10**6), steps=only("crash")
     )
-    assert result.verdict is Verdict.UNKNOWN
+    assert result.verdict is RunVerdict.UNKNOWN
     assert "are needed for a verdict" in evidence(result, "crash")
 
 
@@ -178,8 +178,8 @@ def test_two_runs_side_by_side_never_meet(tmp_path: Path) -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    assert [result.verdict for result in found] == [Verdict.OK, Verdict.OK]
-    assert registry.runs() == []
+    assert [result.verdict for result in found] == [RunVerdict.OK, RunVerdict.OK]
+    assert run_registry.runs() == []
 
 
 @pytest.mark.parametrize(
@@ -191,7 +191,7 @@ def test_an_interrupted_run_leaves_nothing(tmp_path: Path, number: signal.Signal
     code, output = interrupted(words, lambda line: after in line, number)
     assert code == 2, output
     assert "interrupted" in output
-    assert registry.runs() == []
+    assert run_registry.runs() == []
     (folder,) = tmp_path.iterdir()
     assert processes_of(folder.name) == []
     assert json.loads((folder / "result.json").read_text())["verdict"] == "unknown"
@@ -203,7 +203,7 @@ def test_an_interrupted_up_leaves_nothing() -> None:
         ["up", "--driver", "process"], lambda line: "make network" in line, signal.SIGINT
     )
     assert (code, "interrupted" in output) == (2, True), output
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 @collects
@@ -218,7 +218,7 @@ def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path
         for process in (killed, living):
             assert process.stdout is not None
             assert any("both ends" in line for line in process.stdout)
-        (dead_run,) = (run for run in registry.runs() if run.controller.pid == killed.pid)
+        (dead_run,) = (run for run in run_registry.runs() if run.controller.pid == killed.pid)
         killed.send_signal(signal.SIGKILL)
         killed.communicate()
         assert len(processes_of(dead_run.run_id)) >= 2
@@ -227,10 +227,10 @@ def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path
         assert processes_of(dead_run.run_id) == []
         assert living.communicate(timeout=120)[0]
         assert living.returncode == 0
-    assert [run.run_id for run in registry.runs()] == [standing_run]
+    assert [run.run_id for run in run_registry.runs()] == [standing_run]
     assert lab("gc").stdout == "nothing to remove\n"
     assert lab("gc", "--all").returncode == 0
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_a_lab_that_stays_is_served_by_other_commands() -> None:
@@ -253,9 +253,9 @@ def test_a_lab_that_stays_is_served_by_other_commands() -> None:
 
 def test_keep_leaves_the_nodes_until_they_are_taken_down(tmp_path: Path) -> None:
     result, _ = run_check(replicated(2), "process", tmp_path, keep=True, steps=only("lists"))
-    assert result.verdict is Verdict.OK
+    assert result.verdict is RunVerdict.OK
     assert len(processes_of(result.run_id)) == 5, "two nodes, their keepers, and the program for their links"
-    persistent_labs.down(registry.load(result.run_id))
+    persistent_labs.down(run_registry.load(result.run_id))
     assert processes_of(result.run_id) == []
 
 
@@ -283,7 +283,7 @@ def test_what_cannot_be_done_is_said_in_one_line_with_exit_2(words: list[str], m
     assert done.returncode == 2
     assert message in done.stderr
     assert len(done.stderr.splitlines()) == 1
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_auto_falls_back_to_processes_and_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -292,4 +292,4 @@ def test_auto_falls_back_to_processes_and_says_why(tmp_path: Path, monkeypatch: 
     code, output = interrupted(words, lambda line: "make network" in line, signal.SIGINT)
     assert code == 2
     assert "process driver (no containers: no container engine answers" in output
-    until(lambda: registry.runs() == [], "the run to be gone")
+    until(lambda: run_registry.runs() == [], "the run to be gone")

@@ -12,7 +12,7 @@ import pytest
 
 from laila.lab import values
 from laila.lab.clients.base import run
-from laila.lab.clients.node import Node
+from laila.lab.clients.node import NodeClient
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 
 SECRET = "9f3c61e2b7d84a05c1e96f2038ab47d5"  # noqa: S105  opens nothing
@@ -28,8 +28,8 @@ def node() -> Iterator[DefaultTCPIPProtocol]:
 
 
 @pytest.fixture
-def link(node: DefaultTCPIPProtocol, tmp_path: Path) -> Iterator[Node]:
-    made = Node(where(tmp_path, node.port))
+def link(node: DefaultTCPIPProtocol, tmp_path: Path) -> Iterator[NodeClient]:
+    made = NodeClient(where(tmp_path, node.port))
     yield made
     made.close()
 
@@ -49,13 +49,13 @@ def where(folder: Path, port: int = 1, secret: str = SECRET, wait: float = 0) ->
     }
 
 
-def ask(link: Node, op: str, **words: Any) -> Any:
+def ask(link: NodeClient, op: str, **words: Any) -> Any:
     answer = link.answer({"id": 1, "op": op, **words})
     assert answer["ok"], answer
     return answer["result"]
 
 
-def test_what_is_stored_is_what_is_got(link: Node) -> None:
+def test_what_is_stored_is_what_is_got(link: NodeClient) -> None:
     entries = [{"nickname": name, "value": {"kind": "typed", "name": name}} for name in values.TYPED]
     stored = ask(link, "memorize", entries=entries, pool="scratch")
     assert ask(link, "remember", ids=stored["ids"], pool="scratch")["prints"] == stored["prints"]
@@ -64,7 +64,7 @@ def test_what_is_stored_is_what_is_got(link: Node) -> None:
     assert not any(ask(link, "exists", ids=stored["ids"], pool="scratch")["exists"])
 
 
-def test_a_node_that_lies_is_found_out(link: Node) -> None:
+def test_a_node_that_lies_is_found_out(link: NodeClient) -> None:
     """The fingerprint is of what the node gave, not of what was asked for."""
     entry = {"nickname": "a", "value": {"kind": "small", "seed": 1}}
     stored = ask(link, "memorize", entries=[entry], pool="scratch")
@@ -72,11 +72,11 @@ def test_a_node_that_lies_is_found_out(link: Node) -> None:
     assert ask(link, "remember", ids=stored["ids"], pool="scratch")["prints"] != stored["prints"]
 
 
-def test_programs_like_this_one_are_no_peers(link: Node) -> None:
+def test_programs_like_this_one_are_no_peers(link: NodeClient) -> None:
     assert ask(link, "peers")["peers"] == []
 
 
-def test_it_says_hello_and_pings(link: Node) -> None:
+def test_it_says_hello_and_pings(link: NodeClient) -> None:
     assert ask(link, "hello")["node_id"] == link.own
     assert 0 < ask(link, "ping")["rtt"] < 5
 
@@ -96,7 +96,7 @@ def test_it_says_hello_and_pings(link: Node) -> None:
         ({"op": "memorize", "entries": [{"nickname": "a", "value": {"kind": "magic"}}]}, "BadValue"),
     ],
 )
-def test_every_failure_is_an_answer(link: Node, request_: Any, code: str) -> None:
+def test_every_failure_is_an_answer(link: NodeClient, request_: Any, code: str) -> None:
     answer = link.answer(request_)
     assert (answer["ok"], answer["error"]["code"]) == (False, code), answer
 
@@ -106,7 +106,9 @@ def test_the_program_answers_every_line_and_ends_with_its_input(
 ) -> None:
     lines = ["rubbish", json.dumps({"id": 1, "op": "hello"}), json.dumps({"id": 2, "op": "peers"})]
     out = io.StringIO()
-    assert run(Node, where(tmp_path, node.port), streams=(io.StringIO("\n".join(lines) + "\n"), out)) == 0
+    assert (
+        run(NodeClient, where(tmp_path, node.port), streams=(io.StringIO("\n".join(lines) + "\n"), out)) == 0
+    )
     answers = {answer["id"]: answer["ok"] for answer in map(json.loads, out.getvalue().splitlines())}
     assert answers == {None: False, 1: True, 2: True}
 
@@ -115,12 +117,12 @@ def test_a_wrong_secret_ends_it_at_once_and_says_so(
     node: DefaultTCPIPProtocol, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     wrong = where(tmp_path, node.port, SECRET[::-1], wait=30)
-    assert run(Node, wrong, streams=(io.StringIO(), io.StringIO())) == 2
+    assert run(NodeClient, wrong, streams=(io.StringIO(), io.StringIO())) == 2
     assert "AuthenticationFailed" in capsys.readouterr().err
 
 
 def test_a_node_that_is_not_there_is_waited_for_no_longer_than_asked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run(Node, where(tmp_path, wait=0.2), streams=(io.StringIO(), io.StringIO())) == 2
+    assert run(NodeClient, where(tmp_path, wait=0.2), streams=(io.StringIO(), io.StringIO())) == 2
     assert "Unreachable" in capsys.readouterr().err

@@ -22,15 +22,15 @@ import pytest
 from lab_support import QUICK, evidence, lab, processes_of, states, typed, until
 
 from laila.errors import BadConfig, LabError
-from laila.lab import cli, drivers, faults, registry
+from laila.lab import cli, drivers, faults, run_registry
 from laila.lab.checks import trials
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.cli import commands
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
 from laila.lab.process_id import ProcessId
-from laila.lab.progress import Lines
-from laila.lab.result import Result, Verdict
+from laila.lab.progress import LineProgress
+from laila.lab.result import RunResult, RunVerdict
 from laila.lab.run_folder import Folder
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import HostSpec, NodeSpec, Topology, replicated, shared_volume
@@ -69,7 +69,7 @@ def test_a_fault_that_is_badly_written_starts_nothing(schedule: str, message: st
     assert len(done.stderr.splitlines()) == 1
     assert "make network" not in done.stdout
     assert not (tmp_path / "out").exists()
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_an_unknown_fault_lists_all_that_there_are(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_an_unknown_fault_lists_all_that_there_are(tmp_path: Path) -> None:
 def test_nor_does_a_lab_in_a_test_start_for_it() -> None:
     with pytest.raises(BadConfig, match="there is no node node9"):
         Lab.start("replicated", driver="process", faults="pause,kill@node9")
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 @pytest.mark.parametrize("schedule", ["loss", "kill+loss,pause"])
@@ -103,7 +103,7 @@ def test_a_named_fault_that_cannot_be_done_is_an_error_before_nodes_start(
     assert not any(log.stat().st_size for log in (Path(told["folder"]) / "logs").iterdir()), (
         "a node was started"
     )
-    assert registry.runs() == []
+    assert run_registry.runs() == []
     assert processes_of(told["run_id"]) == []
 
 
@@ -124,7 +124,7 @@ def test_an_image_that_no_node_would_be_made_of_is_refused(command: str, tmp_pat
     done = lab(command, *PROCESS, "--image", "mine:1")
     assert done.returncode == 2
     assert "the process driver (asked for) makes none: leave it out, or take --driver docker" in done.stderr
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 @pytest.mark.parametrize(
@@ -178,31 +178,31 @@ def on_hosts(address: str) -> Topology:
 
 def unprepared(topology: Topology) -> Driver:
     """A process driver of which nothing is made yet."""
-    run = registry.Run(
-        registry.new_run_id(), "process", topology.to_dict(), "check", ProcessId.of(os.getpid())
+    run = run_registry.Run(
+        run_registry.new_run_id(), "process", topology.to_dict(), "check", ProcessId.of(os.getpid())
     )
     return drivers.make(run, topology)
 
 
-def tried(order: TrialOptions, out: Path) -> tuple[Result, Folder, list[str]]:
+def tried(order: TrialOptions, out: Path) -> tuple[RunResult, Folder, list[str]]:
     """A check in this process, and what its progress said."""
     said = io.StringIO()
     done, folder = check(
         CheckOptions(
-            replicated(), Choice("process", "a test"), 7, "a test", str(out), effort=QUICK, trial=order
+            replicated(), Choice("process", "a test"), 7, "a test", str(out), thresholds=QUICK, trial=order
         ),
-        Lines(said),
+        LineProgress(said),
     )
     return done, folder, said.getvalue().splitlines()
 
 
 @pytest.mark.parametrize(
     ("asked", "ci", "verdict"),
-    [("all", "", Verdict.OK), (None, "true", Verdict.UNKNOWN)],
+    [("all", "", RunVerdict.OK), (None, "true", RunVerdict.UNKNOWN)],
     ids=["all", "usual in CI"],
 )
 def test_what_falls_away_is_said_before_the_run_and_counted(
-    asked: str | None, ci: str, verdict: Verdict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    asked: str | None, ci: str, verdict: RunVerdict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of `all`, and of the faults that come when nobody says which."""
     monkeypatch.setenv("CI", ci)
@@ -217,7 +217,7 @@ def test_what_falls_away_is_said_before_the_run_and_counted(
     assert said.index(skipped[0]) < prepared, said
     idle = [line for line in said if line.startswith("left out: kill-holder: ")]
     assert len(idle) == (asked == "all")
-    assert [bite["what"] for bite in done.facts["bites"]] == ["reset"]
+    assert [record["what"] for record in done.facts["bites"]] == ["reset"]
     assert states(done)["cannot"] == "skipped"
     assert evidence(done, "cannot").startswith("loss: ")
     assert {key for key, state in states(done).items() if state != "ok"} == {"cannot"}, done
@@ -227,7 +227,7 @@ def test_what_falls_away_is_said_before_the_run_and_counted(
 def test_all_where_nothing_can_be_done_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(faults, "KINDS", {"loss": faults.KINDS["loss"]})
     done, _, _ = tried(TrialOptions(("register",), "all"), tmp_path)
-    assert done.verdict is Verdict.UNKNOWN
+    assert done.verdict is RunVerdict.UNKNOWN
     assert states(done)["prepare"] == "error"
     assert evidence(done, "prepare") == "none of the faults can be done here: see `laila lab doctor`"
 
@@ -280,7 +280,7 @@ def test_doctor_says_what_each_driver_can_do() -> None:
     ssh = findings(done, "driver")["ssh"]
     assert ssh["fine"] is None, "without hosts nothing is known"
     assert "names hosts" in ssh["remedy"]
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_doctor_shows_it_to_people() -> None:
@@ -476,7 +476,7 @@ def test_workloads_and_clients_are_as_they_were_asked_for(ran: dict[str, Any]) -
         "judge-set",
     ]
     assert "--workloads register,set --clients 2 --seed 7" in ran["command"]
-    assert [bite["what"] for bite in ran["facts"]["bites"]] == ["reset"]
+    assert [record["what"] for record in ran["facts"]["bites"]] == ["reset"]
 
 
 def test_a_check_says_what_its_driver_does_not_show(ran: dict[str, Any]) -> None:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from laila.lab import junit
-from laila.lab.result import Result, StepResult
+from laila.lab.result import RunResult, StepResult
 
 JUDGED = {
     "check": "linearizable register",
@@ -24,13 +24,13 @@ JUDGED = {
 WHY = {"kind": "a stale value", "text": "the read began later", "rows": []}
 
 
-def result(*steps: StepResult, **more: Any) -> Result:
-    return Result(
+def result(*steps: StepResult, **more: Any) -> RunResult:
+    return RunResult(
         "run-1", "replicated", "docker", "", ("a", "b"), 7, "laila lab check", 1.8e9, 12.5, steps, **more
     )
 
 
-def suite(made: Result) -> xml.Element:
+def suite(made: RunResult) -> xml.Element:
     root = xml.fromstring(junit.render(made))  # noqa: S314  our own
     assert root.tag == "testsuites"
     (found,) = root
@@ -42,7 +42,7 @@ def ended(case: xml.Element) -> str:
     return next((child.tag for child in case if child.tag in ("failure", "error", "skipped")), "passed")
 
 
-def cases(made: Result) -> dict[str, xml.Element]:
+def cases(made: RunResult) -> dict[str, xml.Element]:
     return {str(case.get("name")): case for case in suite(made).iter("testcase")}
 
 

@@ -11,7 +11,7 @@ from laila.errors import LabError
 from laila.lab.checks import CheckContext, CheckFailed
 from laila.lab.checks.links import no_node_crashed_inside
 from laila.lab.history import History
-from laila.lab.progress import Progress
+from laila.lab.progress import ProgressDisplay
 from laila.lab.topology import replicated
 
 CALM = json.dumps({"level": "info", "event": "ready", "note": 'a value with "crashed" in it'})
@@ -34,7 +34,7 @@ class Said:
 
 def look(tmp_path: Path, **logs: str) -> str:
     with History(tmp_path / "history.jsonl") as history:
-        return no_node_crashed_inside(CheckContext(Said(**logs), history, Progress(), seed=1))  # type: ignore[arg-type]  # see Said
+        return no_node_crashed_inside(CheckContext(Said(**logs), history, ProgressDisplay(), seed=1))  # type: ignore[arg-type]  # see Said
 
 
 def test_calm_logs_pass(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from laila.errors import BadConfig
 from laila.lab import supervisor
-from laila.lab.drivers import mounts
+from laila.lab.drivers import volume_mounts
 from laila.lab.topology import VolumeSpec, shared_volume
 
 pytestmark = pytest.mark.real
@@ -33,7 +33,7 @@ def below(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_a_small_volume_is_full_soon_and_a_read_only_one_takes_nothing(below: Path) -> None:
-    hindrances = mounts.make(below, VOLUMES)
+    hindrances = volume_mounts.make(below, VOLUMES)
     if os.geteuid() != 0 or hindrances:
         assert set(hindrances) == {"again", "small"}
         assert all(hindrances.values())
@@ -54,7 +54,7 @@ def test_a_small_volume_is_full_soon_and_a_read_only_one_takes_nothing(below: Pa
 
 def test_a_directory_becomes_read_only_though_it_is_written_to_all_the_time(below: Path) -> None:
     below.mkdir()
-    if why := mounts.hindrance():
+    if why := volume_mounts.hindrance():
         pytest.skip(f"this user may not mount: {why}")
     stop, failed = threading.Event(), Counter[int]()
 
@@ -70,10 +70,10 @@ def test_a_directory_becomes_read_only_though_it_is_written_to_all_the_time(belo
         writer.start()
     try:
         for _ in range(5):
-            assert mounts.read_only(below, below) == ""
+            assert volume_mounts.read_only(below, below) == ""
             with pytest.raises(OSError, match="[Rr]ead-only"):
                 (below / "file").write_bytes(b"x")
-            mounts.uncover(below, 0)
+            volume_mounts.uncover(below, 0)
             (below / "file").write_bytes(b"y")
     finally:
         stop.set()
@@ -89,7 +89,7 @@ def test_whoever_may_not_mount_gets_directories_and_the_reason(
     (tmp_path / "mount").write_text("#!/bin/sh\necho only root may mount >&2\nexit 1\n")
     (tmp_path / "mount").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    assert mounts.make(below, VOLUMES) == dict.fromkeys(("again", "small"), "only root may mount")
+    assert volume_mounts.make(below, VOLUMES) == dict.fromkeys(("again", "small"), "only root may mount")
     assert sorted(path.name for path in below.iterdir()) == ["again", "shared", "small"]
 
 
@@ -97,7 +97,7 @@ def test_a_machine_without_mount_says_so(
     below: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert set(mounts.make(below, VOLUMES).values()) == {"there is no program `mount`"}
+    assert set(volume_mounts.make(below, VOLUMES).values()) == {"there is no program `mount`"}
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from laila.lab.progress import Lines, Live, Progress, for_stream
+from laila.lab.progress import LineProgress, Live, ProgressDisplay, for_stream
 
 
 class Terminal(io.StringIO):
@@ -14,7 +14,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def drive(shown: Progress) -> None:
+def drive(shown: ProgressDisplay) -> None:
     shown.plan({"one": "first step", "two": "second step"})
     shown.begin("one")
     shown.tell("one", "half way")
@@ -27,7 +27,7 @@ def drive(shown: Progress) -> None:
 
 def test_lines_say_each_step_once_when_it_ends() -> None:
     stream = io.StringIO()
-    drive(Lines(stream))
+    drive(LineProgress(stream))
     lines = stream.getvalue().splitlines()
     assert [line.split()[0] for line in lines] == ["ok", "failed", "a"]
     assert lines[0].endswith("first step: 6 of 6")
@@ -47,4 +47,4 @@ def test_a_terminal_gets_a_table(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_ci_gets_lines_even_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CI", "true")
-    assert isinstance(for_stream(Terminal(), "title"), Lines)
+    assert isinstance(for_stream(Terminal(), "title"), LineProgress)

@@ -19,7 +19,7 @@ from laila.lab.checkers import verdict as verdicts
 from laila.lab.history import History
 from laila.lab.recheck import recheck
 from laila.lab.report import from_folder
-from laila.lab.result import Result, StepResult, Verdict
+from laila.lab.result import RunResult, RunVerdict, StepResult
 
 ILLEGAL = verdicts.Verdict.ILLEGAL
 
@@ -47,7 +47,7 @@ def files(folder: Path) -> dict[str, bytes]:
 def test_a_good_run_is_good_again_and_its_folder_is_left_alone(good: Made) -> None:
     before = files(good.path)
     found = recheck(good.path)
-    assert (found.verdict, found.same) == (Verdict.OK, True), found.text
+    assert (found.verdict, found.same) == (RunVerdict.OK, True), found.text
     assert [one.to_dict() for one in found.judgements] == [one.to_dict() for one in good.judgements]
     assert found.text.startswith("ok: 5 histories of ")
     assert files(good.path) == before
@@ -55,7 +55,7 @@ def test_a_good_run_is_good_again_and_its_folder_is_left_alone(good: Made) -> No
 
 def test_a_failed_run_fails_again_with_the_same_explanation(bad: Made) -> None:
     found = recheck(str(bad.path))
-    assert (found.verdict, found.same) == (Verdict.FAILED, True), found.text
+    assert (found.verdict, found.same) == (RunVerdict.FAILED, True), found.text
     (why,) = [one.why for one in found.judgements if one.why is not None]
     (was,) = [one.why for one in bad.judgements if one.why is not None]
     assert why == was
@@ -73,7 +73,7 @@ def test_a_run_that_lied_is_found_out(bad: Made) -> None:
 
     change(bad.path / "result.json", whitewash)
     found = recheck(bad.path)
-    assert (found.verdict, found.same) == (Verdict.FAILED, False)
+    assert (found.verdict, found.same) == (RunVerdict.FAILED, False)
     assert "differs: the run said ok, now it is linearizable register" in found.text
 
 
@@ -85,7 +85,7 @@ def test_a_run_that_was_accused_wrongly_is_cleared(good: Made) -> None:
 
     change(good.path / "result.json", accuse)
     found = recheck(good.path)
-    assert (found.verdict, found.same) == (Verdict.OK, False)
+    assert (found.verdict, found.same) == (RunVerdict.OK, False)
     assert "differs: the run said illegal, now it is linearizable register register-0: ok" in found.text
 
 
@@ -109,7 +109,7 @@ def test_what_no_history_tells_stays_as_the_run_saw_it(good: Made) -> None:
     step = {"key": "inside", "title": "no node crashed inside", "state": "failed", "detail": "node2 did"}
     change(good.path / "result.json", lambda saved: saved["steps"].append(step))
     found = recheck(good.path)
-    assert (found.verdict, found.same) == (Verdict.FAILED, True)
+    assert (found.verdict, found.same) == (RunVerdict.FAILED, True)
     assert "no node crashed inside: node2 did" in found.text
 
 
@@ -132,7 +132,7 @@ def test_judgements_that_the_run_never_made_and_those_that_are_gone_are_told(goo
 def test_write_puts_the_new_judgements_into_report_and_junit(bad: Made) -> None:
     change(bad.path / "result.json", lambda saved: [step.update(state="ok") for step in saved["steps"]])
     result = (bad.path / "result.json").read_bytes()
-    assert recheck(bad.path, write=True).verdict is Verdict.FAILED
+    assert recheck(bad.path, write=True).verdict is RunVerdict.FAILED
     assert "<h1>FAILED</h1>" in (bad.path / "report.html").read_text()
     root = xml.parse(bad.path / "junit.xml").getroot()  # noqa: S314  our own
     (step,) = [case for case in root.iter("testcase") if case.get("name") == "register: reads and writes"]
@@ -144,7 +144,7 @@ def test_an_interrupted_run_is_unknown_and_accuses_nobody(bad: Made) -> None:
     """An operation that was under way when the run was killed is not in the history, and may have been seen."""
     (bad.path / "result.json").unlink()
     found = recheck(bad.path)
-    assert (found.verdict, found.same) == (Verdict.UNKNOWN, False)
+    assert (found.verdict, found.same) == (RunVerdict.UNKNOWN, False)
     assert ILLEGAL not in {one.verdict for one in found.judgements}
     assert "the run was interrupted" in found.text
     assert "operations under way when the run ended are missing; without them: a value older" in found.text
@@ -158,7 +158,7 @@ def test_a_damaged_history_is_never_ok(good: Made) -> None:
     lines[100] = lines[100][:20]
     history.write_text("\n".join(lines) + "\n")
     found = recheck(good.path)
-    assert (found.verdict, found.same) == (Verdict.UNKNOWN, False)
+    assert (found.verdict, found.same) == (RunVerdict.UNKNOWN, False)
     assert "line 101" in found.text
 
 
@@ -166,9 +166,9 @@ def test_a_run_without_anything_to_judge_says_so(tmp_path: Path) -> None:
     with History(tmp_path / "history.jsonl") as history:
         history.event("note", "nothing happened")
     step = StepResult("links", "every link", "ok", "")
-    Result("r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (step,)).save(tmp_path / "result.json")
+    RunResult("r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (step,)).save(tmp_path / "result.json")
     found = recheck(tmp_path)
-    assert (found.verdict, found.same, found.judgements) == (Verdict.UNKNOWN, False, ())
+    assert (found.verdict, found.same, found.judgements) == (RunVerdict.UNKNOWN, False, ())
     assert found.text.startswith("unknown: nothing in this history can be judged again; the run said ok")
 
 
@@ -215,7 +215,7 @@ def test_lines_that_no_run_has_written_are_told(
     with (good.path / "history.jsonl").open("a") as file:
         file.write(line + "\n")
     passed_over = line in PASSED_OVER
-    assert (recheck(good.path, write=True).verdict is Verdict.OK) is passed_over
+    assert (recheck(good.path, write=True).verdict is RunVerdict.OK) is passed_over
     assert (main(["lab", "recheck", str(good.path)]) == 0) is passed_over
     assert main(["lab", "report", str(good.path)]) == 0
     capsys.readouterr().out.encode()
@@ -278,13 +278,13 @@ def check_folder(path: Path, damaged: str = "", said: str = "ok", detail: str = 
                 file.write(json.dumps(line) + "\n")
     steps = [StepResult(phase.split()[0], f"step {phase}", "ok", "fine") for phase in RECORDS]
     steps = [replace(s, state=said, detail=detail) if s.key == damaged.split(" ")[0] else s for s in steps]
-    Result("r", "t", "process", "", ("a", "b"), 1, "", 0.0, 1.0, tuple(steps)).save(path / "result.json")
+    RunResult("r", "t", "process", "", ("a", "b"), 1, "", 0.0, 1.0, tuple(steps)).save(path / "result.json")
     return path
 
 
 def test_what_steps_told_of_is_judged_again_too(tmp_path: Path) -> None:
     found = recheck(check_folder(tmp_path), write=True)
-    assert (found.verdict, found.same) == (Verdict.OK, True), found.text
+    assert (found.verdict, found.same) == (RunVerdict.OK, True), found.text
     assert {(one.check, one.name) for one in found.judgements} == {
         ("mutual exclusion", "exclusion"),
         ("mutual exclusion", "passing"),
@@ -299,7 +299,7 @@ def test_what_steps_told_of_is_judged_again_too(tmp_path: Path) -> None:
 def test_each_of_these_judges_is_asked(tmp_path: Path, phase: str) -> None:
     kind = DAMAGE[phase][2]
     found = recheck(check_folder(tmp_path, phase))
-    assert (found.verdict, found.same) == (Verdict.FAILED, False)
+    assert (found.verdict, found.same) == (RunVerdict.FAILED, False)
     (one,) = [one for one in found.judgements if one.verdict is ILLEGAL]
     assert one.why is not None
     assert one.why.kind == kind
@@ -310,14 +310,14 @@ def test_what_only_the_lock_protected_is_judged_too(tmp_path: Path, monkeypatch:
     lost = {"found": [0, 0], "left": [0, 0], "wrote": 1}
     monkeypatch.setitem(DAMAGE, "exclusion", (1, lost, "an update under the lock was lost", ""))
     found = recheck(check_folder(tmp_path, "exclusion"))
-    assert found.verdict is Verdict.FAILED
+    assert found.verdict is RunVerdict.FAILED
     assert "an update under the lock was lost" in found.text
 
 
 @pytest.mark.parametrize("phase", ["exclusion", "passing", "fresh", "registrations of agents"])
 def test_a_step_that_said_the_same_is_the_same(tmp_path: Path, phase: str) -> None:
     found = recheck(check_folder(tmp_path, phase, "failed", DAMAGE[phase][3]))
-    assert (found.verdict, found.same) == (Verdict.FAILED, True), found.text
+    assert (found.verdict, found.same) == (RunVerdict.FAILED, True), found.text
 
 
 def test_a_step_that_failed_by_something_else_stays_failed(tmp_path: Path) -> None:
@@ -328,4 +328,4 @@ def test_a_step_that_failed_by_something_else_stays_failed(tmp_path: Path) -> No
 
     change(folder / "result.json", fail)
     found = recheck(folder)
-    assert (found.verdict, found.same) == (Verdict.FAILED, True), found.text
+    assert (found.verdict, found.same) == (RunVerdict.FAILED, True), found.text

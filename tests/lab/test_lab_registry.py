@@ -12,28 +12,28 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import persistent_labs, registry, supervisor, topology
+from laila.lab import persistent_labs, run_registry, supervisor, topology
 from laila.lab.drivers import engine
 from laila.lab.process_id import ProcessId
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 
 
 def made(**changes: object) -> Run:
-    run = Run(registry.new_run_id(), "process", {"name": "x"}, "check", ProcessId.of(os.getpid()))
+    run = Run(run_registry.new_run_id(), "process", {"name": "x"}, "check", ProcessId.of(os.getpid()))
     return dataclasses.replace(run, **changes)  # type: ignore[arg-type]  # fields of Run
 
 
 def test_a_run_is_found_again_with_its_facts() -> None:
     run = made().with_facts(ports={"node1": [1, 2]})
     run.save()
-    assert registry.load(run.run_id) == run
-    assert registry.runs() == [run]
+    assert run_registry.load(run.run_id) == run
+    assert run_registry.runs() == [run]
     run.forget()
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_run_ids_are_never_the_same() -> None:
-    assert len({registry.new_run_id() for _ in range(1000)}) == 1000
+    assert len({run_registry.new_run_id() for _ in range(1000)}) == 1000
 
 
 @pytest.mark.parametrize("wrong", ["nope", "../etc", "a/b"])
@@ -41,7 +41,7 @@ def test_an_unknown_run_is_answered_with_those_that_exist(wrong: str) -> None:
     run = made()
     run.save()
     with pytest.raises(BadConfig, match=run.run_id):
-        registry.load(wrong)
+        run_registry.load(wrong)
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", json.dumps({"run_id": "x"})])
@@ -50,7 +50,7 @@ def test_a_damaged_record_does_not_hide_the_others(lab_home: Path, text: str) ->
     run.save()
     (lab_home / "20200101-000000-00000000").mkdir()
     (lab_home / "20200101-000000-00000000" / "run.json").write_text(text, encoding="utf-8")
-    assert registry.runs() == [run]
+    assert run_registry.runs() == [run]
 
 
 @pytest.mark.real
@@ -68,7 +68,7 @@ def test_gc_goes_on_after_a_run_that_it_cannot_remove(monkeypatch: pytest.Monkey
     (runs[1].path / "faults" / "x.json").write_text('{"kind": ')
     done = {one.run_id: one.left for one in persistent_labs.collect()}
     assert [bool(done[run.run_id]) for run in runs] == [True, True, False]
-    assert {run.run_id for run in registry.runs()} == {run.run_id for run in runs[:2]}
+    assert {run.run_id for run in run_registry.runs()} == {run.run_id for run in runs[:2]}
 
 
 @pytest.mark.real
@@ -79,7 +79,7 @@ def test_a_run_is_abandoned_when_its_controller_is_dead_and_it_was_not_meant_to_
         assert not run.abandoned
         process.communicate(b"\n")
     assert run.abandoned
-    assert not registry.stand(run).abandoned
+    assert not run_registry.stand(run).abandoned
 
 
 def test_another_process_with_the_same_pid_is_another_process() -> None:
@@ -120,4 +120,4 @@ def test_a_home_that_cannot_be_made_is_said_with_its_remedy(
     (tmp_path / "file").write_text("", encoding="utf-8")
     monkeypatch.setenv("LAILA_LAB_HOME", str(tmp_path / "file" / "home"))
     with pytest.raises(BadConfig, match="set LAILA_LAB_HOME"):
-        registry.home()
+        run_registry.home()

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from lab_support import QUICK, break_nodes, evidence, processes_of, run_check, states, with_node
 
-from laila.lab import registry
+from laila.lab import run_registry
 from laila.lab.checkers import atomic
 from laila.lab.checks import INSIDE, ON_REPLICAS, READY, job
 from laila.lab.checks.trials import TrialOptions
-from laila.lab.result import Verdict
+from laila.lab.result import RunVerdict
 from laila.lab.topology import Topology, replicated
 
 pytestmark = pytest.mark.real
@@ -27,13 +27,13 @@ def swift() -> Topology:
 
 def test_reads_never_go_back_and_damaged_replicas_are_repaired(tmp_path: Path) -> None:
     steps = (*READY[:2], *ON_REPLICAS, *INSIDE)
-    result, folder = run_check(swift(), "process", tmp_path, effort=QUICK, steps=steps)
+    result, folder = run_check(swift(), "process", tmp_path, thresholds=QUICK, steps=steps)
     assert {key: states(result)[key] for key in (*KEYS, "inside")} == dict.fromkeys((*KEYS, "inside"), "ok")
-    assert result.verdict is Verdict.OK
+    assert result.verdict is RunVerdict.OK
     assert "their replicas answer as one store" in result.sentence
     assert result.facts["replica_damage"]["served"] == 0
     assert "damaged files, never served, good again in" in folder.report.read_text(encoding="utf-8")
-    assert (processes_of(result.run_id), registry.runs()) == ([], [])
+    assert (processes_of(result.run_id), run_registry.runs()) == ([], [])
 
 
 def test_a_store_that_takes_one_replica_for_a_quorum_is_caught(
@@ -41,8 +41,8 @@ def test_a_store_that_takes_one_replica_for_a_quorum_is_caught(
 ) -> None:
     break_nodes(monkeypatch, "loner")
     steps = job(swift(), TrialOptions(("register",), "isolate,isolate"))
-    result, folder = run_check(swift(), "process", tmp_path, effort=QUICK, steps=steps)
-    assert result.verdict is Verdict.FAILED, result
+    result, folder = run_check(swift(), "process", tmp_path, thresholds=QUICK, steps=steps)
+    assert result.verdict is RunVerdict.FAILED, result
     said = evidence(result, "judge-register")
     kinds = (atomic.STALE, atomic.BACK, atomic.LOST)
     assert any(kind in said for kind in kinds)

@@ -22,7 +22,7 @@ from laila.lab import run_folder as folders
 from laila.lab.checkers.operations import Op
 from laila.lab.client_connection import Outcome
 from laila.lab.history import History
-from laila.lab.result import Result, StepResult, Verdict
+from laila.lab.result import RunResult, RunVerdict, StepResult
 
 EVENTS: list[dict[str, Any]] = [
     {"t": 0.1, "what": "up", "text": "", "node": "a"},
@@ -37,19 +37,21 @@ EVENTS: list[dict[str, Any]] = [
 ]
 
 
-def result(*states: str, detail: str = "as it should", evidence: tuple[str, ...] = (), **more: Any) -> Result:
+def result(
+    *states: str, detail: str = "as it should", evidence: tuple[str, ...] = (), **more: Any
+) -> RunResult:
     keys = ("start", "links", "memory", "crash", "durable")
     steps = tuple(
         StepResult(key, f"step {key}", state, detail, n * 2.0, 2.0, evidence)
         for n, (key, state) in enumerate(zip(keys, states, strict=False))
     )
     fields: dict[str, Any] = {"facts": {}, "left_behind": (), **more}
-    return Result(
+    return RunResult(
         "run", "replicated", "process", "a test", ("a", "b"), 7, "repeat", 0.0, 10.0, steps, **fields
     )
 
 
-def page(made: Result, folder: Path) -> Path:
+def page(made: RunResult, folder: Path) -> Path:
     with History(folder / "history.jsonl") as history:
         history.events.extend(EVENTS)
         history.op(
@@ -64,17 +66,17 @@ def page(made: Result, folder: Path) -> Path:
 @pytest.mark.parametrize(
     ("states", "left", "verdict", "code"),
     [
-        (("ok", "ok"), (), Verdict.OK, 0),
-        (("ok", "failed", "skipped"), (), Verdict.FAILED, 1),
-        (("error", "failed"), (), Verdict.FAILED, 1),
-        (("ok", "error", "skipped"), (), Verdict.UNKNOWN, 2),
-        (("ok", "skipped"), (), Verdict.UNKNOWN, 2),
-        ((), (), Verdict.UNKNOWN, 2),
-        (("ok", "ok"), ("container x",), Verdict.UNKNOWN, 2),
+        (("ok", "ok"), (), RunVerdict.OK, 0),
+        (("ok", "failed", "skipped"), (), RunVerdict.FAILED, 1),
+        (("error", "failed"), (), RunVerdict.FAILED, 1),
+        (("ok", "error", "skipped"), (), RunVerdict.UNKNOWN, 2),
+        (("ok", "skipped"), (), RunVerdict.UNKNOWN, 2),
+        ((), (), RunVerdict.UNKNOWN, 2),
+        (("ok", "ok"), ("container x",), RunVerdict.UNKNOWN, 2),
     ],
 )
 def test_only_steps_that_were_all_shown_are_ok(
-    states: tuple[str, ...], left: tuple[str, ...], verdict: Verdict, code: int
+    states: tuple[str, ...], left: tuple[str, ...], verdict: RunVerdict, code: int
 ) -> None:
     made = result(*states, left_behind=left)
     assert (made.verdict, made.verdict.exit_code) == (verdict, code)
@@ -257,7 +259,7 @@ def test_what_was_not_shown_has_its_reason_once() -> None:
         "cannot", "all faults", "skipped", "; ".join(f"{k}: {v}" for k, v in faults.items()), excused=True
     )
     other = StepResult("full", "a full volume", "skipped", "no root", excused=True)
-    made = Result(
+    made = RunResult(
         "r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (skipped, other), {"skipped_faults": faults}
     )
     assert evidence_page.not_shown(made, {"not shown by this driver": ["no limits"]}) == [
@@ -315,7 +317,7 @@ def test_an_interrupted_run_still_gives_a_page_that_is_unknown(tmp_path: Path) -
     history.write_bytes(whole[: len(whole) - 30])
     found = folders.read(made.path)
     assert found.interrupted
-    assert found.result.verdict is Verdict.UNKNOWN
+    assert found.result.verdict is RunVerdict.UNKNOWN
     assert found.result.nodes == NODES
     assert len(found.told.through.kept) + len(found.told.others.kept) == len(made.ops) - 1
     page = report.from_folder(made.path)

@@ -16,7 +16,7 @@ from laila.lab import report
 from laila.lab.checkers.operations import FAIL, UNKNOWN, Op
 from laila.lab.client_connection import Outcome
 from laila.lab.history import History
-from laila.lab.result import Result, StepResult
+from laila.lab.result import RunResult, StepResult
 
 pytestmark = pytest.mark.real
 
@@ -314,7 +314,7 @@ def test_keys_go_from_one_operation_to_the_next(window: Window, good: Made) -> N
 def test_a_check_without_a_trial_has_the_same_picture(window: Window, tmp_path: Path) -> None:
     """Steps, nodes that were killed, operations on memory, and who saw whom."""
     step = StepResult("crash", "kill -9 under load, and heal", "failed", "a wrong value", 1.0, 8.0)
-    made = Result("r", "replicated", "process", "", NODES, 7, "again", 1.8e9, 10.0, (step,))
+    made = RunResult("r", "replicated", "process", "", NODES, 7, "again", 1.8e9, 10.0, (step,))
     with History(tmp_path / "history.jsonl") as history:
         began = history.began
         history.event("up", "started", node="node1", at=began + 0.1)

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 from lab_support import QUICK, break_nodes, evidence, lab, processes_of, run_check, states
 
-from laila.lab import registry
+from laila.lab import run_registry
 from laila.lab.checkers import atomic, critical_section, locks, sets
 from laila.lab.checks import ON_THE_VOLUME, READ_ONLY, READY, SMALL, Step, job, trials, volume
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers.process import ProcessDriver
-from laila.lab.result import Result, Verdict
+from laila.lab.result import RunResult, RunVerdict
 from laila.lab.run_folder import Folder
 from laila.lab.topology import shared_volume
 from laila.lab.trials.client_programs import PLACE
@@ -41,8 +41,8 @@ def trial(workload: str, faults: str = "none") -> tuple[Step, ...]:
     return job(shared_volume(2), TrialOptions((workload,), faults))
 
 
-def check_volume(out: Path, steps: Sequence[Step], nodes: int = 2) -> tuple[Result, Folder]:
-    return run_check(shared_volume(nodes), "process", out, effort=SWIFT, steps=tuple(steps))
+def check_volume(out: Path, steps: Sequence[Step], nodes: int = 2) -> tuple[RunResult, Folder]:
+    return run_check(shared_volume(nodes), "process", out, thresholds=SWIFT, steps=tuple(steps))
 
 
 def test_everything_on_a_volume_passes(tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_everything_on_a_volume_passes(tmp_path: Path) -> None:
         ("prepare", *(step.key for step in (*READY, *ON_THE_VOLUME)), "remove"), "ok"
     ), result
     assert processes_of(result.run_id) == []
-    assert registry.runs() == []
+    assert run_registry.runs() == []
     facts = result.facts
     assert facts["volume"]["answer"] == "SAFE"
     assert facts["volume"]["one_kernel"] is True
@@ -73,7 +73,8 @@ def test_the_trial_of_a_network_volume_passes_on_a_plain_one(tmp_path: Path) -> 
     assert set(states(result).values()) == {"ok"}, result
     assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}
     holders, whole, writers = (
-        next(bite for bite in result.facts["bites"] if bite["spec"] == spec) for spec in trials.ON_A_NETWORK
+        next(record for record in result.facts["bites"] if record["spec"] == spec)
+        for spec in trials.ON_A_NETWORK
     )
     assert (len(holders["nodes"]), len(whole["nodes"]), len(writers["nodes"])) == (3, 1, 3)
     assert whole["proof"].count(" held a lock ") == 1
@@ -105,7 +106,7 @@ def test_a_node_that_is_wrong_is_caught(
         pytest.skip("a volume with a size limit needs root")
     break_nodes(monkeypatch, mutant)
     result, folder = check_volume(tmp_path, steps)
-    assert result.verdict is Verdict.FAILED, result
+    assert result.verdict is RunVerdict.FAILED, result
     assert states(result)[failed] == "failed"
     told = evidence(result, failed)
     assert re.search(said, told), told
@@ -169,7 +170,7 @@ def test_on_an_unsafe_volume_stores_refuse_and_only_locks_are_tried(
     skipped = ("read-only", "damage", "judge-register", "judge-registrations")
     assert {found[key] for key in skipped} == {"skipped"}
     assert "UNSAFE" in result.sentence
-    assert result.verdict is Verdict.FAILED
+    assert result.verdict is RunVerdict.FAILED
     assert "refuse" in evidence(result, "judge-register")
 
 
@@ -180,22 +181,24 @@ def test_a_volume_that_nothing_can_be_said_of_is_no_pass(
     alone = volume.check.run
     monkeypatch.setattr(volume.check, "run", lambda path, nodes, **more: alone(path, nodes[:1], **more))
     result, _ = check_volume(tmp_path, on_the_volume("volume"))
-    assert result.verdict is Verdict.UNKNOWN
+    assert result.verdict is RunVerdict.UNKNOWN
     assert "no verdict on the volume" in evidence(result, "volume")
 
 
-@pytest.mark.parametrize(("ci", "verdict"), [("", Verdict.OK), ("true", Verdict.UNKNOWN)])
+@pytest.mark.parametrize(("ci", "verdict"), [("", RunVerdict.OK), ("true", RunVerdict.UNKNOWN)])
 def test_what_this_machine_cannot_do_is_skipped_and_said_and_in_ci_no_pass(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: str, verdict: Verdict
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: str, verdict: RunVerdict
 ) -> None:
     monkeypatch.setenv("CI", ci)
-    monkeypatch.setattr("laila.lab.drivers.mounts.mount", lambda *words: "must be superuser to use mount.")
+    monkeypatch.setattr(
+        "laila.lab.drivers.volume_mounts.mount", lambda *words: "must be superuser to use mount."
+    )
     result, _ = check_volume(tmp_path, on_the_volume(*NEED_ROOT))
     assert [states(result)[key] for key in NEED_ROOT] == ["skipped", "skipped"]
     assert result.verdict is verdict
     assert "must be superuser" in evidence(result, "full")
     assert "must be superuser" in evidence(result, "read-only")
-    assert ("Not shown here: a full volume" in result.sentence) == (verdict is Verdict.OK)
+    assert ("Not shown here: a full volume" in result.sentence) == (verdict is RunVerdict.OK)
 
 
 def test_the_volumes_of_the_check_are_not_part_of_the_topology() -> None:
@@ -216,4 +219,4 @@ def test_volumes_that_cannot_be_had_are_said_in_one_line(words: list[str], messa
     assert (done.returncode, message in done.stderr, len(done.stderr.splitlines())) == (2, True, 1), (
         done.stderr
     )
-    assert registry.runs() == []
+    assert run_registry.runs() == []

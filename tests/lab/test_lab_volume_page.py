@@ -14,7 +14,7 @@ import pytest
 from laila.lab import evidence_page, report
 from laila.lab.checkers.operations import Op
 from laila.lab.history import History
-from laila.lab.result import Result, StepResult, Verdict
+from laila.lab.result import RunResult, RunVerdict, StepResult
 
 VERDICT = {
     "name": "shared",
@@ -69,18 +69,18 @@ def test_a_topology_without_a_shared_volume_says_nothing_of_one() -> None:
     assert evidence_page.tiles({}) == []
 
 
-def result(**facts: Any) -> Result:
+def result(**facts: Any) -> RunResult:
     steps = (
         StepResult("volume", "locks on the volume exclude", "ok", "SAFE", 0.0, 1.0),
         StepResult("full", "a full volume loses nothing", "skipped", "no root", 1.0, 0.0, excused=True),
     )
-    return Result("r", "shared-volume", "process", "t", ("a", "b"), 7, "repeat", 0.0, 3.0, steps, facts)
+    return RunResult("r", "shared-volume", "process", "t", ("a", "b"), 7, "repeat", 0.0, 3.0, steps, facts)
 
 
 def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:
     judged = {"check": "set", "verdict": "ok", "name": "", "operations": 1, "faults": 0, "reason": ""}
     made = result(volume=VERDICT, judgements=[judged])
-    assert made.verdict is Verdict.OK
+    assert made.verdict is RunVerdict.OK
     assert made.sentence.startswith("2 nodes peer with each other and share one volume")
     assert made.sentence.endswith("Not shown here: a full volume loses nothing.")
 

@@ -12,21 +12,21 @@ import pytest
 from lab_support import until
 
 from laila.errors import LabError
-from laila.lab.channel import Channel
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.local_programs import LocalProgram
+from laila.lab.line_channel import LineChannel
 
 pytestmark = pytest.mark.real
 
-Open = Callable[[str], Channel]
+Open = Callable[[str], LineChannel]
 
 
 @pytest.fixture
 def opened() -> Iterator[Open]:
-    made: list[Channel] = []
+    made: list[LineChannel] = []
 
-    def start(program: str) -> Channel:
-        made.append(Channel(LocalProgram([sys.executable, "-uc", program], os.environ)))
+    def start(program: str) -> LineChannel:
+        made.append(LineChannel(LocalProgram([sys.executable, "-uc", program], os.environ)))
         return made[-1]
 
     yield start

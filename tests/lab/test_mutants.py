@@ -19,8 +19,8 @@ from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice, disks
 from laila.lab.faults import KINDS
 from laila.lab.faults.process_faults import PodFault
-from laila.lab.progress import Progress
-from laila.lab.result import Result, Verdict
+from laila.lab.progress import ProgressDisplay
+from laila.lab.result import RunResult, RunVerdict
 from laila.lab.run_folder import Folder
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import Topology, replicated, shared_volume
@@ -40,10 +40,10 @@ BRIEF = replace(Thresholds(), ready_within=10.0)
 """For links that never come up; the others may need longer on a busy machine."""
 
 
-def checked(topology: Topology, out: Path, seed: int, **order: object) -> tuple[Result, Folder]:
-    """A check with the effort that people have."""
+def checked(topology: Topology, out: Path, seed: int, **order: object) -> tuple[RunResult, Folder]:
+    """A check with the thresholds that people have."""
     whole = CheckOptions(topology, Choice("process", "a test"), seed, "a test", str(out), fail_fast=True)
-    return check(replace(whole, **order), Progress())  # type: ignore[arg-type]  # fields of Order
+    return check(replace(whole, **order), ProgressDisplay())  # type: ignore[arg-type]  # fields of Order
 
 
 @pytest.mark.long
@@ -59,8 +59,8 @@ def test_a_broken_node_is_caught_by_the_standard_check(
         "stampede": TrialOptions(("registrations",), "none"),
     }.get(mutant)
     steps = tuple(step for step in job(topology, trial) if step.key in ("start", "links", *CASES[mutant]))
-    result, _ = checked(topology, tmp_path, 1, steps=steps, effort=BRIEF if mutant == "oneeyed" else None)
-    assert result.verdict is Verdict.FAILED, result
+    result, _ = checked(topology, tmp_path, 1, steps=steps, thresholds=BRIEF if mutant == "oneeyed" else None)
+    assert result.verdict is RunVerdict.FAILED, result
     assert {key for key, state in states(result).items() if state == "failed"} & set(CASES[mutant])
 
 
@@ -72,7 +72,7 @@ def test_nodes_that_acknowledge_before_they_fsync_are_caught_by_a_power_failure(
     """Which is among the faults of the standard check."""
     break_nodes(monkeypatch, "hasty")
     result, _ = checked(replicated(), tmp_path, 1, trial=TrialOptions(("register",), "power-loss"))
-    assert result.verdict is Verdict.FAILED, result
+    assert result.verdict is RunVerdict.FAILED, result
     failed = {key for key, state in states(result).items() if state == "failed"}
     assert failed & {"trial", "judge-register"}
 
@@ -112,5 +112,5 @@ def test_whole_nodes_raise_no_alarm(
     monkeypatch.delenv("CI", raising=False)  # what this machine cannot do is not the question here
     shape = replicated() if topology == "replicated" else shared_volume()
     result, _ = checked(shape, tmp_path, 1, trial=TrialOptions(tuple(names.split(",")), faults))
-    assert result.verdict is Verdict.OK, result
+    assert result.verdict is RunVerdict.OK, result
     assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 from lab_support import break_nodes, until
 
-from laila.lab import drivers, faults, registry
+from laila.lab import drivers, faults, run_registry
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers import disks
 from laila.lab.drivers.base import Driver
@@ -36,18 +36,20 @@ pytestmark = [
 def three_nodes(shape: Topology | None = None) -> Iterator[FaultContext]:
     """Three nodes of their own disks, which see each other, and what they wrote to come so far is on disk."""
     shape = replace(shape or replicated(3), state_mib=32)
-    run = registry.Run(registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid()))
+    run = run_registry.Run(
+        run_registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid())
+    )
     run.save()
     with drivers.make(run, shape) as driver:
         driver.prepare()
         chance = random.Random(3)  # noqa: S311  repeatable on purpose
-        scene = FaultContext(driver, shape.names, chance, ready=lambda node: healthy(driver, node))
+        context = FaultContext(driver, shape.names, chance, ready=lambda node: healthy(driver, node))
         for name in shape.names:
             driver.start(name)
         for name in shape.names:
-            scene.ready(name)
+            context.ready(name)
             subprocess.run(["sync", "-f", driver.state_path(name)], check=True)
-        yield scene
+        yield context
         assert driver.remove() == []
 
 
@@ -124,8 +126,8 @@ def lost(driver: Driver, acknowledged: Acknowledged) -> list[str]:
     return missing
 
 
-def lose_power(scene: FaultContext) -> str:
-    fault = faults.make(scene, FaultSpec.parse("power-loss"))
+def lose_power(context: FaultContext) -> str:
+    fault = faults.make(context, FaultSpec.parse("power-loss"))
     entry = fault_journal.inject(fault)
     proof = fault.prove()
     fault_journal.heal(fault, entry)
@@ -134,28 +136,28 @@ def lose_power(scene: FaultContext) -> str:
 
 
 def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
-    with three_nodes() as scene:
-        acknowledged = write(scene.driver)
-        assert "on 3 disks (node1, node2, node3)" in lose_power(scene)
-        assert lost(scene.driver, acknowledged) == []
+    with three_nodes() as context:
+        acknowledged = write(context.driver)
+        assert "on 3 disks (node1, node2, node3)" in lose_power(context)
+        assert lost(context.driver, acknowledged) == []
 
 
 def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     break_nodes(monkeypatch, "hasty")
-    with three_nodes() as scene:
-        acknowledged = write(scene.driver)
-        lose_power(scene)
-        missing = lost(scene.driver, acknowledged)
+    with three_nodes() as context:
+        acknowledged = write(context.driver)
+        lose_power(context)
+        missing = lost(context.driver, acknowledged)
         for place in (*POOLS, "replicas"):
             assert any(place in one for one in missing), f"{place} lost nothing: {missing}"
 
 
 def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
     """What one node was told to be published, and another has read, is there afterwards: nobody sees it rolled back."""
-    with three_nodes(shared_volume(3)) as scene:
-        driver, words = scene.driver, {"store": "store", "name": "doc", "timeout": 30}
+    with three_nodes(shared_volume(3)) as context:
+        driver, words = context.driver, {"store": "store", "name": "doc", "timeout": 30}
         writer, reader = (beside(driver, name) for name in ("node1", "node2"))
         for number in range(EACH):
             made = writer.must("create", seed=number, **words)
@@ -163,7 +165,7 @@ def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
             assert read["print"] == made["print"]
         writer.close()
         reader.close()
-        assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(scene)
+        assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(context)
         for name in driver.topology.names:
             client = beside(driver, name)
             for how in ("load", "load_cached"):

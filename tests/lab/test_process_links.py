@@ -18,7 +18,7 @@ import pytest
 from lab_support import processes_of, until
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, persistent_labs, registry
+from laila.lab import drivers, persistent_labs, run_registry
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import FaultCapability
 from laila.lab.drivers.process import ProcessDriver
@@ -83,8 +83,8 @@ class Nodes:
 def nodes(home: Path) -> Iterator[Nodes]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LAILA_LAB_HOME", str(home))
-        run = registry.Run(
-            registry.new_run_id(), "process", shape().to_dict(), "check", ProcessId.of(os.getpid())
+        run = run_registry.Run(
+            run_registry.new_run_id(), "process", shape().to_dict(), "check", ProcessId.of(os.getpid())
         )
         run.save()
         with drivers.make(run, shape()) as driver:
@@ -188,7 +188,7 @@ def test_levers_say_what_processes_can_do(nodes: Nodes) -> None:
 CONTROLLER = """
 import os, sys, time
 from laila.lab import persistent_labs, registry
-with persistent_labs.attached(registry.load(sys.argv[1])) as driver:
+with persistent_labs.attached(run_registry.load(sys.argv[1])) as driver:
     driver.links.rule("cut", [("node2", "node1")], drop=True)
     print("cut", flush=True)
     time.sleep(60)
@@ -198,13 +198,13 @@ with persistent_labs.attached(registry.load(sys.argv[1])) as driver:
 def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None:
     """A lab that stays: whoever comes later can part its nodes; what a controller did that was killed is undone."""
     here = ProcessId.of(os.getpid())
-    run = registry.Run(registry.new_run_id(), "process", shape().to_dict(), "up", here)
+    run = run_registry.Run(run_registry.new_run_id(), "process", shape().to_dict(), "up", here)
     run.save()
     first = drivers.make(run, shape())
     first.prepare()
     carrier = first.links.hello()["pid"]
     first.close()
-    run = registry.load(run.run_id)
+    run = run_registry.load(run.run_id)
     assert processes_of(run.run_id) == [carrier]
     with persistent_labs.attached(run) as driver:
         for name in ("node1", "node2"):
@@ -232,8 +232,8 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
 
 
 def test_nodes_whose_links_are_gone_are_an_error_and_not_a_partition(home: Path) -> None:
-    run = registry.Run(
-        registry.new_run_id(), "process", shape().to_dict(), "check", ProcessId.of(os.getpid())
+    run = run_registry.Run(
+        run_registry.new_run_id(), "process", shape().to_dict(), "check", ProcessId.of(os.getpid())
     )
     run.save()
     with drivers.make(run, shape()) as driver:

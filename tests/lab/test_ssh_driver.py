@@ -28,8 +28,7 @@ from lab_support import collects, run_check, states, until
 from ssh_machines import CHECKOUT, Key, Machine, Machines, machines
 
 from laila.errors import BadConfig, DeadlineExceeded, LabError
-from laila.lab import drivers, persistent_labs, registry, topology_file
-from laila.lab.channel import MAX_LINE
+from laila.lab import drivers, persistent_labs, run_registry, topology_file
 from laila.lab.checks import READY
 from laila.lab.drivers import clock_shift
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
@@ -37,6 +36,7 @@ from laila.lab.drivers.clock_shift import Shift
 from laila.lab.drivers.ssh import driver as ssh
 from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
+from laila.lab.line_channel import MAX_LINE
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import HostSpec, Topology, VolumeSpec, replicated
 
@@ -45,7 +45,7 @@ import json, os, sys
 from laila.lab import drivers, registry, topology, topology_file
 from laila.lab.process_id import ProcessId
 shape = topology_file.from_dict(json.loads(sys.argv[1]))
-run = registry.Run(registry.new_run_id(), "ssh", shape.to_dict(), "check", ProcessId.of(os.getpid()))
+run = run_registry.Run(run_registry.new_run_id(), "ssh", shape.to_dict(), "check", ProcessId.of(os.getpid()))
 run.save()
 driver = drivers.make(run, shape)
 driver.prepare()
@@ -56,10 +56,10 @@ sys.stdin.read()
 """
 
 
-def registered(shape: Topology) -> registry.Run:
+def registered(shape: Topology) -> run_registry.Run:
     """A new run, on record."""
     controller = ProcessId.of(os.getpid())
-    run = registry.Run(registry.new_run_id(), "ssh", shape.to_dict(), "check", controller)
+    run = run_registry.Run(run_registry.new_run_id(), "ssh", shape.to_dict(), "check", controller)
     run.save()
     return run
 
@@ -253,11 +253,11 @@ class TestSshFaults(FaultConformance):
 
     def test_a_partition_ends_when_the_connection_is_lost_without_a_word(self, driver: Driver) -> None:
         """Only the lease can tell the agent; the controller is told too, and works with the machine again later."""
-        machine, scene = self.hosts.each[0], fault_holder.scene_of(driver, 1)
+        machine, context = self.hosts.each[0], fault_holder.context_of(driver, 1)
         client = driver.client("node1")
         assert client.call("hello", timeout=30).ok
         rules = [f"-s {ip} -j DROP" for ip in driver.ips("node2")]
-        scene.agent("node1").must("filter", fault="silent", rules=rules)
+        context.agent("node1").must("filter", fault="silent", rules=rules)
         assert chains(machine) == ["LAILA-silent"]
         lost = time.monotonic()
         with (
@@ -271,7 +271,7 @@ class TestSshFaults(FaultConformance):
             until(lambda: client.gone, "its client to be gone")
             assert time.monotonic() - lost < 40
             assert driver.state("node2") is NodeState.RUNNING
-        scene.dismiss()
+        context.dismiss()
         client.close()
         until(lambda: self.works(driver, "node1"), "node1 to be reached again")
         assert driver.state("node1") is NodeState.RUNNING
@@ -283,8 +283,8 @@ class TestSshFaults(FaultConformance):
 
     def test_a_fault_against_the_controllers_own_address_leaves_it_its_way(self, driver: Driver) -> None:
         """A peer may be on this very machine: everything of it is dropped, and the lab still works over there."""
-        address, scene = driver.address("node1"), fault_holder.scene_of(driver, 1)
-        agent = scene.agent("node1")
+        address, context = driver.address("node1"), fault_holder.context_of(driver, 1)
+        agent = context.agent("node1")
         agent.must("filter", fault="own", rules=[f"-s {self.hosts.gateway} -j DROP"])
         with pytest.raises(TimeoutError):
             socket.create_connection((address.host, address.port), 1.0)
@@ -294,15 +294,15 @@ class TestSshFaults(FaultConformance):
             newcomer.prepare()
         agent.must("clear", fault="own")
         socket.create_connection((address.host, address.port), 3.0).close()
-        scene.dismiss()
+        context.dismiss()
 
     def test_removal_undoes_what_killed_agents_left(self, hosts: Machines) -> None:
         with on(hosts.topology(2)) as driver:
             driver.prepare()
-            scene = fault_holder.scene_of(driver, 1)
-            scene.agent("node1").must("filter", fault="forgotten", rules=["-s 192.0.2.1 -j DROP"])
+            context = fault_holder.context_of(driver, 1)
+            context.agent("node1").must("filter", fault="forgotten", rules=["-s 192.0.2.1 -j DROP"])
             self.kill_agents(driver)
-            scene.dismiss()
+            context.dismiss()
             assert chains(hosts.each[0]) == ["LAILA-forgotten"]
             assert driver.remove() == []
             assert chains(hosts.each[0]) == []
@@ -325,7 +325,7 @@ def test_machines_are_as_they_were_before_a_check_that_was_killed(hosts: Machine
     assert not mute(hosts)
     assert [chains(machine) for machine in hosts.each[:2]] == [[], []]
     assert not covered(hosts.each[1])
-    assert registry.runs() == []
+    assert run_registry.runs() == []
     for machine in hosts.each[:2]:
         until(lambda: run.run_id not in machine.run("ps", "-ef"), "its last program there to end")  # noqa: B023  asked at once
         assert "laila-lab" not in machine.run("ls", "/root")
@@ -408,7 +408,7 @@ class TestUnreachableHosts:
             assert controller.stdout is not None
             run_id = controller.stdout.readline().strip()
             controller.kill()
-        run = registry.load(run_id)
+        run = run_registry.load(run_id)
         with persistent_labs.attached(run) as driver:
             assert driver.state("node1") is driver.state("node2") is NodeState.RUNNING
         closed = (
@@ -431,7 +431,7 @@ class TestUnreachableHosts:
             assert f"remains on root@{hosts.each[1].address}: cannot reach" in left
         (again,) = persistent_labs.collect()
         assert (again.run_id, again.left) == (run_id, ())
-        assert registry.runs() == []
+        assert run_registry.runs() == []
         for machine in hosts.each[:2]:
             until(lambda: run_id not in machine.run("ps", "-ef"), "its last program there to end")  # noqa: B023  asked at once
             assert "laila-lab" not in machine.run("ls", "/root")
@@ -445,14 +445,14 @@ class TestOtherUsers:
             driver.prepare()
             driver.start("node2")
             assert driver.lever(FaultCapability.PACKETS) == driver.lever(FaultCapability.MOUNTS) == ""
-            scene = fault_holder.scene_of(driver, 1)
-            agent = scene.agent("node2")
+            context = fault_holder.context_of(driver, 1)
+            agent = context.agent("node2")
             agent.must("filter", fault="sudo", rules=["-s 192.0.2.1 -j DROP"])
             agent.must("cover", fault="sudo", path=driver.state_path("node2"))
             assert chains(machine) == ["LAILA-sudo"]
             assert "laila-lab-gone" in machine.run("cat", "/proc/mounts")
             self.kill_agent(machine)
-            scene.dismiss()
+            context.dismiss()
             assert driver.exec("node2", ["id", "-un"]).stdout == b"lab\n"
             assert driver.remove() == []
             assert chains(machine) == []

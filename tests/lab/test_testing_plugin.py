@@ -17,7 +17,7 @@ from lab_support import lab as laila_lab
 from lab_support import processes_of
 
 from laila.errors import BadConfig, LabError
-from laila.lab import registry
+from laila.lab import run_registry
 from laila.lab.checkers.operations import UNKNOWN
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.trials.client import ObjectClient
@@ -43,12 +43,12 @@ ONE = f"""{HEAD}
 def test_trial(lab, history):
     assert history() == []
     ran = lab.run("register", "lock").check()
-    assert [bite["spec"] for bite in ran.bites] == ["kill@node1"]
+    assert [record["spec"] for record in ran.faults] == ["kill@node1"]
     assert {{op.op for op in history()}} >= {{"read", "write", "acquire"}}
     note(lab, "trial")
 
 def test_same_lab(lab, nodes, faults):
-    assert lab.run("register").check().bites == ()     # the values of the test before are not in the way
+    assert lab.run("register").check().faults == ()     # the values of the test before are not in the way
     with faults("pause@node2") as proofs:
         assert nodes["node2"].state == "paused" and len(proofs) == 1
     assert nodes["node2"].state == "running"
@@ -258,8 +258,12 @@ def test_what_a_failed_test_did_by_hand_is_kept(by_hand: tuple[Path, str]) -> No
     assert result["verdict"] == "failed"
     why = "partition@node1/node2: no node runs at one end of node1-node2"
     assert result["steps"][0]["detail"] == f"laila.errors.LabError: {why}"
-    (bite,) = result["facts"]["bites"]
-    assert (bite["spec"], bite["nodes"], bool(bite["proof_of_healing"])) == ("pause@node2", ["node2"], True)
+    (record,) = result["facts"]["bites"]
+    assert (record["spec"], record["nodes"], bool(record["proof_of_healing"])) == (
+        "pause@node2",
+        ["node2"],
+        True,
+    )
     told = [(one["what"], one.get("node", "")) for one in history]
     assert told[:2] == [("up", "node1"), ("up", "node2")]
     assert told[2:] == [("fault", "node2"), ("heal", "node2"), ("kill", "node1"), ("note", "")]
@@ -298,9 +302,9 @@ def test_a_lab_without_the_fixture_leaves_the_same(tmp_path: Path) -> None:
     (left,) = tmp_path.iterdir()
     assert caught.value.__notes__ == [f"evidence: {left / 'report.html'}"]
     result = json.loads((left / "result.json").read_text())
-    assert [bite["spec"] for bite in result["facts"]["bites"]] == ["pause@node1"]
+    assert [record["spec"] for record in result["facts"]["bites"]] == ["pause@node1"]
     assert result["steps"][0]["detail"] == "AssertionError: mine"
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 @pytest.mark.parametrize("workers", [(), ("-n", "1")])
@@ -318,7 +322,7 @@ def test_a_lab_can_be_kept_after_a_failure(tmp_path: Path, workers: tuple[str, .
     down = laila_lab("down", run_id)
     assert down.returncode == 0, down.stderr
     assert processes_of(run_id) == []
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_an_interrupted_session_leaves_nothing(tmp_path: Path) -> None:
@@ -333,7 +337,7 @@ def test_an_interrupted_session_leaves_nothing(tmp_path: Path) -> None:
         said = process.communicate(timeout=60)[0].decode()
     assert process.returncode == 2, said
     assert processes_of(notes(tmp_path)["up"]) == []
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_the_plugin_imports_nothing_heavy() -> None:
@@ -366,7 +370,7 @@ def test_a_seed_repeats_its_choices(tmp_path: Path) -> None:
             AssertionError, match=r"(?s)verdict: unknown.* gave 5 instead of ok\(…\).*report: .*again: "
         ):
             ran.check()
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 class Rubbish:

@@ -19,7 +19,7 @@ from laila.lab.checkers.verdict import Verdict
 from laila.lab.faults import FaultContext, FaultRecord, schedule
 from laila.lab.history import History
 from laila.lab.trials import trial
-from laila.lab.trials.client import Answer, Client
+from laila.lab.trials.client import Client, Completion
 from laila.lab.trials.trial import Plan, Trial, Unrecovered
 from laila.lab.workloads.base import Invocation
 
@@ -42,19 +42,19 @@ class Program(Client):
     answered: int = 0
     dead: bool = field(default=False)
 
-    def invoke(self, invocation: Invocation, timeout: float) -> Answer:
+    def invoke(self, invocation: Invocation, timeout: float) -> Completion:
         began = time.monotonic()
         if self.dies(self.answered):
             self.dead = True
-            return Answer(UNKNOWN, began, time.monotonic(), error="ClientGone", died="out of cheese")
+            return Completion(UNKNOWN, began, time.monotonic(), error="ClientGone", died="out of cheese")
         if self.refused(invocation.op):
-            return Answer(UNKNOWN, began, time.monotonic(), error="QuorumLost: 1 of 3")
+            return Completion(UNKNOWN, began, time.monotonic(), error="QuorumLost: 1 of 3")
         self.answered += 1
         with self.lock:
             if invocation.op == "write":
                 self.data[invocation.key] = invocation.value
             result = self.data.get(invocation.key) if invocation.op == "read" else None
-        return Answer(OK, began, time.monotonic(), result)
+        return Completion(OK, began, time.monotonic(), result)
 
     @property
     def gone(self) -> bool:
@@ -70,7 +70,7 @@ def strikes(made: Trial, specs: Sequence[Any], hold: float) -> None:
     time.sleep(LASTS)
     NOW["broken"] = False
     healed = time.monotonic()
-    made.bites.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed, "", ""))
+    made.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed, "", ""))
     made._enough("after pause", healed, False)
 
 
@@ -97,11 +97,11 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
             calm=0.2,
             patience=2.0,
         )
-        scene = FaultContext(None, ("east", "west"), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
+        context = FaultContext(None, ("east", "west"), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
         with History(tmp_path / "history.jsonl") as history:
             made = Trial(
                 plan,
-                scene,
+                context,
                 history,
                 lambda workload, who: (
                     Program(data, lock, dies, refused)

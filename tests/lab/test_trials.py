@@ -30,7 +30,7 @@ from laila.lab.trials.client import Client, ClientResult, ObjectClient, ProgramC
 from laila.lab.trials.exits import Exit, ExitWatch
 from laila.lab.trials.trial import Plan, Trial, Unrecovered
 from laila.lab.workloads.base import Invocation, Script, Who, Workload
-from laila.lab.workloads.kinds import Register
+from laila.lab.workloads.builtin import Register
 
 NODES = ("east", "west")
 PROGRAM = """
@@ -124,9 +124,9 @@ def trial(
     """One without faults, which no driver is needed for."""
     made = tuple(workloads.make(name) for name in names or ("register",))
     plan = Plan(made, (), seed=3, seconds=seconds, calm=0.1, patience=more.pop("patience", 5.0), **more)
-    scene = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
+    context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
-        yield Trial(plan, scene, history, start)
+        yield Trial(plan, context, history, start)
 
 
 def play(tmp_path: Path, system: Any, *names: str, **more: Any) -> Trial:
@@ -248,7 +248,7 @@ def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: 
 
     system = Locks()
     for found in trial(tmp_path, lambda workload, who: ObjectClient(system), "lock", patience=30.0):
-        found.bites.append(FaultRecord("pause", "pause", ("east",), 0.0, 0.0, 0.0, 0.0, "", ""))
+        found.records.append(FaultRecord("pause", "pause", ("east",), 0.0, 0.0, 0.0, 0.0, "", ""))
         found.run()
     assert found.judgements
     assert Verdict.ILLEGAL not in {one.verdict for one in found.judgements}
@@ -397,21 +397,21 @@ def test_a_workload_that_cannot_go_on_has_shown_nothing(tmp_path: Path, part: st
                 raise ZeroDivisionError("of its own")
 
     plan = Plan((Falls(),), (), seed=3, seconds=0.3, calm=0.1, patience=1.0)
-    scene = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
+    context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     system = Store()
     with (
         History(tmp_path / "history.jsonl") as history,
         pytest.raises(LabError, match="could not go on: ZeroDivisionError: of its own"),
     ):
-        Trial(plan, scene, history, lambda workload, who: ObjectClient(system)).run()
+        Trial(plan, context, history, lambda workload, who: ObjectClient(system)).run()
 
 
 def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
     """So it is on a volume that is not safe, when only workloads were asked for that need a safe one."""
-    scene: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
+    context: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(
-            Plan((), (), seed=1, calm=0.0), scene, history, lambda workload, who: ObjectClient(Store())
+            Plan((), (), seed=1, calm=0.0), context, history, lambda workload, who: ObjectClient(Store())
         )
         trial.run()
     assert trial.judgements == []
@@ -420,9 +420,9 @@ def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
 def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
     free = threading.Event()
     reader: Any = SimpleNamespace(workload=Register(), once=lambda *words: free.wait(60))
-    scene: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
+    context: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
-        trial = Trial(Plan((), (), seed=1), scene, history, lambda workload, who: ObjectClient(Store()))
+        trial = Trial(Plan((), (), seed=1), context, history, lambda workload, who: ObjectClient(Store()))
         trial._players = [reader]
         threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()
         began = time.monotonic()

@@ -9,14 +9,16 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, registry
+from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, node_environment
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import NETWORK_KINDS, PLAIN, VOLUME_KINDS, Topology, replicated, shared_volume
 
 
-def registered(shape: Topology) -> registry.Run:
-    run = registry.Run(registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid()))
+def registered(shape: Topology) -> run_registry.Run:
+    run = run_registry.Run(
+        run_registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid())
+    )
     run.save()
     return run
 

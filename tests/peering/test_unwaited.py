@@ -15,7 +15,7 @@ import laila
 from laila.codec import Encoded
 from laila.macros.defaults import DefaultPolicy
 from laila.pools import MemoryPool, SqlitePool
-from laila.pools.base import Capabilities
+from laila.pools.base import PoolCapabilities
 from tests.peering.support import SECRET, node
 
 LEAVES = """
@@ -57,7 +57,7 @@ for number in range(100):
 class Slow(MemoryPool):
     """A pool on a busy disk."""
 
-    capabilities = Capabilities(durable=False, blocking=True, shared=False)
+    capabilities = PoolCapabilities(durable=False, blocking=True, shared=False)
 
     def put(self, key: str, record: Encoded) -> None:
         time.sleep(0.02)

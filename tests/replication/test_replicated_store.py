@@ -410,7 +410,9 @@ def test_what_a_replica_that_is_away_misses_is_owed_to_it(places: list[str], tmp
 
         def owed() -> int:
             where = {member.id: member.where for member in store.members}
-            return {where[row["id"]]: row["owed"] for row in store.keeper.status()["replicas"]}[places[2]]
+            return {where[row["id"]]: row["owed"] for row in store.anti_entropy.status()["replicas"]}[
+                places[2]
+            ]
 
         eventually(lambda: owed() == 1, "the debt is noted")
     assert [path.name for path in tmp_path.rglob("owed/*/*")] == ["plan"]

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from importlib import import_module
 from typing import Any
+
+from laila.common.deprecation import warn_renamed
 
 
 def __getattr__(name: str) -> Any:
     found = getattr(import_module("laila.lab.saved_history"), name)
-    warnings.warn(
-        "laila.lab.checkers.history is laila.lab.saved_history now", DeprecationWarning, stacklevel=2
-    )
+    warn_renamed(__name__, "laila.lab.saved_history")
     return found

@@ -19,7 +19,16 @@ from typing import Any
 
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Explanation, Judgement, Verdict, conclude, nothing
-from laila.lab.checkers.wing_gong import IMPOSSIBLE, USUAL, Bounds, Call, Found, Unit, search, smallest
+from laila.lab.checkers.wing_gong import (
+    IMPOSSIBLE,
+    USUAL,
+    Bounds,
+    ModelCall,
+    SearchResult,
+    Unit,
+    search,
+    smallest,
+)
 
 CHECK = "mutual exclusion"
 OVERLAP = "two holders at the same time"
@@ -136,24 +145,24 @@ def calls_of(taken: LockTaken, *, leased: bool) -> list[Unit]:
     """
     units: list[Unit] = []
     for number, one in enumerate(one for one in taken.tenures if not one.shared):
-        take = Call((_TAKE, number, one.token), one.acquired.start, one.got, one.acquired)
+        take = ModelCall((_TAKE, number, one.token), one.acquired.start, one.got, one.acquired)
         release = one.released
         if release is not None and release.outcome == OK and not leased:
-            give = Call((_GIVE, number), release.start, release.end, release)
+            give = ModelCall((_GIVE, number), release.start, release.end, release)
         else:
             since = one.until if one.lasted else one.acquired.start
-            give = Call((_GIVE, number), since, math.inf, release or one.acquired)
+            give = ModelCall((_GIVE, number), since, math.inf, release or one.acquired)
         units.append((take, give))
     doubtful = [pair for pair in taken.doubtful if pair[0].value != SHARED]
     for number, (asked, release) in enumerate(doubtful, len(units)):
-        take = Call((_TAKE, number, None), asked.start, math.inf, asked)
-        units.append((take, Call((_GIVE, number), release.start, release.end, release)))
+        take = ModelCall((_TAKE, number, None), asked.start, math.inf, asked)
+        units.append((take, ModelCall((_GIVE, number), release.start, release.end, release)))
     if not leased:
-        units += [(Call((_GIVE, -1), stray.start, stray.end, stray),) for stray in taken.strays]
+        units += [(ModelCall((_GIVE, -1), stray.start, stray.end, stray),) for stray in taken.strays]
     return units
 
 
-def decide(units: Sequence[Unit], bounds: Bounds = USUAL) -> Found:
+def decide(units: Sequence[Unit], bounds: Bounds = USUAL) -> SearchResult:
     """Search for an order of the calls that a lock allows."""
     return search((None, -math.inf), step, (call for unit in units for call in unit), bounds)
 
@@ -171,7 +180,7 @@ def step(state: tuple[Hashable, float], what: tuple[Any, ...]) -> Any:
     return (what[1], token) if token > last else IMPOSSIBLE
 
 
-def _explained(units: Sequence[Unit], blocked: Call) -> Explanation:
+def _explained(units: Sequence[Unit], blocked: ModelCall) -> Explanation:
     def related(unit: Unit) -> bool:
         return bool(unit[0].what[1] == blocked.what[1])
 

@@ -16,7 +16,16 @@ from typing import Any, Final
 from laila.lab.checkers.atomic import impossible
 from laila.lab.checkers.operations import FAIL, OK, Op, plain, said, short
 from laila.lab.checkers.verdict import Explanation, Judgement, Verdict, conclude, judge_each
-from laila.lab.checkers.wing_gong import IMPOSSIBLE, USUAL, Bounds, Call, Found, Unit, search, smallest
+from laila.lab.checkers.wing_gong import (
+    IMPOSSIBLE,
+    USUAL,
+    Bounds,
+    ModelCall,
+    SearchResult,
+    Unit,
+    search,
+    smallest,
+)
 
 CHECK = "linearizable compare-and-set"
 OPS = ("read", "write", "cas")
@@ -68,23 +77,23 @@ def _vacuous(ops: Sequence[Op]) -> str:
 # -- the model
 
 
-def call_of(op: Op) -> Call | None:
+def call_of(op: Op) -> ModelCall | None:
     """Return the call of an operation; None for a refused operation and for a read without an answer."""
     if op.outcome == FAIL or (op.op == "read" and op.outcome != OK):
         return None
     end = op.end if op.outcome == OK else math.inf
     if op.op == "read":
-        return Call((READ, plain(op.result)), op.start, end, op, looks=True)
+        return ModelCall((READ, plain(op.result)), op.start, end, op, looks=True)
     if op.op == "write":
-        return Call((WRITE, plain(op.value)), op.start, end, op)
+        return ModelCall((WRITE, plain(op.value)), op.start, end, op)
     old, new = (plain(value) for value in op.value)
     swapped = op.outcome != OK or op.result is True
     if swapped:
-        return Call((SWAP, old, new), op.start, end, op)
-    return Call((KEPT, old), op.start, end, op, looks=True)
+        return ModelCall((SWAP, old, new), op.start, end, op)
+    return ModelCall((KEPT, old), op.start, end, op, looks=True)
 
 
-def decide(calls: Sequence[Call], bounds: Bounds = USUAL) -> Found:
+def decide(calls: Sequence[ModelCall], bounds: Bounds = USUAL) -> SearchResult:
     """Search for an order of the calls."""
     return search(None, step, told_apart(calls), bounds)
 
@@ -101,7 +110,7 @@ def step(state: Any, what: tuple[Any, ...]) -> Any:
     return IMPOSSIBLE if state == value else state
 
 
-def told_apart(calls: Sequence[Call]) -> list[Call]:
+def told_apart(calls: Sequence[ModelCall]) -> list[ModelCall]:
     """Return the calls in a simpler form for the search.
 
     Values that no call reads or compares with become one value. Open swaps whose old value never exists are left out.
@@ -115,22 +124,22 @@ def told_apart(calls: Sequence[Call]) -> list[Call]:
             continue
         if kind in (WRITE, SWAP) and new not in asked:
             what = (WRITE, OTHER) if kind == WRITE else (SWAP, call.what[1], OTHER)
-            call = Call(what, call.start, call.end, call.op)
+            call = ModelCall(what, call.start, call.end, call.op)
         found.append(call)
     return found
 
 
-def weakened(call: Call) -> Call | None:
+def weakened(call: ModelCall) -> ModelCall | None:
     """Return the call without any claim: it may take effect after its start, or never. None if it changes nothing."""
     if call.looks:
         return None
-    return call if call.open else Call(call.what, call.start, math.inf, call.op)
+    return call if call.open else ModelCall(call.what, call.start, math.inf, call.op)
 
 
 # -- explanations: the few operations that contradict each other, in words
 
 
-def explained(calls: Sequence[Call], blocked: Call, ops: Sequence[Op]) -> Explanation:
+def explained(calls: Sequence[ModelCall], blocked: ModelCall, ops: Sequence[Op]) -> Explanation:
     """Explain why the calls have no order; `ops` are all operations, with the refused ones."""
     own = next(call for call in calls if call.op is blocked.op)
     value = own.what[1]
@@ -147,12 +156,12 @@ def explained(calls: Sequence[Call], blocked: Call, ops: Sequence[Op]) -> Explan
 class _Parts:
     """Searches for an order of a few calls, while all others may take effect late or never."""
 
-    def __init__(self, calls: Iterable[Call]) -> None:
-        self.to: dict[Hashable, list[Call]] = defaultdict(list)
+    def __init__(self, calls: Iterable[ModelCall]) -> None:
+        self.to: dict[Hashable, list[ModelCall]] = defaultdict(list)
         """For each value, the weakened calls that write it."""
-        self.away: dict[Hashable, list[Call]] = defaultdict(list)
+        self.away: dict[Hashable, list[ModelCall]] = defaultdict(list)
         """For each value, the weakened swaps that replace it."""
-        self.writes: list[Call] = []
+        self.writes: list[ModelCall] = []
         """Weakened writes, sorted by start."""
         for call in sorted(calls, key=lambda call: call.start):
             if (weak := weakened(call)) is not None:
@@ -162,11 +171,11 @@ class _Parts:
                 else:
                     self.writes.append(weak)
 
-    def judge(self, kept: Sequence[Unit], bounds: Bounds) -> Found:
+    def judge(self, kept: Sequence[Unit], bounds: Bounds) -> SearchResult:
         chosen = [call for unit in kept for call in unit]
         return decide([*chosen, *self._helpful(chosen)], bounds)
 
-    def _helpful(self, chosen: Sequence[Call]) -> list[Call]:
+    def _helpful(self, chosen: Sequence[ModelCall]) -> list[ModelCall]:
         """Return the other calls that can matter: those that write a value that a chosen call needs, or replace one."""
         mine = {id(call.op) for call in chosen}
         refusing = {call.what[1] for call in chosen if call.what[0] == KEPT}
@@ -187,7 +196,9 @@ class _Parts:
         return [call for call in found.values() if id(call.op) not in mine]
 
 
-def _worded(kept: Sequence[Call], blocked: Call, calls: Sequence[Call], ops: Sequence[Op]) -> Explanation:
+def _worded(
+    kept: Sequence[ModelCall], blocked: ModelCall, calls: Sequence[ModelCall], ops: Sequence[Op]
+) -> Explanation:
     offender = blocked if blocked in kept else max(kept, key=lambda call: call.end)
     chosen = tuple(call.op for call in kept)
     kinds = {call.what[0] for call in kept}
@@ -208,7 +219,7 @@ def _worded(kept: Sequence[Call], blocked: Call, calls: Sequence[Call], ops: Seq
     return Explanation(kind, text, told, offender.op)
 
 
-def _alone(call: Call, calls: Sequence[Call], ops: Sequence[Op]) -> Explanation:
+def _alone(call: ModelCall, calls: Sequence[ModelCall], ops: Sequence[Op]) -> Explanation:
     """Explain a call that found a value which cannot have existed at that time."""
     op, value = call.op, call.what[1]
     if any(one.what[0] in (WRITE, SWAP) and one.what[-1] == value for one in calls):

@@ -55,7 +55,7 @@ USUAL: Final = Bounds()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Call:
+class ModelCall:
     """A call; `what` is for the model. With an infinite end it may take effect any time after its start, or never."""
 
     what: tuple[Any, ...]
@@ -72,17 +72,17 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class SearchResult:
     """The result of a search. No order gets past `blocked`: the calls that started by its end are already illegal."""
 
     verdict: Verdict
     points: int
-    blocked: Call | None = None
+    blocked: ModelCall | None = None
     reason: str = ""
     """The reason of an unknown verdict, and how far the search came."""
 
 
-def search(initial: Hashable, step: Step, calls: Iterable[Call], bounds: Bounds = USUAL) -> Found:
+def search(initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds = USUAL) -> SearchResult:
     """Search for an order of the calls. No call may end before it starts."""
     return _Search(initial, step, calls, bounds).run()
 
@@ -109,7 +109,7 @@ class _Point:
 
 
 class _Search:
-    def __init__(self, initial: Hashable, step: Step, calls: Iterable[Call], bounds: Bounds) -> None:
+    def __init__(self, initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds) -> None:
         ordered = sorted(calls, key=lambda call: call.start)
         self.closed = [call for call in ordered if not call.open]
         self.opened = [call for call in ordered if call.open]
@@ -121,7 +121,7 @@ class _Search:
         self.alike = _alike(self.opened)
         self.farthest, self.blocked, self.ordered = -math.inf, -1, 0
 
-    def run(self) -> Found:
+    def run(self) -> SearchResult:
         began = time.thread_time()
         seen: dict[tuple[int, int, Any], list[int]] = {}
         stack: list[_Point] = []
@@ -129,7 +129,7 @@ class _Search:
         points = kept = 0
         while point is not None:
             if not self._settle(point):
-                return Found(Verdict.OK, points)
+                return SearchResult(Verdict.OK, points)
             used = point.used << point.first | (1 << point.first) - 1
             if _was_here(seen.setdefault((point.base, point.mask, point.state), []), used):
                 point = self._back(stack)
@@ -148,7 +148,7 @@ class _Search:
                 seen.clear()  # no other path leads to this point, and none goes back
                 kept = 0
             point = self._next(point) if point.branches else self._back(stack)
-        return Found(Verdict.ILLEGAL, points, None if self.blocked < 0 else self.closed[self.blocked])
+        return SearchResult(Verdict.ILLEGAL, points, None if self.blocked < 0 else self.closed[self.blocked])
 
     def _settle(self, point: _Point) -> bool:
         """Order the calls that change nothing, and find the branches; False when all closed calls are ordered."""
@@ -245,9 +245,9 @@ class _Search:
             stack.pop()
         return None
 
-    def _given_up(self, why: str, points: int) -> Found:
+    def _given_up(self, why: str, points: int) -> SearchResult:
         far = f"{self.ordered} of {len(self.closed)} operations, until {self.farthest:.4f} s"
-        return Found(
+        return SearchResult(
             Verdict.UNKNOWN, points, reason=f"the search was given up {why}: it has an order of {far}"
         )
 
@@ -265,7 +265,7 @@ def _was_here(known: list[int], used: int) -> bool:
     return False
 
 
-def _alike(opened: Sequence[Call]) -> list[int]:
+def _alike(opened: Sequence[ModelCall]) -> list[int]:
     """Return for each open call the previous identical one, or -1."""
     last: dict[tuple[Hashable, ...], int] = {}
     found = []
@@ -281,9 +281,9 @@ def _alike(opened: Sequence[Call]) -> list[int]:
 # weakened: a call that may have changed something stays, as one that may take effect at any time after its start, or
 # never. This allows for all effects of the other calls: if the part is illegal, the whole history is.
 
-Unit = tuple[Call, ...]
+Unit = tuple[ModelCall, ...]
 """Calls that are kept or left out together."""
-Judge = Callable[[Sequence[Unit], Bounds], Found]
+Judge = Callable[[Sequence[Unit], Bounds], SearchResult]
 """Searches for an order of these units beside all other calls, weakened."""
 
 SECONDS = 3.0
@@ -296,7 +296,7 @@ FIRST = 4
 
 def smallest(
     units: Sequence[Unit],
-    blocked: Call,
+    blocked: ModelCall,
     judge: Judge,
     related: Callable[[Unit], bool],
     seconds: float = SECONDS,

@@ -64,7 +64,7 @@ NEED_DISK = frozenset({"disk-full", "power-loss", "slow-fsync"})
 NEED_CLOCKS = frozenset({"clock"})
 
 
-def effort(topology: Topology) -> Thresholds:
+def thresholds_for(topology: Topology) -> Thresholds:
     """Return the thresholds for this topology."""
     shared = topology.common_volume
     if shared is None:
@@ -140,9 +140,9 @@ __all__ = [
     "Step",
     "Thresholds",
     "Unsupported",
-    "effort",
     "for_faults",
     "job",
+    "thresholds_for",
     "usual_trial",
     "with_requirements",
 ]

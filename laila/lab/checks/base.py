@@ -20,7 +20,7 @@ from laila.lab.client_connection import Outcome
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.history import History
 from laila.lab.link_monitor import LinkMonitor
-from laila.lab.progress import Progress
+from laila.lab.progress import ProgressDisplay
 from laila.lab.topology import Topology, VolumeSpec
 from laila.lab.trials.client import ProgramClient
 from laila.lab.trials.client_programs import START, Programs
@@ -102,16 +102,16 @@ class CheckContext:
         self,
         driver: Driver,
         history: History,
-        progress: Progress,
+        progress: ProgressDisplay,
         *,
         seed: int,
-        effort: Thresholds | None = None,
+        thresholds: Thresholds | None = None,
     ) -> None:
         self.driver = driver
         self.topology: Topology = driver.topology
         self.history = history
         self.progress = progress
-        self.effort = effort or Thresholds()
+        self.thresholds = thresholds or Thresholds()
         self.random = random.Random(seed)  # noqa: S311  repeatable on purpose
         self.watch = LinkMonitor(self.topology.names, history)
         self.clients: dict[str, ProgramClient] = {}
@@ -120,10 +120,10 @@ class CheckContext:
         self.facts: dict[str, Any] = {}
         """Results of steps, for later steps and for the report."""
         self.judged: list[Judgement] = []
-        """What the checkers said of the last trial."""
+        """The judgements of the last trial."""
         self.away: set[str] = set()
         """Nodes that a fault is about to end, or that are not back yet."""
-        self.programs = Programs(driver, self.effort.replica_timeout)
+        self.programs = Programs(driver, self.thresholds.replica_timeout)
         """The programs beside the nodes, except the clients of their memory."""
 
     @property
@@ -176,7 +176,7 @@ class CheckContext:
         program = self.clients[client] if isinstance(client, str) else client
         if at is not None and at != client:
             words["at"] = at
-        outcome = program.client.call(op, timeout=timeout or self.effort.op_timeout, **words)
+        outcome = program.client.call(op, timeout=timeout or self.thresholds.op_timeout, **words)
         brief: dict[str, Any] = {key: words[key] for key in ("name", "path", "pool") if key in words}
         if "key" in words:
             brief["name"] = words["key"]
@@ -207,14 +207,14 @@ class CheckContext:
             return LabError(f"{name} ended right after its start: {self.last_words(name)}")
 
         try:
-            client = self.driver.client(name, wait=self.effort.ready_within)
+            client = self.driver.client(name, wait=self.thresholds.ready_within)
         except LabError as error:
             if self.driver.state(name) is NodeState.RUNNING:
                 raise
             raise ended() from error
         answers: list[Outcome] = []
         asking = threading.Thread(
-            target=lambda: answers.append(client.call("hello", timeout=self.effort.ready_within + START)),
+            target=lambda: answers.append(client.call("hello", timeout=self.thresholds.ready_within + START)),
             daemon=True,
         )
         asking.start()

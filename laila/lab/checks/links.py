@@ -20,90 +20,92 @@ CRASH = re.compile(r'"event": ?"crashed"|^Traceback \(most recent call last\)|^F
 """Log lines that must not occur in any run."""
 
 
-def start(stage: CheckContext) -> str:
+def start(context: CheckContext) -> str:
     """Start all nodes at once, and a client beside each. Of foreign nodes, their driver reports that they are ready."""
-    for name in stage.names:
-        stage.driver.start(name)
-        stage.history.event("up", f"{name} started", node=name)
-    if stage.topology.foreign:
-        stage.tell("waiting for nodes to be ready")
-        stage.each(lambda name: stage.driver.wait_ready(name, stage.effort.ready_within), stage.names)
-        return f"{len(stage.names)} nodes are ready"
-    stage.tell("waiting for nodes to answer their clients")
-    stage.each(stage.join, stage.names)
-    return f"{len(stage.names)} nodes, each with a client beside it"
+    for name in context.names:
+        context.driver.start(name)
+        context.history.event("up", f"{name} started", node=name)
+    if context.topology.foreign:
+        context.tell("waiting for nodes to be ready")
+        context.each(
+            lambda name: context.driver.wait_ready(name, context.thresholds.ready_within), context.names
+        )
+        return f"{len(context.names)} nodes are ready"
+    context.tell("waiting for nodes to answer their clients")
+    context.each(context.join, context.names)
+    return f"{len(context.names)} nodes, each with a client beside it"
 
 
-def shake_hands(stage: CheckContext) -> str:
-    links = stage.topology.directed_links()
-    all_up(stage, links, stage.effort.ready_within)
-    last = max(stage.watch.matrix()[link].seen for link in links) - stage.history.began
+def shake_hands(context: CheckContext) -> str:
+    links = context.topology.directed_links()
+    all_up(context, links, context.thresholds.ready_within)
+    last = max(context.watch.matrix()[link].seen for link in links) - context.history.began
     return f"{len(links)} of {len(links)} directed links up, the last one {last:.1f} s into the run"
 
 
-def both_ends_list(stage: CheckContext) -> str:
+def both_ends_list(context: CheckContext) -> str:
     """Compare three views of each node's peers: its own, its status page, and the view through every other node."""
     wrong, views = [], 0
-    for name in stage.names:
-        expected = sorted(set(stage.names) - {name})
-        witnesses = {"itself": stage.must(name, "peers")["peers"]}
-        witnesses["its status page"] = stage.must(name, "status")["status"]["peers"]
+    for name in context.names:
+        expected = sorted(set(context.names) - {name})
+        witnesses = {"itself": context.must(name, "peers")["peers"]}
+        witnesses["its status page"] = context.must(name, "status")["status"]["peers"]
         for other in expected:
-            witnesses[f"asked through {other}"] = stage.must(other, "peers", at=name)["peers"]
+            witnesses[f"asked through {other}"] = context.must(other, "peers", at=name)["peers"]
         for witness, found in witnesses.items():
             views += 1
             listed = sorted(str(item.get("peer_name")) for item in found if item.get("state") == "up")
             if listed != expected:
                 wrong.append(f"{name}, by {witness}, lists {listed or 'nobody'} instead of {expected}")
     if wrong:
-        stage.fail(f"{len(wrong)} of {views} views are wrong", wrong)
+        context.fail(f"{len(wrong)} of {views} views are wrong", wrong)
     return f"{views} views agree: the node's own, its status page's, and through every other node"
 
 
-def all_up(stage: CheckContext, links: Links, within: float, since: str = "") -> None:
+def all_up(context: CheckContext, links: Links, within: float, since: str = "") -> None:
     """Wait until these directed links are up; the step fails when they do not come up.
 
     `since` is the end of the message: the state that should have let them come up.
     """
 
     def down() -> Links:
-        found = tuple(link for link in links if not stage.watch.up(*link))
+        found = tuple(link for link in links if not context.watch.up(*link))
         if found:
-            stage.tell(f"{len(links) - len(found)} of {len(links)} links are up")
+            context.tell(f"{len(links) - len(found)} of {len(links)} links are up")
         return found
 
     try:
         wait_until(lambda: not down(), within, "links", every=0.02)
     except DeadlineExceeded:
-        if missing := [f"{a} does not see {b}{_complaint(stage, a, b)}" for a, b in down()]:
+        if missing := [f"{a} does not see {b}{_complaint(context, a, b)}" for a, b in down()]:
             count = f"{len(missing)} of {len(links)} directed links"
-            stage.fail(f"{count} did not come up within {within:g} s{since}", missing)
+            context.fail(f"{count} did not come up within {within:g} s{since}", missing)
 
 
 # -- the nodes' logs
 
 
-def no_node_crashed_inside(stage: CheckContext) -> str:
+def no_node_crashed_inside(context: CheckContext) -> str:
     """Search all log lines of all nodes for crashes."""
     found, lines = [], 0
-    for name in (*stage.names, stage.topology.stranger.name):
-        said = stage.driver.logs(name).decode("utf-8", "replace").splitlines()
+    for name in (*context.names, context.topology.stranger.name):
+        said = context.driver.logs(name).decode("utf-8", "replace").splitlines()
         lines += len(said)
         crashes = [line for line in said if CRASH.search(line)]
         if crashes:
             found.append(f"{name}, {len(crashes)} times; the first: {_brief(crashes[0])}")
-            stage.history.event("bad", f"{name} logged a crash", node=name)
+            context.history.event("bad", f"{name} logged a crash", node=name)
     if found:
-        stage.fail("a node logged unexpected errors", found)
+        context.fail("a node logged unexpected errors", found)
     if not lines:
         raise LabError("no node has written a line, so its log cannot be judged")
     return f"{lines} lines of their logs, no crash"
 
 
-def _complaint(stage: CheckContext, node: str, peer: str) -> str:
+def _complaint(context: CheckContext, node: str, peer: str) -> str:
     """Return the node's last logged error about its link with the peer, as the end of a sentence; empty when none."""
-    door = stage.driver.door(peer, seen_from=node)
-    for line in reversed(stage.driver.logs(node).decode("utf-8", "replace").splitlines()):
+    door = context.driver.door(peer, seen_from=node)
+    for line in reversed(context.driver.logs(node).decode("utf-8", "replace").splitlines()):
         try:
             said = json.loads(line)
         except ValueError:
@@ -127,65 +129,65 @@ Described = list[dict[str, Any]]
 """Descriptions of values, for `values.make`."""
 
 
-def work_in_every_direction(stage: CheckContext) -> str:
+def work_in_every_direction(context: CheckContext) -> str:
     """Each node stores small entries, one of every type and a large array; every other node reads, replaces and forgets
     them. Values are compared by fingerprint (`laila.lab.values`), which the clients make.
     """
-    pairs = stage.topology.directed_links()
+    pairs = context.topology.directed_links()
     entries = nbytes = 0
     for number, (worker, owner) in enumerate(pairs, 1):
-        for what, pool, described in _loads(stage, owner):
-            stage.tell(f"pair {number} of {len(pairs)}: {worker} works on {owner}: {what} in {pool}")
-            _one_direction(stage, worker, owner, what, pool, described)
+        for what, pool, described in _loads(context, owner):
+            context.tell(f"pair {number} of {len(pairs)}: {worker} works on {owner}: {what} in {pool}")
+            _one_direction(context, worker, owner, what, pool, described)
             entries += len(described)
             nbytes += sum(value.get("nbytes", 0) for value in described)
     if not entries:
-        stage.fail("no pool was worked on")
+        context.fail("no pool was worked on")
     size = f", {nbytes >> 20} MiB of arrays" if nbytes else ""
     kinds = len(values.TYPED) + 2
     return f"{len(pairs)} pairs, {entries} entries of {kinds} kinds{size}: stored, read, replaced, forgotten"
 
 
 def _one_direction(
-    stage: CheckContext, worker: str, owner: str, what: str, pool: str, described: Described
+    context: CheckContext, worker: str, owner: str, what: str, pool: str, described: Described
 ) -> None:
     """`owner` stores; `worker` reads, replaces and forgets through its own node; `owner` sees each change."""
-    effort, who = stage.effort, f"{worker} on {owner}, {what} in {pool}"
+    thresholds, who = context.thresholds, f"{worker} on {owner}, {what} in {pool}"
     words: dict[str, Any] = {
         "pool": pool,
-        "timeout": effort.array_timeout if what == "array" else effort.op_timeout,
+        "timeout": thresholds.array_timeout if what == "array" else thresholds.op_timeout,
     }
     labels = [str(value.get("name") or f"{what} {number}") for number, value in enumerate(described)]
 
     def store(client: str, made: Described) -> dict[str, Any]:
         names = [f"{worker}-{owner}-{pool}-{what}-{number}" for number in range(len(made))]
         entries = [{"nickname": name, "value": value} for name, value in zip(names, made, strict=True)]
-        return stage.must(client, "memorize", at=owner, entries=entries, **words)
+        return context.must(client, "memorize", at=owner, entries=entries, **words)
 
     def compare(message: str, expected: Sequence[str], got: Sequence[str]) -> None:
         wrong = [label for label, *prints in zip(labels, expected, got, strict=False) if len({*prints}) > 1]
         if wrong or len(expected) != len(got):
-            stage.fail(f"{who}: {message}", [f"{len(got)} of {len(expected)} answers", *wrong])
+            context.fail(f"{who}: {message}", [f"{len(got)} of {len(expected)} answers", *wrong])
 
     stored = store(owner, described)
     ids = stored["ids"]
-    got = stage.must(worker, "remember", at=owner, ids=ids, **words)
+    got = context.must(worker, "remember", at=owner, ids=ids, **words)
     compare(f"remembered other values than {owner} stored", stored["prints"], got["prints"])
 
     replaced = store(worker, [_other(value) for value in described])
-    seen = stage.must(owner, "remember", ids=replaced["ids"], **words)
+    seen = context.must(owner, "remember", ids=replaced["ids"], **words)
     if replaced["ids"] != ids:
-        stage.fail(f"{who}: the same nicknames have other ids on the other node")
+        context.fail(f"{who}: the same nicknames have other ids on the other node")
     compare(f"{owner} does not see {worker}'s replacements", replaced["prints"], seen["prints"])
 
-    stage.must(worker, "forget", at=owner, ids=ids, **words)
-    left = stage.must(owner, "exists", ids=ids, **words)["exists"]
+    context.must(worker, "forget", at=owner, ids=ids, **words)
+    left = context.must(owner, "exists", ids=ids, **words)["exists"]
     if any(left):
         there = [label for label, yes in zip(labels, left, strict=True) if yes]
-        stage.fail(f"{who}: still there after forget", there)
-    after = stage.op(worker, "remember", at=owner, ids=ids[:1], **words)
+        context.fail(f"{who}: still there after forget", there)
+    after = context.op(worker, "remember", at=owner, ids=ids[:1], **words)
     if after.error != "EntryNotFound":
-        stage.fail(f"{who}: remember after forget gave {after} instead of EntryNotFound")
+        context.fail(f"{who}: remember after forget gave {after} instead of EntryNotFound")
 
 
 def _other(value: dict[str, Any]) -> dict[str, Any]:
@@ -196,23 +198,23 @@ def _other(value: dict[str, Any]) -> dict[str, Any]:
     return {**value, "seed": value["seed"] + 1}
 
 
-def _loads(stage: CheckContext, owner: str) -> Iterator[tuple[str, str, Described]]:
+def _loads(context: CheckContext, owner: str) -> Iterator[tuple[str, str, Described]]:
     """Entries that go together in one call: small ones and all types in every pool of the owner, the large array in its
     first.
     """
-    effort, pools = stage.effort, stage.topology.node(owner).pools
+    thresholds, pools = context.thresholds, context.topology.node(owner).pools
     for pool in pools:
-        yield "small", pool.name, [{"kind": "small", "seed": _seed(stage)} for _ in range(effort.small)]
+        yield "small", pool.name, [{"kind": "small", "seed": _seed(context)} for _ in range(thresholds.small)]
         yield "typed", pool.name, [{"kind": "typed", "name": name} for name in values.TYPED]
-    if effort.array_bytes and pools:
-        size = array_size(stage.topology, effort)
-        yield "array", pools[0].name, [{"kind": "array", "seed": _seed(stage), "nbytes": size}]
+    if thresholds.array_bytes and pools:
+        size = array_size(context.topology, thresholds)
+        yield "array", pools[0].name, [{"kind": "array", "seed": _seed(context), "nbytes": size}]
 
 
-def array_size(topology: Topology, effort: Thresholds) -> int:
+def array_size(topology: Topology, thresholds: Thresholds) -> int:
     """Bytes of the array. It fits into a memory pool: those of a node share a quarter of its memory."""
-    return min(effort.array_bytes, (topology.resources.memory_mib << 20) // 16)
+    return min(thresholds.array_bytes, (topology.resources.memory_mib << 20) // 16)
 
 
-def _seed(stage: CheckContext) -> int:
-    return stage.random.randrange(1 << 40)
+def _seed(context: CheckContext) -> int:
+    return context.random.randrange(1 << 40)

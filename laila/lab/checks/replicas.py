@@ -34,9 +34,9 @@ Digests = Mapping[str, Mapping[str, str]]
 """For each node, the digest of each name in its replica."""
 
 
-def _store(stage: CheckContext, node: str, number: int = 0) -> ProgramClient:
+def _store(context: CheckContext, node: str, number: int = 0) -> ProgramClient:
     """Return a program beside the node that has the store open, with links to all nodes."""
-    return stage.programs.at(node, "replicas", number, part=str(len(stage.names)))
+    return context.programs.at(node, "replicas", number, part=str(len(context.names)))
 
 
 def _new_value(chance: random.Random, unique: str) -> str:
@@ -44,35 +44,35 @@ def _new_value(chance: random.Random, unique: str) -> str:
     return f"{unique} {chance.getrandbits(32):08x} {'x' * chance.randrange(_LONGEST)}"
 
 
-def _look(stage: CheckContext) -> Digests:
+def _look(context: CheckContext) -> Digests:
     """Read the replica files of all nodes in parallel."""
-    found = stage.each(lambda node: stage.must(_store(stage, node), "digest")["digests"], stage.names)
-    return dict(zip(stage.names, found, strict=True))
+    found = context.each(lambda node: context.must(_store(context, node), "digest")["digests"], context.names)
+    return dict(zip(context.names, found, strict=True))
 
 
 def _settle(
-    stage: CheckContext, missing: Callable[[Digests], list[str]], what: str, within: float = 0.0
+    context: CheckContext, missing: Callable[[Digests], list[str]], what: str, within: float = 0.0
 ) -> tuple[float, str]:
     """Wait until nothing is missing; if it takes more than `within` seconds, request one explicit scrub and repair.
 
     Returns the seconds that it took, and a text that says how it was done. Fails when the repair was not enough.
     """
-    within = within or stage.effort.converge_within
+    within = within or context.thresholds.converge_within
     began = time.monotonic()
 
     def left(since: float, seconds: float) -> list[str]:
-        while (found := missing(_look(stage))) and time.monotonic() - since <= seconds:
+        while (found := missing(_look(context))) and time.monotonic() - since <= seconds:
             time.sleep(_BETWEEN_LOOKS)
         return found
 
     if not (late := left(began, within)):
         return time.monotonic() - began, _BY_THEMSELVES
-    stage.tell(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
+    context.tell(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
     for line in late[:_NOTED]:
-        stage.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
-    stage.must(_store(stage, stage.names[0]), "repair", timeout=2 * stage.effort.file_timeout)
-    if still := left(time.monotonic(), stage.effort.converge_within):
-        stage.fail(
+        context.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
+    context.must(_store(context, context.names[0]), "repair", timeout=2 * context.thresholds.file_timeout)
+    if still := left(time.monotonic(), context.thresholds.converge_within):
+        context.fail(
             f"{what}: not within {within:g} s, and not by an explicit scrub and repair either", still[:_NOTED]
         )
     return (
@@ -84,7 +84,7 @@ def _settle(
 # -- reads
 
 
-def what_was_read_stays(stage: CheckContext) -> str:
+def what_was_read_stays(context: CheckContext) -> str:
     """A version that was read once stays readable: later reads never return an older one.
 
     A writer is killed when only one replica has its version. A reader that returns this version must first have written
@@ -92,43 +92,43 @@ def what_was_read_stays(stage: CheckContext) -> str:
     return the same version.
     """
     wrong: list[str] = []
-    stage.each(lambda node: _store(stage, node), stage.names)
-    for node in stage.names:
-        stage.tell(f"a writer dies beside {node}; later reads must not go back")
-        wrong += _left_by_a_writer(stage, node)
+    context.each(lambda node: _store(context, node), context.names)
+    for node in context.names:
+        context.tell(f"a writer dies beside {node}; later reads must not go back")
+        wrong += _left_by_a_writer(context, node)
     if wrong:
-        stage.history.event("bad", wrong[0])
-        stage.fail(f"{len(wrong)} reads gave an older version than an earlier read", wrong)
+        context.history.event("bad", wrong[0])
+        context.fail(f"{len(wrong)} reads gave an older version than an earlier read", wrong)
     return (
-        f"{len(stage.names)} versions that a dying writer left on one replica were read, and given by all others "
+        f"{len(context.names)} versions that a dying writer left on one replica were read, and given by all others "
         "after that replica's node was stopped"
     )
 
 
-def _left_by_a_writer(stage: CheckContext, node: str) -> list[str]:
+def _left_by_a_writer(context: CheckContext, node: str) -> list[str]:
     """Leave a version on this node alone, read it, pause the node, and read through the others; return the faults."""
-    name, reader = f"read-once-{node}", _store(stage, node)
-    old, new = (_new_value(stage.random, which) for which in ("old", "new"))
-    stage.must(reader, "write", key=name, value=old, timeout=_within(stage))
-    writer = _store(stage, node, 1)
-    end = stage.op(writer, "write_and_die", key=name, value=new, at=f"laila://{node}/{STORE}")
-    stage.programs.dismiss(writer)
+    name, reader = f"read-once-{node}", _store(context, node)
+    old, new = (_new_value(context.random, which) for which in ("old", "new"))
+    context.must(reader, "write", key=name, value=old, timeout=_within(context))
+    writer = _store(context, node, 1)
+    end = context.op(writer, "write_and_die", key=name, value=new, at=f"laila://{node}/{STORE}")
+    context.programs.dismiss(writer)
     if end.ok or end.error != "ClientGone":
         raise LabError(f"the writer beside {node} should have died during its save, but answered: {end}")
-    until = time.monotonic() + stage.effort.heal_within
-    while _load(stage, reader, name) != new:
+    until = time.monotonic() + context.thresholds.heal_within
+    while _load(context, reader, name) != new:
         if time.monotonic() > until:  # nothing is proven
             raise LabError(
-                f"the dead writer's version of {name} was not read within {stage.effort.heal_within:g} s"
+                f"the dead writer's version of {name} was not read within {context.thresholds.heal_within:g} s"
             )
-    stage.driver.pause(node)
+    context.driver.pause(node)
     try:
-        others = [other for other in stage.names if other != node]
-        found = stage.each(lambda other: _load(stage, _store(stage, other), name), others)
+        others = [other for other in context.names if other != node]
+        found = context.each(lambda other: _load(context, _store(context, other), name), others)
     finally:
-        stage.driver.resume(node)
-        links = tuple(link for link in stage.topology.directed_links() if node in link)
-        all_up(stage, links, stage.effort.heal_within, f" after {node} was resumed")
+        context.driver.resume(node)
+        links = tuple(link for link in context.topology.directed_links() if node in link)
+        all_up(context, links, context.thresholds.heal_within, f" after {node} was resumed")
     return [
         f"{name} was {short(new)} when it was read through {node}, and through {other} it was {short(value)} afterwards"
         for other, value in zip(others, found, strict=True)
@@ -136,12 +136,12 @@ def _left_by_a_writer(stage: CheckContext, node: str) -> list[str]:
     ]
 
 
-def _load(stage: CheckContext, reader: ProgramClient, name: str) -> Any:
-    return stage.must(reader, "read", key=name, timeout=_within(stage))["value"]
+def _load(context: CheckContext, reader: ProgramClient, name: str) -> Any:
+    return context.must(reader, "read", key=name, timeout=_within(context))["value"]
 
 
-def _within(stage: CheckContext) -> float:
-    return stage.effort.replica_timeout + stage.effort.op_timeout
+def _within(context: CheckContext) -> float:
+    return context.thresholds.replica_timeout + context.thresholds.op_timeout
 
 
 # -- damage
@@ -153,33 +153,33 @@ _CASES: Mapping[str, str] = {
     _REMOVED: "the file removed",
     _OLD: "an older version put back",
 }
-"""What is done to the file of each name."""
+"""The damage to the file of each name."""
 
 
-def damage_is_repaired(stage: CheckContext) -> str:
+def damage_is_repaired(context: CheckContext) -> str:
     """Files of one node's replica are damaged: no read returns damaged bytes, and the replica is repaired.
 
     A bit is flipped, a file is cut short, one is removed, and an older version is put back, each under its own name.
     Then every node loads every name at once. The replica must get its good files back, by itself or after one explicit
     scrub and repair. Damaged files must be in quarantine.
     """
-    victim = stage.random.choice(stage.names)
-    surgeon, spec = stage.programs.at(victim, "files"), stage.topology.node(victim).replica(STORE)
+    victim = context.random.choice(context.names)
+    surgeon, spec = context.programs.at(victim, "files"), context.topology.node(victim).replica(STORE)
     place = "" if spec is None else spec.path.removeprefix("{state}/")
-    good = _save_everywhere(stage, victim, surgeon, place)
-    digests = _look(stage)[victim]
+    good = _save_everywhere(context, victim, surgeon, place)
+    digests = _look(context)[victim]
     for name, what in _CASES.items():
-        stage.tell(f"{victim}: {what}")
-        _hurt(stage, surgeon, name, f"{place}/{name}.maif")
-        if stage.must(surgeon, "look", path=f"{place}/{name}.maif")["digest"].startswith(digests[name]):
+        context.tell(f"{victim}: {what}")
+        _hurt(context, surgeon, name, f"{place}/{name}.maif")
+        if context.must(surgeon, "look", path=f"{place}/{name}.maif")["digest"].startswith(digests[name]):
             raise LabError(f"{what}, but {victim} still has the good bytes: the damage had no effect")
-        stage.history.event("damage", f"{victim}: {name}: {what}", node=victim)
-    loads, served = _ROUNDS * len(good) * len(stage.names), _load_everywhere(stage, good)
+        context.history.event("damage", f"{victim}: {name}: {what}", node=victim)
+    loads, served = _ROUNDS * len(good) * len(context.names), _load_everywhere(context, good)
     facts = {"victim": victim, "cases": len(_CASES), "loads": loads, "served": len(served)}
-    stage.facts["replica_damage"] = facts
+    context.facts["replica_damage"] = facts
     if served:
-        stage.history.event("bad", served[0], node=victim)
-        stage.fail(
+        context.history.event("bad", served[0], node=victim)
+        context.fail(
             f"{len(served)} of {loads} loads did not give the newest version after one replica was damaged",
             served[:_NOTED],
         )
@@ -193,22 +193,24 @@ def damage_is_repaired(stage: CheckContext) -> str:
         ]
 
     what = f"the damaged files of {victim} are repaired"
-    seconds, by = _settle(stage, not_good, what, stage.effort.repair_within)
-    kept = stage.must(surgeon, "names", path=f"{place}/.laila/quarantine")["names"]
+    seconds, by = _settle(context, not_good, what, context.thresholds.repair_within)
+    kept = context.must(surgeon, "names", path=f"{place}/.laila/quarantine")["names"]
     if lost := [name for name in (_FLIPPED, _CUT) if not any(file.startswith(f"{name}.") for file in kept)]:
         lines = [f"{name}: {_CASES[name]}" for name in lost]
-        stage.fail(
+        context.fail(
             f"{len(lost)} damaged files of {victim} were thrown away instead of put into quarantine", lines
         )
     facts |= {"seconds": seconds, "by": by}
     return (
         f"{len(_CASES)} files of {victim} damaged ({', '.join(_CASES.values())}): {loads} loads through "
-        f"{len(stage.names)} nodes all gave the newest version, the files were good again after {seconds:.1f} s, {by}, "
-        f"and the damaged ones are in quarantine"
+        f"{len(context.names)} nodes all gave the newest version, the files were good again after {seconds:.1f} s, "
+        f"{by}, and the damaged ones are in quarantine"
     )
 
 
-def _save_everywhere(stage: CheckContext, victim: str, surgeon: ProgramClient, place: str) -> dict[str, str]:
+def _save_everywhere(
+    context: CheckContext, victim: str, surgeon: ProgramClient, place: str
+) -> dict[str, str]:
     """Save two versions of each name; the first one is kept aside on the node that will be damaged."""
     values: dict[str, str] = {}
     before: Mapping[str, str] = {}
@@ -225,42 +227,42 @@ def _save_everywhere(stage: CheckContext, victim: str, surgeon: ProgramClient, p
 
     for turn in ("older", "newer"):
         for name in _CASES:
-            values[name] = _new_value(stage.random, turn)
-            stage.must(_store(stage, victim), "write", key=name, value=values[name])
-        _settle(stage, missing, f"the {turn} versions are on all nodes")
+            values[name] = _new_value(context.random, turn)
+            context.must(_store(context, victim), "write", key=name, value=values[name])
+        _settle(context, missing, f"the {turn} versions are on all nodes")
         if turn == "older":
-            before = _look(stage)[victim]
+            before = _look(context)[victim]
             for name in _CASES:
-                stage.must(surgeon, "copy", path=f"{place}/{name}.maif", to=f"{_ASIDE}/{name}")
+                context.must(surgeon, "copy", path=f"{place}/{name}.maif", to=f"{_ASIDE}/{name}")
     return values
 
 
-def _hurt(stage: CheckContext, surgeon: ProgramClient, name: str, file: str) -> None:
+def _hurt(context: CheckContext, surgeon: ProgramClient, name: str, file: str) -> None:
     """Damage a file as `_CASES` says."""
-    chance = stage.random
+    chance = context.random
     if name in (_FLIPPED, _CUT):
-        told = stage.must(surgeon, "sections", path=file)
+        told = context.must(surgeon, "sections", path=file)
         begin, end = next(marks for what, *marks in told["sections"] if what == "the content")
         if name == _FLIPPED:
-            stage.must(surgeon, "flip", path=file, at=chance.randrange(begin, end), bit=chance.randrange(8))
+            context.must(surgeon, "flip", path=file, at=chance.randrange(begin, end), bit=chance.randrange(8))
         else:
-            stage.must(surgeon, "cut", path=file, size=chance.randrange(1, told["size"]))
+            context.must(surgeon, "cut", path=file, size=chance.randrange(1, told["size"]))
     elif name == _REMOVED:
-        stage.must(surgeon, "remove", path=file)
+        context.must(surgeon, "remove", path=file)
     else:
-        stage.must(surgeon, "copy", path=f"{_ASIDE}/{name}", to=file)
+        context.must(surgeon, "copy", path=f"{_ASIDE}/{name}", to=file)
 
 
-def _load_everywhere(stage: CheckContext, good: Mapping[str, str]) -> list[str]:
+def _load_everywhere(context: CheckContext, good: Mapping[str, str]) -> list[str]:
     """Load every name through every node, a few times; return the wrong results."""
 
     def work(node: str) -> list[str]:
         wrong = []
         for name, value in [*good.items()] * _ROUNDS:
-            outcome = stage.op(_store(stage, node), "read", key=name)
+            outcome = context.op(_store(context, node), "read", key=name)
             if outcome.error or outcome.result["value"] != value:
                 got = outcome if outcome.error else short(outcome.result["value"])
                 wrong.append(f"a load of {name} through {node} gave {got} instead of {short(value)}")
         return wrong
 
-    return [line for lines in stage.each(work, stage.names) for line in lines]
+    return [line for lines in context.each(work, context.names) for line in lines]

@@ -110,18 +110,18 @@ def steps(topology: Topology, order: TrialOptions) -> tuple[Step, ...]:
         Step(f"judge-{name}", f"{name}: {workloads.make(name).summary}", verdict_of(name), always=True)
         for name in subjects
     )
-    play = Step("trial", "work while faults strike", lambda stage: _play(stage, order, subjects))
+    play = Step("trial", "work while faults strike", lambda context: _play(context, order, subjects))
     every = "every usual fault" if order.faults is None else "every fault that was asked for"
     return (play, *judged, Step("cannot", every, _skipped, always=True))
 
 
-def _play(stage: CheckContext, order: TrialOptions, subjects: dict[str, str]) -> str:
-    if "unsafe" in stage.facts:  # what the locks do is shown without any fault
+def _play(context: CheckContext, order: TrialOptions, subjects: dict[str, str]) -> str:
+    if "unsafe" in context.facts:  # what the locks do is shown without any fault
         subjects = {name: subject for name, subject in subjects.items() if subject not in NEED_SAFE}
         order = replace(order, faults="none")
-    prefix = f"{stage.driver.run.run_id.rpartition('-')[2]}-"
-    made = tuple(made_for(stage.topology, name, prefix) for name in subjects)
-    return play(stage, order, made, partial(stage.programs.start, subjects))
+    prefix = f"{context.driver.run.run_id.rpartition('-')[2]}-"
+    made = tuple(made_for(context.topology, name, prefix) for name in subjects)
+    return play(context, order, made, partial(context.programs.start, subjects))
 
 
 def made_for(topology: Topology, name: str, prefix: str = "") -> Workload:
@@ -139,41 +139,46 @@ def made_for(topology: Topology, name: str, prefix: str = "") -> Workload:
 
 
 def play(
-    stage: CheckContext,
+    context: CheckContext,
     order: TrialOptions,
     made: tuple[Workload, ...],
     start: Callable[[Workload, Who], Client],
 ) -> str:
-    """Play a trial on running nodes, and return a summary. `stage.facts` holds all results, even if this raises."""
-    scene = _scene(stage)
-    found = ahead(stage.driver, order, [one.name for one in made])
-    stage.facts[SKIPPED] = dict(found.skipped)
+    """Play a trial on running nodes, and return a summary. `context.facts` holds all results, even if this raises."""
+    fault_context = _fault_context(context)
+    found = ahead(context.driver, order, [one.name for one in made])
+    context.facts[SKIPPED] = dict(found.skipped)
     turns = list(found.turns)
     if order.schedule() is None:
-        scene.chance.shuffle(turns)
-    effort, links = stage.effort, () if stage.topology.foreign else stage.topology.directed_links()
+        fault_context.chance.shuffle(turns)
+    thresholds, links = (
+        context.thresholds,
+        () if context.topology.foreign else context.topology.directed_links(),
+    )
     least = LEAST_PEERING if any(one.name == "peering" for one in made) else 0.0
     plan = Plan(
         made,
         tuple(turns),
-        seed=stage.random.randrange(1 << 31),
+        seed=context.random.randrange(1 << 31),
         seconds=max(order.seconds, least),
         clients=order.clients,
-        timeout=effort.op_timeout,
-        least=effort.least_tried,
-        patience=max(PATIENCE, effort.heal_within),
+        timeout=thresholds.op_timeout,
+        least=thresholds.least_tried,
+        patience=max(PATIENCE, thresholds.heal_within),
     )
     trial = Trial(
         plan,
-        scene,
-        stage.history,
+        fault_context,
+        context.history,
         start,
-        settled=partial(all_up, stage, links, effort.heal_within, " after all faults were healed"),
-        alive=lambda node: node not in stage.away and stage.driver.state(node) is NodeState.RUNNING,
-        exits=ExitWatch(stage.driver, stage.away.__contains__, partial(_ends, stage), scene.ready),
+        settled=partial(all_up, context, links, thresholds.heal_within, " after all faults were healed"),
+        alive=lambda node: node not in context.away and context.driver.state(node) is NodeState.RUNNING,
+        exits=ExitWatch(
+            context.driver, context.away.__contains__, partial(_ends, context), fault_context.ready
+        ),
     )
-    scene.holders, scene.writers = trial.holders, trial.writers
-    stage.judged = trial.judgements
+    fault_context.holders, fault_context.writers = trial.holders, trial.writers
+    context.judged = trial.judgements
     try:
         trial.run()
     except (LailaError, CheckFailed) as error:
@@ -181,56 +186,58 @@ def play(
         if exits and not any(one.text in text for one in trial.exits.exits):
             text += f"; {exits}"  # an exit is often the cause
         if isinstance(error, Unrecovered | CheckFailed):
-            stage.fail(text, getattr(error, "evidence", ()))
+            context.fail(text, getattr(error, "evidence", ()))
         raise LabError(text) from error
     finally:
         facts = trial.facts()
-        stage.facts |= {**facts, "bites": [*stage.facts.get("bites", ()), *facts["bites"]]}
-        for agent in scene.agents.values():
+        context.facts |= {**facts, "bites": [*context.facts.get("bites", ()), *facts["bites"]]}
+        for agent in fault_context.agents.values():
             agent.close()
-    return _told(stage, trial)
+    return _told(context, trial)
 
 
-def _told(stage: CheckContext, trial: Trial) -> str:
+def _told(context: CheckContext, trial: Trial) -> str:
     """A summary of a trial that went through."""
     done = "nothing was broken"
-    if trial.bites:
-        done = f"{summary(trial.bites)}, each proven to take effect and to heal"
+    if trial.records:
+        done = f"{summary(trial.records)}, each proven to take effect and to heal"
     if exits := trial.exits.summary():
-        stage.facts["exits"] = exits
+        context.facts["exits"] = exits
         done += f"; {exits}"
     counts = Counter(op.outcome for ops in trial.ops.values() for op in ops)
     return (
-        f"{counts.total()} operations of {len(trial.plan.workloads)} workloads through {len(stage.names)} nodes, "
+        f"{counts.total()} operations of {len(trial.plan.workloads)} workloads through {len(context.names)} nodes, "
         f"{counts['unknown']} of them without an answer; {done}"
     )
 
 
-# -- the scene ----------------------------------------------------------------------------------------------
+# -- the fault context --------------------------------------------------------------------------------------
 
 
-def _ends(stage: CheckContext, node: str, exited: str = "", leave: bool = True) -> None:
+def _ends(context: CheckContext, node: str, exited: str = "", leave: bool = True) -> None:
     """Record once that a node ends, by a fault or by itself (`exited`), and end the programs beside it."""
-    if node not in stage.away:
-        stage.away.add(node)
+    if node not in context.away:
+        context.away.add(node)
         text = exited or f"{node} is about to be ended"
-        stage.history.event("exit" if exited else "kill", text, node=node)
+        context.history.event("exit" if exited else "kill", text, node=node)
     if leave:
-        stage.leave(node)
+        context.leave(node)
 
 
-def _scene(stage: CheckContext) -> FaultContext:
+def _fault_context(context: CheckContext) -> FaultContext:
     def ready(node: str) -> None:
-        stage.driver.wait_ready(node, stage.effort.ready_within)
-        stage.history.event("up", f"{node} started again on the same state", node=node)
-        if not stage.topology.foreign:
-            stage.join(node)
-        stage.away.discard(node)
+        context.driver.wait_ready(node, context.thresholds.ready_within)
+        context.history.event("up", f"{node} started again on the same state", node=node)
+        if not context.topology.foreign:
+            context.join(node)
+        context.away.discard(node)
 
-    chance = random.Random(stage.random.randrange(1 << 31))  # noqa: S311  repeatable on purpose
-    within = stage.effort.heal_within
-    left, dying = partial(_ends, stage), partial(_ends, stage, leave=False)
-    return FaultContext(stage.driver, stage.names, chance, ready, left, dying, stage.tell, within=within)
+    chance = random.Random(context.random.randrange(1 << 31))  # noqa: S311  repeatable on purpose
+    within = context.thresholds.heal_within
+    left, dying = partial(_ends, context), partial(_ends, context, leave=False)
+    return FaultContext(
+        context.driver, context.names, chance, ready, left, dying, context.tell, within=within
+    )
 
 
 # -- what can be done
@@ -287,14 +294,14 @@ def ahead(driver: Driver, order: TrialOptions, played: Collection[str]) -> Ahead
     return Ahead(turns, skipped, idle)
 
 
-def foresee(stage: CheckContext, order: TrialOptions) -> None:
+def foresee(context: CheckContext, order: TrialOptions) -> None:
     """Report the faults that will be left out, with the reasons, before any node runs. Raises as `ahead` does."""
-    found = ahead(stage.driver, order, chosen(stage.topology, order.workloads))
-    stage.facts[SKIPPED] = dict(found.skipped)
+    found = ahead(context.driver, order, chosen(context.topology, order.workloads))
+    context.facts[SKIPPED] = dict(found.skipped)
     for spec, why in found.skipped.items():
-        stage.progress.say(f"cannot be done here, skipped: {spec}: {why}")
+        context.progress.say(f"cannot be done here, skipped: {spec}: {why}")
     for spec, why in found.idle.items():
-        stage.progress.say(f"left out: {spec}: {why}")
+        context.progress.say(f"left out: {spec}: {why}")
 
 
 def _idle(spec: FaultSpec, driver: Driver, played: Collection[str]) -> str:
@@ -323,17 +330,17 @@ def _unasked(spec: FaultSpec, driver: Driver) -> str:
 
 
 def verdict_of(workload: str) -> Callable[[CheckContext], str]:
-    def judged(stage: CheckContext) -> str:
-        found = [one for one in stage.judged if one.workload == workload]
+    def judged(context: CheckContext) -> str:
+        found = [one for one in context.judged if one.workload == workload]
         if not found:
-            stage.need_safe()
+            context.need_safe()
             raise LabError("nothing was judged")
         verdict = worst(found)
         if verdict is Verdict.ILLEGAL:
             bad = [one for one in found if one.verdict is Verdict.ILLEGAL]
             first = min(bad, key=lambda one: one.why.offender.end if one.why else 0.0)
             kind = first.why.kind if first.why else "illegal"
-            stage.fail(
+            context.fail(
                 f"{sum(one.faults for one in bad)} contradictions in {len(bad)} of {len(found)} histories, "
                 f"first {kind}",
                 [str(one) for one in bad],
@@ -346,8 +353,8 @@ def verdict_of(workload: str) -> Callable[[CheckContext], str]:
     return judged
 
 
-def _skipped(stage: CheckContext) -> str:
-    skipped: dict[str, str] = stage.facts.get(SKIPPED, {})
+def _skipped(context: CheckContext) -> str:
+    skipped: dict[str, str] = context.facts.get(SKIPPED, {})
     if skipped:
         raise Unsupported("; ".join(f"{spec}: {why}" for spec, why in skipped.items()))
     return "all of them can be done here"

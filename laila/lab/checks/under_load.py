@@ -45,7 +45,7 @@ class Load:
     was read. An operation that ended with any error is a failed one here.
     """
 
-    stage: CheckContext
+    context: CheckContext
     pool: str = ""
     """Empty: the first pool of each node."""
     rest: float = 0.0
@@ -91,13 +91,13 @@ class Load:
                 time.sleep(0.05)  # its node is down: try again, but do not use all of the CPU
 
     def _do(self, client: str, target: str, op: str, known: Op | None = None, **words: Any) -> Op:
-        pool = self.pool or self.stage.topology.node(target).pools[0].name
-        ended = self.stage.op(client, op, at=target, pool=pool, phase=self.phase, **words)
+        pool = self.pool or self.context.topology.node(target).pools[0].name
+        ended = self.context.op(client, op, at=target, pool=pool, phase=self.phase, **words)
         got = ended.result["prints"][0] if ended.ok else None
         key = known.key if known else ended.result["ids"][0] if ended.ok else ""
         outcome = OK if ended.ok else FAIL
         value = known.value if known else got
-        start, end = (moment - self.stage.history.began for moment in (ended.started, ended.ended))
+        start, end = (moment - self.context.history.began for moment in (ended.started, ended.ended))
         error = "" if ended.ok else str(ended)
         done = Op(client, target, op, key, value, got, start, end, outcome, error)
         self.done.append(done)
@@ -114,82 +114,82 @@ class Moments:
     healed: float
 
 
-def kill_and_heal(stage: CheckContext) -> str:
+def kill_and_heal(context: CheckContext) -> str:
     """Workers beside the surviving nodes work on the victim's durable pool through their own node. An entry is written
     once, so a read of its id returns either the written value or a wrong one.
     """
-    victim = stage.random.choice(stage.names)
-    if stage.topology.node(victim).pool("durable") is None:
+    victim = context.random.choice(context.names)
+    if context.topology.node(victim).pool("durable") is None:
         raise LabError(f"{victim} has no pool named durable, so its death cannot be judged")
-    survivors = [name for name in stage.names if name != victim]
-    load = Load(stage, "durable", phase="before")
-    stage.facts |= {"victim": victim, "load": load}
-    workers = [(name, [victim]) for name in survivors for _ in range(stage.effort.workers)]
+    survivors = [name for name in context.names if name != victim]
+    load = Load(context, "durable", phase="before")
+    context.facts |= {"victim": victim, "load": load}
+    workers = [(name, [victim]) for name in survivors for _ in range(context.thresholds.workers)]
     if len(survivors) > 1:  # and one of them works on another survivor
         workers += [(name, [survivors[number - 1]]) for number, name in enumerate(survivors)]
     with load.work(workers):
-        moments, lost = _die_and_return(stage, victim, survivors, load)
+        moments, lost = _die_and_return(context, victim, survivors, load)
         load.phase = "after"
-        stage.tell(f"{victim} is back; working on")
-        time.sleep(stage.effort.load_for)
+        context.tell(f"{victim} is back; working on")
+        time.sleep(context.thresholds.load_for)
     slowest, healed = max(lost.values()), moments.healed - moments.starting
     cut = sum(op.error.startswith("PeerLost") for op in load.done)
-    stage.facts["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
-    _judge(stage, load, victim, moments)
+    context.facts["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
+    _judge(context, load, victim, moments)
     return (
         f"{victim} killed under {len(load.done)} operations: loss seen in {slowest:.2f} s (allowed "
-        f"{stage.topology.dead_after:g}), {cut} times PeerLost, healed {healed:.1f} s after its start"
+        f"{context.topology.dead_after:g}), {cut} times PeerLost, healed {healed:.1f} s after its start"
     )
 
 
 def _die_and_return(
-    stage: CheckContext, victim: str, survivors: Sequence[str], load: Load
+    context: CheckContext, victim: str, survivors: Sequence[str], load: Load
 ) -> tuple[Moments, dict[str, float]]:
-    effort = stage.effort
-    stage.tell(f"{len(survivors) * effort.workers} workers write to and read from {victim}")
-    time.sleep(effort.load_for)
-    if (count := len(load.acknowledged(victim))) < effort.least_writes:
+    thresholds = context.thresholds
+    context.tell(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
+    time.sleep(thresholds.load_for)
+    if (count := len(load.acknowledged(victim))) < thresholds.least_writes:
         raise LabError(
-            f"only {count} durable writes were acknowledged in {effort.load_for:g} s; "
-            f"{effort.least_writes} are needed for a verdict"
+            f"only {count} durable writes were acknowledged in {thresholds.load_for:g} s; "
+            f"{thresholds.least_writes} are needed for a verdict"
         )
     load.phase = "down"
     killing = time.monotonic()
-    stage.driver.kill(victim)
+    context.driver.kill(victim)
     dead = time.monotonic()
-    stage.history.event("kill", f"{victim} killed with SIGKILL under load", node=victim, at=killing)
-    stage.leave(victim)
-    lost = _loss_seen(stage, victim, survivors, killing)
+    context.history.event("kill", f"{victim} killed with SIGKILL under load", node=victim, at=killing)
+    context.leave(victim)
+    lost = _loss_seen(context, victim, survivors, killing)
     time.sleep(0.5)  # some calls after all peers have seen the loss
-    stage.tell(f"{victim} is dead and its peers know; starting it again")
+    context.tell(f"{victim} is dead and its peers know; starting it again")
     starting = time.monotonic()
-    stage.driver.start(victim)
-    stage.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
-    stage.join(victim)
-    links = tuple(link for link in stage.topology.directed_links() if victim in link)
-    all_up(stage, links, effort.heal_within, f" after {victim} was back")
-    moments = (moment - stage.history.began for moment in (killing, dead, starting, time.monotonic()))
+    context.driver.start(victim)
+    context.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
+    context.join(victim)
+    links = tuple(link for link in context.topology.directed_links() if victim in link)
+    all_up(context, links, thresholds.heal_within, f" after {victim} was back")
+    moments = (moment - context.history.began for moment in (killing, dead, starting, time.monotonic()))
     return Moments(*moments), lost
 
 
 def _loss_seen(
-    stage: CheckContext, victim: str, survivors: Sequence[str], killing: float
+    context: CheckContext, victim: str, survivors: Sequence[str], killing: float
 ) -> dict[str, float]:
     """Seconds until each survivor itself listed the victim as gone."""
-    allowed = stage.topology.dead_after + _LOOKING
+    allowed = context.topology.dead_after + _LOOKING
 
     def unaware() -> list[str]:
-        return [f"{name} still lists {victim}" for name in survivors if stage.watch.up(name, victim)]
+        return [f"{name} still lists {victim}" for name in survivors if context.watch.up(name, victim)]
 
     with suppress(DeadlineExceeded):
         wait_until(lambda: not unaware(), killing + allowed - time.monotonic(), "the loss", every=0.02)
     if late := unaware():
-        stage.fail(f"{allowed:.1f} s after {victim} died, not all peers saw it", late)
-    seen = {name: stage.watch.sight(name, victim) for name in survivors}
+        context.fail(f"{allowed:.1f} s after {victim} died, not all peers saw it", late)
+    seen = {name: context.watch.sight(name, victim) for name in survivors}
     return {name: max(0.0, sight.seen - killing) for name, sight in seen.items() if sight is not None}
 
 
-def _judge(stage: CheckContext, load: Load, victim: str, moments: Moments) -> None:
+def _judge(context: CheckContext, load: Load, victim: str, moments: Moments) -> None:
     findings: dict[str, list[Op]] = {}
     for op in load.done:
         if finding := find_fault(op, victim, moments):
@@ -200,16 +200,18 @@ def _judge(stage: CheckContext, load: Load, victim: str, moments: Moments) -> No
             f"{len(found)} times {finding}; the first: {found[0]}" for finding, found in findings.items()
         ]
         first = min(wrong, key=lambda op: op.end)
-        stage.history.event("bad", f"the first: {first}", node=first.node, at=stage.history.began + first.end)
-        stage.fail(f"{len(wrong)} of {len(load.done)} operations had a wrong outcome", lines)
+        context.history.event(
+            "bad", f"the first: {first}", node=first.node, at=context.history.began + first.end
+        )
+        context.fail(f"{len(wrong)} of {len(load.done)} operations had a wrong outcome", lines)
     there = [op for op in load.done if op.node == victim]
     cut = sum(op.start < moments.dead and op.error.startswith("PeerLost") for op in there)
     after = sum(op.ok and op.start > moments.healed for op in there)
     if not cut:
         raise LabError("no call was in flight when the node died, so there is no verdict; use more workers")
-    if after < stage.effort.least_after:
+    if after < context.thresholds.least_after:
         raise LabError(f"only {after} operations went through after {victim} was back: too few to judge")
-    stage.facts["cut_calls"] = cut
+    context.facts["cut_calls"] = cut
 
 
 def find_fault(op: Op, victim: str, moments: Moments) -> str:
@@ -235,30 +237,30 @@ def find_fault(op: Op, victim: str, moments: Moments) -> str:
     return "" if error in LINK_ERRORS else "a call to a dead node that did not end with a link error"
 
 
-def nothing_is_lost(stage: CheckContext) -> str:
+def nothing_is_lost(context: CheckContext) -> str:
     """Read every acknowledged entry on the node that was killed, with a client beside it."""
-    victim = stage.facts.get("victim", "")
-    if victim not in stage.clients:
+    victim = context.facts.get("victim", "")
+    if victim not in context.clients:
         raise LabError("no node was killed and started again, so there are no writes to look for")
-    known: dict[str, str] = stage.facts["load"].acknowledged(victim)
+    known: dict[str, str] = context.facts["load"].acknowledged(victim)
     ids, lost = list(known), []
     for begin in range(0, len(ids), _BATCH):
         part = ids[begin : begin + _BATCH]
-        exists = stage.must(victim, "exists", ids=part, pool="durable")["exists"]
+        exists = context.must(victim, "exists", ids=part, pool="durable")["exists"]
         there = [one for one, yes in zip(part, exists, strict=True) if yes]
-        prints = stage.must(victim, "remember", ids=there, pool="durable")["prints"] if there else []
+        prints = context.must(victim, "remember", ids=there, pool="durable")["prints"] if there else []
         now = dict(zip(there, prints, strict=True))
         lost += [
             f"{one} {'changed' if one in now else 'is gone'}" for one in part if now.get(one) != known[one]
         ]
-        stage.tell(f"{begin + len(part)} of {len(ids)} entries compared")
-    stage.facts |= {"acknowledged": len(ids), "lost": len(lost)}
+        context.tell(f"{begin + len(part)} of {len(ids)} entries compared")
+    context.facts |= {"acknowledged": len(ids), "lost": len(lost)}
     if lost:
         more = [f"and {len(lost) - _SHOWN} more"] if len(lost) > _SHOWN else []
-        stage.history.event("bad", f"{len(lost)} acknowledged writes are not on {victim}", node=victim)
+        context.history.event("bad", f"{len(lost)} acknowledged writes are not on {victim}", node=victim)
         why = f"{len(lost)} of {len(ids)} acknowledged durable writes are lost or changed"
-        stage.fail(why, [*lost[:_SHOWN], *more])
-    if len(ids) < stage.effort.least_writes:
+        context.fail(why, [*lost[:_SHOWN], *more])
+    if len(ids) < context.thresholds.least_writes:
         raise LabError(f"only {len(ids)} durable writes were acknowledged: too few to judge")
     return f"all {len(ids)} acknowledged durable writes are on {victim}, byte for byte"
 
@@ -270,77 +272,79 @@ _CALM = 2.0
 """Seconds without a change after which links count as settled."""
 
 
-def stranger_is_refused(stage: CheckContext) -> str:
-    name = stage.topology.stranger.name
-    links_before = _settled(stage)
-    refused_before = {node: refusals(stage, node) for node in stage.names}
-    load = Load(stage, rest=0.02)
-    stage.driver.start(name)
-    stage.history.event("up", f"{name} started, with another secret", node=name)
-    with load.work([(node, [other for other in stage.names if other != node]) for node in stage.names]):
+def stranger_is_refused(context: CheckContext) -> str:
+    name = context.topology.stranger.name
+    links_before = _settled(context)
+    refused_before = {node: refusals(context, node) for node in context.names}
+    load = Load(context, rest=0.02)
+    context.driver.start(name)
+    context.history.event("up", f"{name} started, with another secret", node=name)
+    with load.work([(node, [other for other in context.names if other != node]) for node in context.names]):
         try:
-            stage.join(name)
-            counted = _wait_until_counted(stage, refused_before)
-            _knock(stage, name)
-            time.sleep(stage.effort.stranger_stays)
-            _nobody_listed(stage, name)
+            context.join(name)
+            counted = _wait_until_counted(context, refused_before)
+            _knock(context, name)
+            time.sleep(context.thresholds.stranger_stays)
+            _nobody_listed(context, name)
         finally:
-            stage.leave(name)
-    stage.driver.stop(name, grace=5)
-    stage.history.event("down", f"{name} stopped", node=name)
-    _undisturbed(stage, links_before, load.done)
+            context.leave(name)
+    context.driver.stop(name, grace=5)
+    context.history.event("down", f"{name} stopped", node=name)
+    _undisturbed(context, links_before, load.done)
     times = sum(counted.values())
     return f"refused {times} times, listed by no node; {len(load.done)} operations succeeded meanwhile"
 
 
-def _settled(stage: CheckContext) -> dict[tuple[str, str], Observation]:
+def _settled(context: CheckContext) -> dict[tuple[str, str], Observation]:
     """Return the links between nodes when none changes any more.
 
     If two nodes dial each other at the same time, one of the two links closes soon after.
     """
 
     def links() -> dict[tuple[str, str], Observation]:
-        return {link: sight for link, sight in stage.watch.matrix().items() if link[1] in stage.names}
+        return {link: sight for link, sight in context.watch.matrix().items() if link[1] in context.names}
 
     def calm() -> bool:
         return all(time.monotonic() - sight.seen > _CALM for sight in links().values())
 
-    wait_until(calm, stage.effort.ready_within, "links that stay as they are", every=0.02)
+    wait_until(calm, context.thresholds.ready_within, "links that stay as they are", every=0.02)
     return links()
 
 
-def refusals(stage: CheckContext, node: str) -> float:
+def refusals(context: CheckContext, node: str) -> float:
     """Return the number of handshakes that this node has refused, by its own metrics."""
-    samples = stage.must(node, "metrics", prefix="laila_refused")["samples"]
+    samples = context.must(node, "metrics", prefix="laila_refused")["samples"]
     return float(sum(number for name, number in samples.items() if "_created" not in name))
 
 
-def _wait_until_counted(stage: CheckContext, before: dict[str, float]) -> dict[str, int]:
-    counted = dict.fromkeys(stage.names, 0)
+def _wait_until_counted(context: CheckContext, before: dict[str, float]) -> dict[str, int]:
+    counted = dict.fromkeys(context.names, 0)
     deadline = time.monotonic() + _COUNTED_WITHIN
     while not all(counted.values()) and time.monotonic() < deadline:
-        for node in stage.names:
-            if _lists(stage, node, stage.topology.stranger.name):
-                stage.fail(f"{node} accepted the stranger as a peer")
-            new = int(refusals(stage, node) - before[node])
+        for node in context.names:
+            if _lists(context, node, context.topology.stranger.name):
+                context.fail(f"{node} accepted the stranger as a peer")
+            new = int(refusals(context, node) - before[node])
             if new and not counted[node]:
-                stage.history.event("refused", f"{node} refused {stage.topology.stranger.name}", node=node)
+                context.history.event(
+                    "refused", f"{node} refused {context.topology.stranger.name}", node=node
+                )
             counted[node] = new
-        stage.tell(f"refused by {sum(map(bool, counted.values()))} of {len(counted)} nodes")
+        context.tell(f"refused by {sum(map(bool, counted.values()))} of {len(counted)} nodes")
         time.sleep(0.2)
     if silent := [node for node, count in counted.items() if not count]:
         lines = [f"{node} counted no refusal" for node in silent]
-        stage.fail(f"within {_COUNTED_WITHIN:g} s, not every node refused the stranger", lines)
+        context.fail(f"within {_COUNTED_WITHIN:g} s, not every node refused the stranger", lines)
     return counted
 
 
-def _knock(stage: CheckContext, name: str) -> None:
+def _knock(context: CheckContext, name: str) -> None:
     """Connect a client beside the stranger, with its secret, to each node; each must refuse it with the right error."""
     wrong = []
-    for node in stage.names:
-        argv = stage.driver.client_argv(name, 0.0, connect=stage.driver.door(node, seen_from=name))
+    for node in context.names:
+        argv = context.driver.client_argv(name, 0.0, connect=context.driver.door(node, seen_from=name))
         try:
-            left = stage.driver.exec(name, argv, timeout=20)
+            left = context.driver.exec(name, argv, timeout=20)
         except DeadlineExceeded as error:
             wrong.append(f"{node}: {error}")
             continue
@@ -350,23 +354,23 @@ def _knock(stage: CheckContext, name: str) -> None:
         elif not words or "AuthenticationFailed" not in words[-1]:
             wrong.append(f"{node}: no AuthenticationFailed, but {words[-1:] or 'nothing'} (exit {left.code})")
     if wrong:
-        stage.fail("a client with the wrong secret was not refused as it should be", wrong)
+        context.fail("a client with the wrong secret was not refused as it should be", wrong)
 
 
-def _nobody_listed(stage: CheckContext, name: str) -> None:
-    wrong = [f"{node} lists {name}" for node in stage.names if _lists(stage, node, name)]
-    if found := stage.must(name, "peers")["peers"]:
+def _nobody_listed(context: CheckContext, name: str) -> None:
+    wrong = [f"{node} lists {name}" for node in context.names if _lists(context, node, name)]
+    if found := context.must(name, "peers")["peers"]:
         wrong.append(f"{name} lists {', '.join(str(item.get('peer_name')) for item in found)}")
     if wrong:
-        stage.fail("the stranger is a peer", wrong)
+        context.fail("the stranger is a peer", wrong)
 
 
-def _lists(stage: CheckContext, node: str, name: str) -> bool:
-    return any(item.get("peer_name") == name for item in stage.must(node, "peers")["peers"])
+def _lists(context: CheckContext, node: str, name: str) -> bool:
+    return any(item.get("peer_name") == name for item in context.must(node, "peers")["peers"])
 
 
-def _undisturbed(stage: CheckContext, before: Mapping[tuple[str, str], object], work: Sequence[Op]) -> None:
-    now = stage.watch.matrix()
+def _undisturbed(context: CheckContext, before: Mapping[tuple[str, str], object], work: Sequence[Op]) -> None:
+    now = context.watch.matrix()
     wrong = [
         f"the link {a}→{b} changed while the stranger was there"
         for (a, b), was in before.items()
@@ -374,6 +378,6 @@ def _undisturbed(stage: CheckContext, before: Mapping[tuple[str, str], object], 
     ]
     wrong += [f"an operation failed: {done}" for done in work if not done.ok or done.result != done.value][:5]
     if wrong:
-        stage.fail("the stranger disturbed the others", wrong)
+        context.fail("the stranger disturbed the others", wrong)
     if len(work) < len(before):
-        stage.fail(f"only {len(work)} operations were done beside the stranger")
+        context.fail(f"only {len(work)} operations were done beside the stranger")

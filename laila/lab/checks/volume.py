@@ -37,22 +37,22 @@ _ASIDE = "lab-check/aside"
 _CORRUPT = ("ArtifactCorrupt", "NotAnArtifact", "UnsupportedVersion")
 
 
-def _files(stage: CheckContext, node: str, number: int = WRITER, volume: str = "") -> ProgramClient:
+def _files(context: CheckContext, node: str, number: int = WRITER, volume: str = "") -> ProgramClient:
     """Return a program beside the node that works on a volume, by default the shared one."""
-    return stage.programs.at(node, "files", number, volume or stage.volume.name)
+    return context.programs.at(node, "files", number, volume or context.volume.name)
 
 
 class ProgramNode(NodeLink):
     """A program beside a node that carries out the steps of a volume check."""
 
-    def __init__(self, stage: CheckContext, node: str) -> None:
+    def __init__(self, context: CheckContext, node: str) -> None:
         self.name = node
-        self.path = stage.driver.volume_path(node, stage.volume.name)
-        self._stage, self._program = stage, _files(stage, node)
+        self.path = context.driver.volume_path(node, context.volume.name)
+        self._context, self._program = context, _files(context, node)
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:
         name = str(step.get("do"))
-        outcome = self._stage.op(self._program, "probe", timeout=timeout, name=name, step=step)
+        outcome = self._context.op(self._program, "probe", timeout=timeout, name=name, step=step)
         if outcome.ok:
             return outcome.result
         if outcome.error == "ClientGone":
@@ -62,32 +62,32 @@ class ProgramNode(NodeLink):
         raise failure(outcome.error, outcome.message, outcome.reason)
 
 
-def locks_exclude(stage: CheckContext) -> str:
+def locks_exclude(context: CheckContext) -> str:
     """Check the volume; fail for UNSAFE, and raise LabError for UNKNOWN."""
-    spec = stage.volume
-    nodes = stage.each(lambda node: ProgramNode(stage, node), stage.names)
+    spec = context.volume
+    nodes = context.each(lambda node: ProgramNode(context, node), context.names)
     verdict = check.run(
-        stage.driver.volume_path(stage.names[0], spec.name),
+        context.driver.volume_path(context.names[0], spec.name),
         nodes,
-        seconds=stage.effort.volume_for,
-        tell=lambda line: stage.tell(line.strip()),
+        seconds=context.thresholds.volume_for,
+        tell=lambda line: context.tell(line.strip()),
     )
-    stage.facts["volume"] = {"name": spec.name, "kind": spec.kind, **verdict.to_dict()}
+    context.facts["volume"] = {"name": spec.name, "kind": spec.kind, **verdict.to_dict()}
     if verdict.answer == SAFE:
         return f"SAFE: {verdict.reason}"
-    for node in stage.names:
-        stage.history.event("bad", str(verdict), node=node)
+    for node in context.names:
+        context.history.event("bad", str(verdict), node=node)
     if verdict.answer == UNKNOWN:
         raise LabError(f"no verdict on the volume {spec.name}: {verdict.reason}")
-    stage.facts["unsafe"] = verdict.reason
+    context.facts["unsafe"] = verdict.reason
     lines = [f"{line.check}: {line.text}" for line in verdict.evidence if line.outcome == BAD]
-    lines += [_store_refuses(stage, node) for node in stage.names]
-    stage.fail(f"the volume {spec.name} ({verdict.mount.fstype}) is UNSAFE: {verdict.reason}", lines)
+    lines += [_store_refuses(context, node) for node in context.names]
+    context.fail(f"the volume {spec.name} ({verdict.mount.fstype}) is UNSAFE: {verdict.reason}", lines)
 
 
-def _store_refuses(stage: CheckContext, node: str) -> str:
+def _store_refuses(context: CheckContext, node: str) -> str:
     """Return a text that says whether a store on this node refuses the volume."""
-    outcome = stage.op(_files(stage, node), "create", store="lab-check/refused", name="refused", seed=0)
+    outcome = context.op(_files(context, node), "create", store="lab-check/refused", name="refused", seed=0)
     if outcome.error == "UnsafeVolume":
         return f"a store on {node} refuses to work there, as it should: UnsafeVolume"
     return f"a store on {node} does not refuse to work there: {outcome}"
@@ -96,14 +96,14 @@ def _store_refuses(stage: CheckContext, node: str) -> str:
 # -- versions on the volume
 
 
-def _create(stage: CheckContext, program: ProgramClient, name: str, store: str = STORE) -> str:
+def _create(context: CheckContext, program: ProgramClient, name: str, store: str = STORE) -> str:
     """Create a new version and return its fingerprint."""
-    seed = stage.random.randrange(1 << 40)
-    return str(stage.must(program, "create", store=store, name=name, seed=seed)["print"])
+    seed = context.random.randrange(1 << 40)
+    return str(context.must(program, "create", store=store, name=name, seed=seed)["print"])
 
 
 def _refused(
-    stage: CheckContext,
+    context: CheckContext,
     programs: Sequence[ProgramClient],
     name: str,
     store: str,
@@ -112,8 +112,8 @@ def _refused(
     """Try to create with every program. Returns the errors, and the outcomes that are not `right`."""
     told, wrong = set(), []
     for program in programs:
-        seed, timeout = stage.random.randrange(1 << 40), stage.effort.file_timeout
-        outcome = stage.op(program, "create", timeout=timeout, store=store, name=name, seed=seed)
+        seed, timeout = context.random.randrange(1 << 40), context.thresholds.file_timeout
+        outcome = context.op(program, "create", timeout=timeout, store=store, name=name, seed=seed)
         told.add(f"{outcome.error} {outcome.reason}".strip())
         if not right(outcome):
             wrong.append(f"create by {program.name} gave {outcome}")
@@ -121,25 +121,25 @@ def _refused(
 
 
 def _load_everywhere(
-    stage: CheckContext, name: str, how: str, store: str = STORE, volume: str = ""
+    context: CheckContext, name: str, how: str, store: str = STORE, volume: str = ""
 ) -> list[tuple[str, Outcome]]:
     """Load on every node in parallel; return the outcome for each node. `volume`: another one than the shared one."""
 
     def work(node: str) -> tuple[str, Outcome]:
-        program, timeout = _files(stage, node, READER, volume), stage.effort.file_timeout
-        return node, stage.op(program, "load", timeout=timeout, store=store, name=name, how=how)
+        program, timeout = _files(context, node, READER, volume), context.thresholds.file_timeout
+        return node, context.op(program, "load", timeout=timeout, store=store, name=name, how=how)
 
-    return stage.each(work, stage.names)
+    return context.each(work, context.names)
 
 
 def _not_loaded(
-    stage: CheckContext, name: str, expected: str, store: str = STORE, volume: str = ""
+    context: CheckContext, name: str, expected: str, store: str = STORE, volume: str = ""
 ) -> list[str]:
     """Load on every node, with and without the cache. Returns the results that are not this version."""
     return [
         f"{how} on {node} gave {'another version' if got.ok else got}"
         for how in HOW
-        for node, got in _load_everywhere(stage, name, how, store, volume)
+        for node, got in _load_everywhere(context, name, how, store, volume)
         if got.result.get("print") != expected
     ]
 
@@ -147,34 +147,36 @@ def _not_loaded(
 # -- a full volume
 
 
-def full_loses_nothing(stage: CheckContext) -> str:
+def full_loses_nothing(context: CheckContext) -> str:
     """Publishing fails with the right error, the old version stays, and work continues when there is space.
 
     A small separate volume is filled until the system refuses every further byte (ENOSPC), so that nothing else on the
     machine runs out of space.
     """
-    spec, names = stage.small, stage.names
+    spec, names = context.small, context.names
     if spec is None:
         raise Unsupported("the topology has no volume with a size limit")
-    if hindrance := stage.driver.hindrance(spec.name):
+    if hindrance := context.driver.hindrance(spec.name):
         raise Unsupported(f"no volume of {spec.size_mib} MiB can be made here: {hindrance}")
-    programs = stage.each(lambda node: _files(stage, node, READER, spec.name), names)
+    programs = context.each(lambda node: _files(context, node, READER, spec.name), names)
 
     def all_load(expected: str, when: str) -> None:
-        if wrong := _not_loaded(stage, "kept", expected, "store", spec.name):
-            stage.fail(f"not every node loads the last acknowledged version {when}", wrong)
+        if wrong := _not_loaded(context, "kept", expected, "store", spec.name):
+            context.fail(f"not every node loads the last acknowledged version {when}", wrong)
 
-    first = _create(stage, programs[0], "kept", "store")
+    first = _create(context, programs[0], "kept", "store")
     all_load(first, "before")
-    scene = FaultContext(stage.driver, names, stage.random, tell=stage.tell, within=stage.effort.heal_within)
-    with broken(scene, [FaultSpec("disk-full", {"volume": spec.name})], lambda turn: None) as turns:
-        refused, wrong = _refused(stage, programs, "kept", "store", lambda outcome: outcome.reason in _FULL)
+    fault_context = FaultContext(
+        context.driver, names, context.random, tell=context.tell, within=context.thresholds.heal_within
+    )
+    with broken(fault_context, [FaultSpec("disk-full", {"volume": spec.name})], lambda turn: None) as turns:
+        refused, wrong = _refused(context, programs, "kept", "store", lambda outcome: outcome.reason in _FULL)
         if wrong:
-            stage.fail("a create on a full volume was not refused as it should be", wrong)
+            context.fail("a create on a full volume was not refused as it should be", wrong)
         all_load(first, "while it is full")
-    again = [_create(stage, program, "kept", "store") for program in programs]
+    again = [_create(context, program, "kept", "store") for program in programs]
     all_load(again[-1], "after there was room again")
-    stage.programs.dismiss(*programs)
+    context.programs.dismiss(*programs)
     return (
         f"{turns[0].proof.partition(';')[0]}: {len(programs)} creates refused ({refused}), the old version loaded on "
         f"{len(names)} nodes; with room again {len(again)} creates went through"
@@ -184,40 +186,40 @@ def full_loses_nothing(stage: CheckContext) -> str:
 # -- a read-only mount
 
 
-def readers_read_and_change_nothing(stage: CheckContext) -> str:
+def readers_read_and_change_nothing(context: CheckContext) -> str:
     """Readers on a read-only mount load old and new versions, and change nothing.
 
     The same volume is mounted a second time, read-only. The system's refusal of a plain write proves that. Then another
     node publishes, and every read-only reader must load the new version at once.
     """
-    stage.need_safe()
-    spec, name = stage.read_only, "read-only"
+    context.need_safe()
+    spec, name = context.read_only, "read-only"
     if spec is None:
         raise Unsupported("the topology has no second, read-only mount of its volume")
-    readers = stage.each(lambda node: _files(stage, node, READER, spec.name), stage.names)
-    _create(stage, _files(stage, stage.names[0]), name)
-    driver = stage.driver
+    readers = context.each(lambda node: _files(context, node, READER, spec.name), context.names)
+    _create(context, _files(context, context.names[0]), name)
+    driver = context.driver
     if writable := [
         node
-        for node in stage.names
+        for node in context.names
         if written(driver, node, driver.volume_path(node, spec.name), 4) != "EROFS"
     ]:
         why = driver.hindrance(spec.name)
         raise Unsupported(f"{', '.join(writable)} can write: no read-only mount can be made here: {why}")
-    loads, wrong, expected = _VERSIONS * len(HOW) * len(stage.names), [], ""
+    loads, wrong, expected = _VERSIONS * len(HOW) * len(context.names), [], ""
     for turn in range(_VERSIONS):
-        expected = _create(stage, _files(stage, stage.names[turn % len(stage.names)]), name)
-        wrong += _not_loaded(stage, name, expected, volume=spec.name)
+        expected = _create(context, _files(context, context.names[turn % len(context.names)]), name)
+        wrong += _not_loaded(context, name, expected, volume=spec.name)
     if wrong:
-        stage.fail(
+        context.fail(
             f"{len(wrong)} of {loads} loads through read-only mounts did not give the newest version", wrong
         )
     right = ("StorageError", "LockUnavailable")
-    told, wrong = _refused(stage, readers, name, STORE, lambda outcome: outcome.error in right)
-    wrong += [f"afterwards {line}" for line in _not_loaded(stage, name, expected)]
+    told, wrong = _refused(context, readers, name, STORE, lambda outcome: outcome.error in right)
+    wrong += [f"afterwards {line}" for line in _not_loaded(context, name, expected)]
     if wrong:
-        stage.fail("a reader on a read-only mount could publish, or got the wrong error", wrong)
-    stage.programs.dismiss(*readers)
+        context.fail("a reader on a read-only mount could publish, or got the wrong error", wrong)
+    context.programs.dismiss(*readers)
     return (
         f"{len(readers)} readers on a read-only mount (a plain write there: EROFS) made {loads} loads, each of the "
         f"version just created elsewhere; publishing there was refused ({told})"
@@ -238,7 +240,7 @@ class _Case(NamedTuple):
     """More errors that are right for `load_cached`, which reads only the head of a file."""
 
 
-def damage_is_refused(stage: CheckContext) -> str:
+def damage_is_refused(context: CheckContext) -> str:
     """Every node refuses damaged, forged and old files with the right error, and continues with the good file.
 
     Every node has first loaded the newest version. Then a program beside one node changes the file, as an accident or
@@ -246,42 +248,46 @@ def damage_is_refused(stage: CheckContext) -> str:
     must end with the right error, and `load_cached` with an error, or with the newest version from its own verified
     copy. After each case the good file is put back, and every node loads it.
     """
-    stage.need_safe()
-    node = stage.random.choice(stage.names)
-    surgeon = _files(stage, node)
+    context.need_safe()
+    node = context.random.choice(context.names)
+    surgeon = _files(context, node)
     for _ in range(_VERSIONS - 1):
-        _create(stage, surgeon, _NAME)
-    stage.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/old")
-    newest = _create(stage, surgeon, _NAME)
-    good = stage.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
-    if wrong := _not_loaded(stage, _NAME, newest):
-        stage.fail("a node cannot load the version just created", wrong)
+        _create(context, surgeon, _NAME)
+    context.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/old")
+    newest = _create(context, surgeon, _NAME)
+    good = context.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
+    if wrong := _not_loaded(context, _NAME, newest):
+        context.fail("a node cannot load the version just created", wrong)
     findings: list[str] = []
     done: list[dict[str, Any]] = []
-    cases = _cases(stage, surgeon)
+    cases = _cases(context, surgeon)
     for number, case in enumerate(cases, 1):
-        stage.tell(f"{number} of {len(cases)}: {case.what}")
-        stage.must(surgeon, case.op, **case.words)
-        done.append(_one_case(stage, case, good, newest, findings))
-        stage.must(surgeon, "copy", path=f"{_ASIDE}/good", to=_FILE)
+        context.tell(f"{number} of {len(cases)}: {case.what}")
+        context.must(surgeon, case.op, **case.words)
+        done.append(_one_case(context, case, good, newest, findings))
+        context.must(surgeon, "copy", path=f"{_ASIDE}/good", to=_FILE)
         findings += [
-            f"after the good file was put back: {line}" for line in _not_loaded(stage, _NAME, newest)
+            f"after the good file was put back: {line}" for line in _not_loaded(context, _NAME, newest)
         ]
-    stage.facts["damage"] = {"cases": done, "wrong": len(findings)}
+    context.facts["damage"] = {"cases": done, "wrong": len(findings)}
     if findings:
-        stage.fail(f"{len(findings)} loads of damaged, forged or old files had a wrong outcome", findings)
-    loads = len(cases) * len(stage.names) * len(HOW)
+        context.fail(f"{len(findings)} loads of damaged, forged or old files had a wrong outcome", findings)
+    loads = len(cases) * len(context.names) * len(HOW)
     return (
         f"{len(cases)} cases beside {node} (a bit of every section flipped, truncations, unknown signers,"
-        f" another artifact's file, an old version): {loads} loads on {len(stage.names)} nodes, none served, each for "
-        "the right reason; then all loaded the good file again"
+        f" another artifact's file, an old version): {loads} loads on {len(context.names)} nodes, none served, "
+        "each for the right reason; then all loaded the good file again"
     )
 
 
-def _cases(stage: CheckContext, surgeon: ProgramClient) -> list[_Case]:
-    told, found = stage.must(surgeon, "sections", path=_FILE), []
+def _cases(context: CheckContext, surgeon: ProgramClient) -> list[_Case]:
+    told, found = context.must(surgeon, "sections", path=_FILE), []
     for section, begin, end in told["sections"]:
-        words = {"path": _FILE, "at": stage.random.randrange(begin, end), "bit": stage.random.randrange(8)}
+        words = {
+            "path": _FILE,
+            "at": context.random.randrange(begin, end),
+            "bit": context.random.randrange(8),
+        }
         # In a file's head a damaged lineage looks like a missing one, as in files that are older than lineages.
         cached = ("RolledBack",) if section == "the lineage" else ()
         what = f"a bit of {section} is flipped (byte {words['at']})"
@@ -302,24 +308,26 @@ def _cases(stage: CheckContext, surgeon: ProgramClient) -> list[_Case]:
         ("old", "the version before it replaces it", "RolledBack"),
     ):
         if kind != "old":
-            stage.must(surgeon, "forge", path=_FILE, to=f"{_ASIDE}/{kind}", kind=kind)
+            context.must(surgeon, "forge", path=_FILE, to=f"{_ASIDE}/{kind}", kind=kind)
         found.append(_Case(what, "copy", {"path": f"{_ASIDE}/{kind}", "to": _FILE}, (error,)))
     return found
 
 
 def _one_case(
-    stage: CheckContext, case: _Case, good: str, newest: str, findings: list[str]
+    context: CheckContext, case: _Case, good: str, newest: str, findings: list[str]
 ) -> dict[str, Any]:
     """Load the damaged file on every node; return the case for the report, and add what was wrong to `findings`."""
-    digests = {node: stage.must(_files(stage, node), "look", path=_FILE)["digest"] for node in stage.names}
+    digests = {
+        node: context.must(_files(context, node), "look", path=_FILE)["digest"] for node in context.names
+    }
     if blind := [node for node, digest in digests.items() if digest == good]:
         raise LabError(
             f"{case.what}, but {', '.join(blind)} still read the old bytes: the damage had no effect"
         )
-    said: dict[str, list[dict[str, Any]]] = {node: [] for node in stage.names}
+    said: dict[str, list[dict[str, Any]]] = {node: [] for node in context.names}
     served = 0
     for how in HOW:
-        for node, got in _load_everywhere(stage, _NAME, how):
+        for node, got in _load_everywhere(context, _NAME, how):
             cached = how == "load_cached"
             same = got.result.get("print") == newest
             fine = (
@@ -332,6 +340,6 @@ def _one_case(
             said[node].append({"how": how, "said": words, "good": fine})
             if not fine:
                 findings.append(f"{case.what}: {how} on {node} gave {words if got.ok else got}")
-                stage.history.event("bad", findings[-1], node=node)
+                context.history.event("bad", findings[-1], node=node)
     proof = f"sha256 {good[:8]}… became {next(iter(digests.values()))[:8] or 'nothing'}… on every node"
     return {"what": case.what, "proof": proof, "said": said, "served": served}

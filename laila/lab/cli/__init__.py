@@ -253,10 +253,10 @@ def guarded(run: str) -> Callable[[argparse.Namespace], int]:
 
 def client(options: argparse.Namespace) -> int:
     from laila.lab.clients.base import run
-    from laila.lab.clients.node import Node
+    from laila.lab.clients.node import NodeClient
 
     names = {"connect": options.connect, "secret": options.secret_file, "status": options.status}
-    return run(Node, {**names, "wait": str(options.wait)})
+    return run(NodeClient, {**names, "wait": str(options.wait)})
 
 
 def worker(options: argparse.Namespace) -> int:

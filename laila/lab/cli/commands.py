@@ -21,7 +21,16 @@ from typing import Any
 
 from laila.cli.output import table, tell
 from laila.errors import BadConfig, LabError
-from laila.lab import drivers, faults, persistent_labs, progress, registry, run_folder, runner, topology_file
+from laila.lab import (
+    drivers,
+    faults,
+    persistent_labs,
+    progress,
+    run_folder,
+    run_registry,
+    runner,
+    topology_file,
+)
 from laila.lab import recheck as rechecking
 from laila.lab import report as page
 from laila.lab.checks.trials import TrialOptions
@@ -100,7 +109,7 @@ def driver(options: argparse.Namespace, shape: Topology) -> Choice:
 
 def display(
     options: argparse.Namespace, command: str, shape: Topology, choice: Choice, more: str = ""
-) -> progress.Progress:
+) -> progress.ProgressDisplay:
     """The display of a command's progress; it leaves stdout to the JSON object."""
     title = f"laila lab {command} {options.topology}: {len(shape.nodes)} nodes, {choice.name} driver ({choice.reason})"
     return progress.for_stream(sys.stderr if options.json else sys.stdout, title + more)
@@ -243,45 +252,47 @@ def inject(options: argparse.Namespace) -> int:
         raise BadConfig(f"--for takes seconds above 0, not {options.seconds:g}")
     with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver, runner.interruptible():
         chance = random.Random(options.seed)  # noqa: S311  repeatable on purpose
-        scene = FaultContext(driver, driver.topology.names, chance, ready=driver.wait_ready)
-        entry, proof = _inject_to_stay(scene, spec, options.seconds)
+        context = FaultContext(driver, driver.topology.names, chance, ready=driver.wait_ready)
+        entry, proof = _inject_to_stay(context, spec, options.seconds)
     until = f" for {options.seconds:g} s" if options.seconds else "; heal it with `laila lab fault heal`"
     told = {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "proof": proof}
     tell(options, told, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
     return 0
 
 
-def _inject_to_stay(scene: FaultContext, spec: FaultSpec, seconds: float | None) -> tuple[JournalEntry, str]:
+def _inject_to_stay(
+    context: FaultContext, spec: FaultSpec, seconds: float | None
+) -> tuple[JournalEntry, str]:
     """Inject a fault that outlasts this command, until it is healed or its time is over, and prove it.
 
     Returns its journal entry and the proof. Raises FaultHadNoEffect after undoing it, and LabError when it cannot be
     injected here.
     """
     lasts = min(seconds or LONGEST, LONGEST)
-    scene.until = time.time() + lasts
-    fault = faults.make(scene, spec)
-    if why := fault.hindrance_of(scene.driver, spec):
+    context.until = time.time() + lasts
+    fault = faults.make(context, spec)
+    if why := fault.hindrance_of(context.driver, spec):
         raise LabError(f"{spec.kind} cannot be done here: {why}")
-    entry = fault_journal.inject(fault, scene.until)
+    entry = fault_journal.inject(fault, context.until)
     try:
         proof = fault.prove()
-        for agent in scene.agents.values():
+        for agent in context.agents.values():
             agent.must("detach", seconds=lasts)
         entry.hand_over()
     except BaseException:
         fault_journal.heal(fault, entry)
         raise
     finally:
-        for agent in scene.agents.values():
+        for agent in context.agents.values():
             agent.close()
     if seconds is not None:
-        _heal_later(scene, entry, lasts)
+        _heal_later(context, entry, lasts)
     return entry, proof
 
 
-def _heal_later(scene: FaultContext, entry: JournalEntry, seconds: float) -> None:
+def _heal_later(context: FaultContext, entry: JournalEntry, seconds: float) -> None:
     """Start a separate program that heals the fault in time, because not every fault ends by itself."""
-    words = ["lab", "fault", "heal", "--run", scene.driver.run.run_id, "--after", f"{seconds:g}", entry.id]
+    words = ["lab", "fault", "heal", "--run", context.driver.run.run_id, "--after", f"{seconds:g}", entry.id]
     subprocess.Popen(
         [sys.executable, "-m", "laila.cli.main", *words],
         stdin=subprocess.DEVNULL,
@@ -312,7 +323,7 @@ def heal(options: argparse.Namespace) -> int:
 def list_faults(options: argparse.Namespace) -> int:
     """List the kinds of faults; with a lab, also whether it can have them, and those in effect."""
     run = None
-    if options.run_id or sum(one.state == "standing" for one in registry.runs()) == 1:
+    if options.run_id or sum(one.state == "standing" for one in run_registry.runs()) == 1:
         run = persistent_labs.find(options.run_id)
     hindrances: dict[str, str] = {}
     broken: list[dict[str, Any]] = []

@@ -13,7 +13,7 @@ from importlib import util
 
 from laila.cli.output import table, tell
 from laila.errors import LailaError
-from laila.lab import drivers, faults, registry, topology_file
+from laila.lab import drivers, faults, run_registry, topology_file
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.ssh import connection
 from laila.lab.process_id import ProcessId
@@ -38,7 +38,7 @@ EXTRAS: Mapping[str, str] = {"pytest": "test", "kubernetes": "kubernetes"}
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class Diagnosis:
     """The result for one thing that was examined. `remedy` says what to do when it is missing."""
 
     about: str
@@ -65,56 +65,58 @@ def doctor(options: argparse.Namespace) -> int:
     return 0 if usable else 2
 
 
-def _machine() -> Iterator[Finding]:
-    yield Finding("machine", "system", sys.platform == "linux", platform.platform(), "faults need Linux")
+def _machine() -> Iterator[Diagnosis]:
+    yield Diagnosis("machine", "system", sys.platform == "linux", platform.platform(), "faults need Linux")
     root = os.geteuid() == 0
-    yield Finding(
+    yield Diagnosis(
         "machine",
         "root",
         root,
         "yes" if root else f"no, uid {os.geteuid()}",
         "faults inside containers need root here, or a side container (tools/faults-image); disks and mounts need root",
     )
-    yield Finding(
+    yield Diagnosis(
         "machine", "processors", (os.cpu_count() or 1) >= 2, str(os.cpu_count()), "timing will be coarse"
     )
 
 
-def _tools() -> Iterator[Finding]:
+def _tools() -> Iterator[Diagnosis]:
     path = os.environ.get("PATH", "") + os.pathsep + "/usr/sbin:/sbin"
     for program, purpose in PROGRAMS.items():
         found = shutil.which(program, path=path)
-        yield Finding("program", program, found is not None, found or "absent", f"needed for {purpose}")
+        yield Diagnosis("program", program, found is not None, found or "absent", f"needed for {purpose}")
     for module, purpose in MODULES.items():
         there = util.find_spec(module) is not None
         extra = EXTRAS.get(module, "lab")
         remedy = f"needed for {purpose}: pip install 'laila-kit[{extra}]'"
-        yield Finding("package", module, there, "installed" if there else "absent", remedy)
+        yield Diagnosis("package", module, there, "installed" if there else "absent", remedy)
 
 
-def _drivers(shape: Topology) -> Iterator[Finding]:
+def _drivers(shape: Topology) -> Iterator[Diagnosis]:
     for name, text in drivers.DRIVERS.items():
-        run = registry.Run(registry.new_run_id(), name, shape.to_dict(), "check", ProcessId.of(os.getpid()))
+        run = run_registry.Run(
+            run_registry.new_run_id(), name, shape.to_dict(), "check", ProcessId.of(os.getpid())
+        )
         try:
             if name == "ssh" and not any(node.host for node in shape.nodes):
                 connection.library()  # raises LabError when the driver's package is missing
                 remedy = "ask again with a topology that names hosts: laila lab doctor mine.toml"
-                yield Finding("driver", name, None, text, remedy)
+                yield Diagnosis("driver", name, None, text, remedy)
                 continue
             drivers.choose(name, shape)
             driver = drivers.make(run, shape)
         except LailaError as error:
-            yield Finding("driver", name, False, str(error))
+            yield Diagnosis("driver", name, False, str(error))
             continue
-        yield Finding("driver", name, True, text)
+        yield Diagnosis("driver", name, True, text)
         yield from _faults(driver)
 
 
-def _faults(driver: Driver) -> Iterator[Finding]:
+def _faults(driver: Driver) -> Iterator[Diagnosis]:
     try:
         for kind, fault in faults.KINDS.items():
             why = fault.hindrance(driver)
-            yield Finding(driver.name, kind, not why, why or fault.summary, why)
+            yield Diagnosis(driver.name, kind, not why, why or fault.summary, why)
     finally:
         driver.close()
 
@@ -123,7 +125,7 @@ GENERAL = ("machine", "program", "package", "driver")
 """The findings that are printed before the faults."""
 
 
-def _lines(findings: Sequence[Finding]) -> Iterator[str]:
+def _lines(findings: Sequence[Diagnosis]) -> Iterator[str]:
     """The findings, then the faults as a table by driver, and the reasons below it."""
     about = ""
     for one in (found for found in findings if found.about in GENERAL):
@@ -133,7 +135,7 @@ def _lines(findings: Sequence[Finding]) -> Iterator[str]:
         yield f"  {_mark(one.fine)} {one.what:<12} {one.detail}"
         if not one.fine and one.remedy:
             yield f"    {'':<12} {one.remedy}"
-    by_driver: dict[str, dict[str, Finding]] = {}
+    by_driver: dict[str, dict[str, Diagnosis]] = {}
     for one in (found for found in findings if found.about not in GENERAL):
         by_driver.setdefault(one.about, {})[one.what] = one
     marks = {

@@ -24,7 +24,7 @@ CLIENT_NAME = "lab-client"
 """The peer name of these programs, for access rules. They are not nodes, so lists of peers leave them out."""
 
 
-class Node(ClientBase):
+class NodeClient(ClientBase):
     """Options: `connect` (host:port of the node), `secret` (its file), `status` (host:port), `wait` (seconds for a node
     that is starting).
     """
@@ -139,7 +139,7 @@ class Node(ClientBase):
         self.policy.close()
 
 
-class Memory(Node):
+class Memory(NodeClient):
     """The durable pools of all nodes, each key in one of them. More options: `nodes` (their names, by commas), `own`
     (the node beside this program), `pool`. The secret is the node's own, in the file that LAILA_SECRET_FILE names.
     """

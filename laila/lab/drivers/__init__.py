@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING
 from laila.errors import BadConfig, LabError
 
 if TYPE_CHECKING:  # the proxy imports this package too, and must start soon
-    from laila.lab.drivers.base import Capabilities, Driver
-    from laila.lab.registry import Run
+    from laila.lab.drivers.base import Driver, DriverCapabilities
+    from laila.lab.run_registry import Run
     from laila.lab.topology import Topology
 
 DRIVERS: Mapping[str, str] = {
@@ -89,7 +89,7 @@ def _needed(topology: Topology) -> tuple[str, str] | None:
     return None
 
 
-def capabilities(name: str) -> Capabilities:
+def capabilities(name: str) -> DriverCapabilities:
     """The capabilities of a driver, known before it is made."""
     return _class(name).capabilities
 

@@ -15,7 +15,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import NodeState
 from laila.lab.drivers.compose import ComposeDriver
 from laila.lab.drivers.engine import connect, short
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 from laila.lab.topology import NodeSpec, Topology
 
 NAME = "adopted"

@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from laila.errors import BadConfig, LabError
-from laila.lab.channel import Channel, Output, Program, run_to_end
 from laila.lab.client_connection import RemoteClient
-from laila.lab.registry import Run
+from laila.lab.line_channel import LineChannel, Output, Program, run_to_end
+from laila.lab.run_registry import Run
 from laila.lab.topology import PLAIN, NodeSpec, Topology, VolumeSpec
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ STATUS_PORT = 7480
 
 
 @dataclass(frozen=True, slots=True)
-class Capabilities:
+class DriverCapabilities:
     """The properties of a driver's nodes."""
 
     own_network: bool = True
@@ -135,7 +135,7 @@ class Driver(abc.ABC):
     """The nodes of one run. As a context manager it removes on exit what it made."""
 
     name: ClassVar[str]
-    capabilities: ClassVar[Capabilities]
+    capabilities: ClassVar[DriverCapabilities]
     places: ClassVar[Mapping[str, str]]
     """The paths of `state` and `secret` in a node with files of its own."""
 
@@ -317,7 +317,7 @@ class Driver(abc.ABC):
                     found[volume.disk] = place
         return found
 
-    def agent(self, name: str) -> Channel:
+    def agent(self, name: str) -> LineChannel:
         """Start the fault agent (`laila.lab.faults.agent`) as root in the node's namespaces. It undoes its faults when
         its input ends. Raises LabError without PACKETS and MOUNTS.
         """
@@ -373,9 +373,9 @@ class Driver(abc.ABC):
         program = self._started(name, argv, stdin=False)
         return run_to_end(program, timeout, f"`{' '.join(argv)}` beside {name}")
 
-    def open(self, name: str, argv: Sequence[str]) -> Channel:
+    def open(self, name: str, argv: Sequence[str]) -> LineChannel:
         """Start a program beside a node, and return a channel to it."""
-        return Channel(self._started(name, argv, stdin=True))
+        return LineChannel(self._started(name, argv, stdin=True))
 
     def client(self, name: str, argv: Sequence[str] = (), wait: float = 30.0) -> RemoteClient:
         """Start a client program beside a node: `argv`, or by default laila's, which waits up to `wait` seconds for the
@@ -383,7 +383,7 @@ class Driver(abc.ABC):
         """
         return RemoteClient(self.open(name, argv or self.client_argv(name, wait)), name)
 
-    def open_client(self, name: str, number: int = 0) -> Channel:
+    def open_client(self, name: str, number: int = 0) -> LineChannel:
         """Start the topology's client program for a running node; `number` distinguishes several clients of one node.
         Raises BadConfig when the topology has no client or a file of it is missing, LabError when it cannot be started.
         """

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 
 LIBRARY = "clockshift.so"
 VARIABLE = "LAILA_LAB_CLOCK"

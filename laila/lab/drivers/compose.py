@@ -20,8 +20,7 @@ import laila.lab.drivers.disks as disks
 import laila.lab.drivers.engine as engine
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.channel import Channel
-from laila.lab.drivers.base import DOWN, Capabilities, Inside, NodeAddress, NodeState
+from laila.lab.drivers.base import DOWN, DriverCapabilities, Inside, NodeAddress, NodeState
 from laila.lab.drivers.compose_file import COMPLETED, HEALTHY, STARTED, last_words
 from laila.lab.drivers.compose_project import (
     STRANGER,
@@ -33,8 +32,9 @@ from laila.lab.drivers.compose_project import (
 )
 from laila.lab.drivers.docker import CLOCKS_DIR, SECRET_FILE, STATE_DIR
 from laila.lab.drivers.local_programs import FILES_DIR, LOOPBACK, LocalPrograms, client_call, read_files
+from laila.lab.line_channel import LineChannel
 from laila.lab.polling import wait_until
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, Topology
 
 _LOG_LINES = 5
@@ -103,7 +103,7 @@ class ComposeDriver(ComposeProject):
     """See the top of this file."""
 
     name: ClassVar[str] = "compose"
-    capabilities: ClassVar[Capabilities] = Capabilities()
+    capabilities: ClassVar[DriverCapabilities] = DriverCapabilities()
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
@@ -178,7 +178,7 @@ class ComposeDriver(ComposeProject):
                     raise
         self._start_others()
 
-    def open_client(self, name: str, number: int = 0) -> Channel:
+    def open_client(self, name: str, number: int = 0) -> LineChannel:
         """See Driver.open_client. The client runs beside the node, or on this machine."""
         if (spec := self.topology.client) is None:
             return super().open_client(name, number)
@@ -189,7 +189,7 @@ class ComposeDriver(ComposeProject):
             return self.local.open(name, argv, environment, spec.directory)
         self.carry(name, FILES_DIR, files)
         argv, environment = client_call(spec, name, number, f"{LOOPBACK}:{spec.port}", FILES_DIR)
-        return Channel(self._started(name, argv, stdin=True, environment=environment))
+        return LineChannel(self._started(name, argv, stdin=True, environment=environment))
 
     def restart_by_policy(self, name: str) -> bool:
         """See Driver.restart_by_policy. The engine does it for containers that this run has not made."""

@@ -30,7 +30,7 @@ from laila.lab.drivers.docker import (
     in_memory,
 )
 from laila.lab.drivers.engine import NODE_LABEL, connect, tar_of
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, SHIPPED, Topology
 
 _FOR_THE_FILE = "main"

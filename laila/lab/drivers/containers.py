@@ -1,4 +1,4 @@
-"""What the lab does in one container: programs, files, limits, and the parts that a network volume needs.
+"""Operations in one container: programs, files, limits, and the parts that a network volume needs.
 
 A program has one hijacked connection of the engine. The engine frames the two outputs as `stream, 0, 0, 0, length
 (4 bytes, big-endian)`. Input is written to the connection itself, and half-closing the connection ends it. Output is
@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from laila.errors import LabError
-from laila.lab.channel import Channel, Program
 from laila.lab.drivers.base import Usage
 from laila.lab.drivers.engine import archive
+from laila.lab.line_channel import LineChannel, Program
 from laila.lab.topology import Topology
 
 _HEADER = struct.Struct(">BxxxL")
@@ -163,7 +163,7 @@ def _hidden(container: Any, directory: str) -> bool:
 def _pour(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
     """Write a file by a shell in the container."""
     argv = ["sh", "-c", _POUR, "sh", directory, name, str(len(data))]
-    channel = Channel(ContainerProgram(engine.api, container.id, argv))
+    channel = LineChannel(ContainerProgram(engine.api, container.id, argv))
     said = b""
     try:
         channel.send(data)

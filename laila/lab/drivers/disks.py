@@ -23,10 +23,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import laila.lab.drivers.mounts as mounts
+import laila.lab.drivers.volume_mounts as mounts
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab.polling import wait_until
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 from laila.lab.supervisor import mounted, unmount
 from laila.lab.topology import Topology
 

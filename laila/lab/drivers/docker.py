@@ -30,15 +30,13 @@ import laila.lab.drivers.disks as disks
 from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import supervisor
-from laila.lab.channel import Channel, Output, Program, run_to_end
-from laila.lab.drivers.agents import ContainerAgents
 from laila.lab.drivers.base import (
     ALIVE,
     DOWN,
     PEER_PORT,
     STATUS_PORT,
-    Capabilities,
     Driver,
+    DriverCapabilities,
     Ending,
     FaultCapability,
     NodeAddress,
@@ -59,8 +57,10 @@ from laila.lab.drivers.engine import (
     short,
     tar_of,
 )
+from laila.lab.drivers.fault_agents import ContainerAgents
+from laila.lab.line_channel import LineChannel, Output, Program, run_to_end
 from laila.lab.polling import wait_until
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 from laila.lab.topology import VOLUME_KINDS, Topology, VolumeSpec
 
 STATE_DIR = "/var/lib/laila"
@@ -82,7 +82,7 @@ class DockerDriver(Driver):
     """See the top of this file."""
 
     name: ClassVar[str] = "docker"
-    capabilities: ClassVar[Capabilities] = Capabilities(volume_kinds=VOLUME_KINDS)
+    capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(volume_kinds=VOLUME_KINDS)
     places: ClassVar[Mapping[str, str]] = PLACES
 
     def __init__(self, run: Run, topology: Topology) -> None:
@@ -295,10 +295,10 @@ class DockerDriver(Driver):
             raise LabError(f"{name} has no address: it does not run, or is on no network")
         return known
 
-    def agent(self, name: str) -> Channel:
+    def agent(self, name: str) -> LineChannel:
         self.need(name, ALIVE, "start a fault agent for")
         container = self._container(name)
-        channel: Channel = self._asking(
+        channel: LineChannel = self._asking(
             f"start a fault agent for {name}", lambda: self.agents.open(name, container)
         )
         return channel

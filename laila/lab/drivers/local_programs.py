@@ -21,7 +21,7 @@ from pathlib import Path
 
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.channel import STDERR, STDOUT, Channel, Program
+from laila.lab.line_channel import STDERR, STDOUT, LineChannel, Program
 from laila.lab.topology import ClientSpec
 
 LOOK = 0.2
@@ -165,12 +165,12 @@ class LocalPrograms:
 
     def open(
         self, node: str, argv: Sequence[str], environment: Mapping[str, str], directory: str = ""
-    ) -> Channel:
+    ) -> LineChannel:
         more = {supervisor.RUN: self._run_id, "PYTHONUNBUFFERED": "1"}
         program = LocalProgram(argv, {**os.environ, **environment, **more}, directory)
         alive = [one for one in self._open.get(node, []) if one.process.poll() is None]
         self._open[node] = [*alive, program]
-        return Channel(program)
+        return LineChannel(program)
 
     def end(self, node: str) -> None:
         """SIGKILL all that work on this node."""

@@ -17,15 +17,14 @@ from typing import Any, ClassVar
 import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.disks as disks
-import laila.lab.drivers.mounts as mounts
+import laila.lab.drivers.volume_mounts as mounts
 from laila.common.secret import new_secret
 from laila.errors import LabError
 from laila.lab import supervisor
-from laila.lab.channel import Program
 from laila.lab.drivers.base import (
     ALIVE,
     DOWN,
-    Capabilities,
+    DriverCapabilities,
     Ending,
     FaultCapability,
     NodeAddress,
@@ -36,8 +35,9 @@ from laila.lab.drivers.disks import Disks
 from laila.lab.drivers.local_programs import LOOPBACK, LocalProgram
 from laila.lab.drivers.proxy.control import CONTROL, ProxyControlClient, start_proxy
 from laila.lab.drivers.supervised import HostedDriver, programs
+from laila.lab.line_channel import Program
 from laila.lab.process_id import ProcessId
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 
 _NO_PACKETS = (
@@ -51,13 +51,13 @@ class ProcessDriver(HostedDriver):
     """See the top of this file."""
 
     name: ClassVar[str] = "process"
-    capabilities: ClassVar[Capabilities] = Capabilities(
+    capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(
         own_network=False, own_filesystem=False, resource_limits=False
     )
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
-        self._nodes = supervisor.Nodes(run.path / "machine", run.run_id)
+        self._nodes = supervisor.Supervisor(run.path / "machine", run.run_id)
         self._carrier: subprocess.Popen[bytes] | None = None
         self._links: ProxyControlClient | None = None
 
@@ -204,7 +204,7 @@ class ProcessDriver(HostedDriver):
         environment = {**self._environment(name), **marks}
         try:
             program, words = supervisor.program_of(list(argv), environment)
-        except supervisor.Refused as error:
+        except supervisor.SupervisorError as error:
             raise LabError(str(error)) from error
         command = self._group(name).entering([program, *words[1:]])
         return LocalProgram(command, environment, self._nodes.node(name))

@@ -17,7 +17,6 @@ from typing import Any
 
 import laila.lab.drivers.clock_shift as clock_shift
 from laila.errors import DeadlineExceeded, LabError
-from laila.lab.channel import Channel, Program
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import (
     ALIVE,
@@ -29,6 +28,7 @@ from laila.lab.drivers.base import (
     NodeState,
     node_environment,
 )
+from laila.lab.line_channel import LineChannel, Program
 from laila.lab.polling import wait_until
 from laila.lab.supervisor import NODE, RUN, SIGNALLED, TOKEN
 
@@ -83,7 +83,7 @@ class SupervisorClient:
             self._program = self._start()
         except LabError as error:
             raise SupervisorGone(str(error)) from error
-        channel = Channel(self._program)
+        channel = LineChannel(self._program)
         client = RemoteClient(channel, self.where)
         hello = client.call("hello", timeout=_READY)
         if not hello.ok:

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 
 from laila.errors import BadConfig
 from laila.lab.faults import (
-    clock,
+    clock_faults,
     damage,
     disk_faults,
     kill_client,
-    limits,
+    limit_faults,
     link_faults,
     power,
     process_faults,
@@ -28,7 +28,7 @@ from laila.lab.faults.base import (
     schedule,
 )
 
-_MODULES = (link_faults, disk_faults, power, process_faults, clock, limits, damage, kill_client)
+_MODULES = (link_faults, disk_faults, power, process_faults, clock_faults, limit_faults, damage, kill_client)
 KINDS: Mapping[str, type[Fault]] = {
     one.kind: one
     for module in _MODULES
@@ -38,9 +38,9 @@ KINDS: Mapping[str, type[Fault]] = {
 """Every class of these modules that has a `kind`."""
 
 
-def make(scene: FaultContext, spec: FaultSpec) -> Fault:
+def make(context: FaultContext, spec: FaultSpec) -> Fault:
     """Create the fault that a spec describes. Raises BadConfig with the known kinds."""
-    return known(spec)(scene, spec)
+    return known(spec)(context, spec)
 
 
 def known(spec: FaultSpec) -> type[Fault]:

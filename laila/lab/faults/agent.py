@@ -47,7 +47,7 @@ CLONE_NEWNS, CLONE_NEWNET = 0x00020000, 0x40000000
 EXEMPT = "-j RETURN"
 
 
-class Refused(Exception):
+class AgentError(Exception):
     """Raised for an invalid operation, or one that cannot be done here. The message says why."""
 
 
@@ -79,18 +79,18 @@ list.
 
 
 def checked(name: str, found: Any) -> Any:
-    """The value of a field. Raises Refused with what it must be."""
+    """The value of a field. Raises AgentError with what it must be."""
     form = FIELDS[name]
     if isinstance(form, tuple):
         if type(found) in (int, float) and form[0] <= found <= form[1]:
             return type(form[0])(found)
-        raise Refused(f"{name} must be a number from {form[0]:g} to {form[1]:g}, not {found!r}")
+        raise AgentError(f"{name} must be a number from {form[0]:g} to {form[1]:g}, not {found!r}")
     several = isinstance(form, list)
     texts, one_form = (found, form[0]) if several else ([found], form)
     if not (isinstance(texts, list) and texts and all(isinstance(one, str) for one in texts)):
-        raise Refused(f"{name} must be {'a list of texts' if several else 'a text'}, not {found!r}")
+        raise AgentError(f"{name} must be {'a list of texts' if several else 'a text'}, not {found!r}")
     if wrong := [one for one in texts if not re.fullmatch(one_form, one)]:
-        raise Refused(f"{name} must have the form {one_form}, not {wrong[0]!r}")
+        raise AgentError(f"{name} must have the form {one_form}, not {wrong[0]!r}")
     return os.path.normpath(found) if name == "path" else found
 
 
@@ -104,18 +104,18 @@ def tool(*names: str) -> str:
 
 
 def run(argv: list[str], given: str = "") -> str:
-    """Run a program and return its output. Raises Refused with the end of its stderr."""
+    """Run a program and return its output. Raises AgentError with the end of its stderr."""
     try:
         done = subprocess.run(
             argv, input=given, capture_output=True, text=True, timeout=TOOL_SECONDS, check=False
         )
     except subprocess.TimeoutExpired:
-        raise Refused(f"{' '.join(argv)} did not end within {TOOL_SECONDS:g} s") from None
+        raise AgentError(f"{' '.join(argv)} did not end within {TOOL_SECONDS:g} s") from None
     except OSError as error:
-        raise Refused(f"{argv[0]}: {error.strerror}") from None
+        raise AgentError(f"{argv[0]}: {error.strerror}") from None
     if done.returncode:
         said = [line for line in done.stderr.strip().splitlines() if not line.startswith("Try `")]
-        raise Refused(f"{' '.join(argv)}: {' '.join(said)[-300:] or f'exit code {done.returncode}'}")
+        raise AgentError(f"{' '.join(argv)}: {' '.join(said)[-300:] or f'exit code {done.returncode}'}")
     return done.stdout
 
 
@@ -132,7 +132,7 @@ def enter(pid: int, what: str, flag: int) -> None:
             if libc.setns(namespace.fileno(), flag):
                 raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     except OSError as error:
-        raise Refused(f"cannot enter the {what} namespace of process {pid}: {error.strerror}") from None
+        raise AgentError(f"cannot enter the {what} namespace of process {pid}: {error.strerror}") from None
 
 
 def start_time(pid: int) -> str:
@@ -168,7 +168,9 @@ class Tables:
 
     def program(self, version: int) -> str:
         if not self._programs[version]:
-            raise Refused(f"there is no {'iptables' if version == 4 else 'ip6tables'} here; install iptables")
+            raise AgentError(
+                f"there is no {'iptables' if version == 4 else 'ip6tables'} here; install iptables"
+            )
         return self._programs[version]
 
     def install(self, name: str, table: str, hooks: list[str], rules: list[str]) -> None:
@@ -214,7 +216,7 @@ class Tables:
         for version, program in self._programs.items():
             try:
                 lines = run([f"{program}-save", "-c"]).splitlines() if program else []
-            except Refused:
+            except AgentError:
                 if version == 4:
                     raise
                 continue  # a kernel without IPv6
@@ -236,7 +238,7 @@ LONGEST_QUEUE = 0.4
 """Seconds."""
 
 
-class Hold(subprocess.Popen[str]):
+class QueueProcess(subprocess.Popen[str]):
     """The child process that holds the packets of one kernel queue (NFQUEUE). The words are those of `hold`."""
 
     def __init__(self, *words: float) -> None:
@@ -247,7 +249,7 @@ class Hold(subprocess.Popen[str]):
         while (line := self.stdout.readline()) != "ready\n":  # warnings of the system may come first
             if not line:
                 self.end()
-                raise Refused(f"packets cannot be held here: {said}")
+                raise AgentError(f"packets cannot be held here: {said}")
             said = line.strip()
 
     def end(self) -> None:
@@ -370,7 +372,7 @@ def in_mounts(pid: int, *what: Any) -> dict[str, Any]:
     """Call `mount` for the mounts of a process."""
     answer: dict[str, Any] = json.loads(run(child("mount", pid, *what)))
     if "error" in answer:
-        raise Refused(answer["error"])
+        raise AgentError(answer["error"])
     return answer
 
 
@@ -383,7 +385,7 @@ def mount(pid: int, act: str, place: str, depth: int = 0) -> dict[str, Any]:
 
     def system(name: str, *words: Any) -> None:
         if getattr(libc, name)(*words):
-            raise Refused(f"{name} {place}: {os.strerror(ctypes.get_errno())}")
+            raise AgentError(f"{name} {place}: {os.strerror(ctypes.get_errno())}")
 
     def put(source: bytes, kind: bytes | None, flags: int, data: bytes | None = None) -> None:
         system("mount", source, path, kind, ctypes.c_ulong(flags), data)
@@ -401,7 +403,7 @@ def mount(pid: int, act: str, place: str, depth: int = 0) -> dict[str, Any]:
                 try:
                     put(b"", None, flags)
                     break
-                except Refused:
+                except AgentError:
                     system("umount2", path, 2)
                     if chances == 1:
                         raise
@@ -411,11 +413,11 @@ def mount(pid: int, act: str, place: str, depth: int = 0) -> dict[str, Any]:
 
 
 def mounts_of(pid: int) -> IO[str]:
-    """Open the list of mounts that a process sees. Raises Refused when the process is gone."""
+    """Open the list of mounts that a process sees. Raises AgentError when the process is gone."""
     try:
         return open(f"/proc/{pid}/mountinfo", encoding="utf-8", errors="surrogateescape")  # noqa: PTH123
     except OSError as error:
-        raise Refused(f"the mounts of process {pid} cannot be read: {error.strerror}") from None
+        raise AgentError(f"the mounts of process {pid} cannot be read: {error.strerror}") from None
 
 
 def mounts_at(known: IO[str], place: str) -> list[str]:
@@ -541,7 +543,7 @@ class Probes:
     def hang_up(self, connection: int) -> dict[str, Any]:
         """Close a connection that was kept."""
         if connection not in self._kept:
-            raise Refused(f"there is no connection {connection}")
+            raise AgentError(f"there is no connection {connection}")
         self._kept.pop(connection).close()
         return {}
 
@@ -602,7 +604,7 @@ class Agent(Probes):
         self._devices = dict(socket.if_nameindex())
         self._tables = tables
         self._book: dict[str, None] = {}
-        self.holds: dict[str, Hold] = {}
+        self.holds: dict[str, QueueProcess] = {}
         self._mounts: list[tuple[str, str, int]] = []
         self._over = False
 
@@ -612,13 +614,13 @@ class Agent(Probes):
         base = {"id": known.get("id")}
         try:
             if known.get("op") not in OPERATIONS:
-                raise Refused(f"no operation {known.get('op')!r}; there are {', '.join(OPERATIONS)}")
+                raise AgentError(f"no operation {known.get('op')!r}; there are {', '.join(OPERATIONS)}")
             operation = getattr(self, known["op"])
             fields = inspect.signature(operation).parameters.values()
             given = [one.name for one in fields if one.name in known or one.default is one.empty]
             result = operation(**{name: checked(name, known.get(name)) for name in given})
             return {**base, "ok": True, "result": result}
-        except Refused as error:
+        except AgentError as error:
             return {**base, "ok": False, "error": {"code": "Refused", "message": str(error)}}
         except Exception as error:  # a crash of the agent would undo every fault
             message = f"{type(error).__name__}: {error}"
@@ -658,7 +660,7 @@ class Agent(Probes):
         """Record a fault while it is changed. When the change fails, all of the fault is undone."""
         with self._lock:
             if self._over:
-                raise Refused("the agent is ending")
+                raise AgentError("the agent is ending")
             try:
                 yield
                 self._book[name] = None
@@ -686,7 +688,7 @@ class Agent(Probes):
         with self._changing(fault):
             self._undo(fault)
             pace = 0.008 / kbit if kbit else 0.0
-            self.holds[fault] = Hold(queue, ms / 1000, min(jitter_ms, ms) / 1000, pace)
+            self.holds[fault] = QueueProcess(queue, ms / 1000, min(jitter_ms, ms) / 1000, pace)
             self._tables.install(fault, "mangle", [hook], rules)
             return {"holder": self.holds[fault].pid}
 
@@ -729,11 +731,11 @@ class Agent(Probes):
             return in_mounts(self._inside(), "uncover", path, depth)
 
     def _inside(self) -> int:
-        """The process whose mounts are changed. Raises Refused when there is none."""
+        """The process whose mounts are changed. Raises AgentError when there is none."""
         if not self.pid:
-            raise Refused("this agent is not in the node's files: it was started without --pid")
+            raise AgentError("this agent is not in the node's files: it was started without --pid")
         if not self.alive:
-            raise Refused(f"cannot change the files of process {self.pid}: it has ended")
+            raise AgentError(f"cannot change the files of process {self.pid}: it has ended")
         return self.pid
 
     # -- the end
@@ -895,7 +897,7 @@ def main() -> int:
             fcntl.flock(turn, fcntl.LOCK_EX)
             try:
                 print(json.dumps(mount(*rest)))
-            except Refused as error:
+            except AgentError as error:
                 print(json.dumps({"error": str(error)}))
         return 0
     if words.trial:
@@ -911,7 +913,7 @@ def main() -> int:
         if words.pid:
             enter(words.pid, "net", CLONE_NEWNET)
         agent = Agent(words.pid, words.lease, Tables(words.spare, words.book))
-    except Refused as error:
+    except AgentError as error:
         print(f"fault agent: {error}", file=sys.stderr)
         return 2
     conversation = Conversation(agent)

@@ -235,19 +235,19 @@ class Fault(abc.ABC):
     silences: ClassVar[bool] = False
     """Client programs beside its nodes do nothing while the fault lasts."""
     capability: ClassVar[FaultCapability | None] = None
-    """What the driver must be able to do."""
+    """The capability that the driver needs."""
 
     def __init_subclass__(cls, kind: str = "") -> None:
         if kind:
             text = " ".join((cls.__doc__ or "").partition("\n\n")[0].split())
             cls.kind, cls.summary = kind, text[:1].lower() + text[1:].rstrip(".")
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         """Choose the nodes. Raises BadConfig for invalid nodes, groups or options."""
-        self.scene = scene
+        self.context = context
         self.spec = spec
         self.facts: dict[str, Any] = {}
-        """What `undo` needs, as it is in the journal."""
+        """The facts for `undo`, as they are in the journal."""
         if unknown := sorted(set(spec.options) - set(self.options)):
             known = ", ".join(self.options) or "none"
             raise BadConfig(f"{self.kind} has no option {', '.join(unknown)}; it has {known}")
@@ -256,7 +256,7 @@ class Fault(abc.ABC):
 
     @property
     def driver(self) -> Driver:
-        return self.scene.driver
+        return self.context.driver
 
     @classmethod
     def hindrance(cls, driver: Driver) -> str:
@@ -275,7 +275,7 @@ class Fault(abc.ABC):
 
     @abc.abstractmethod
     def inject(self) -> None:
-        """Inject the fault. What `undo` needs is stored before, by `self.remember(**facts)`."""
+        """Inject the fault. First store the facts for `undo`, by `self.remember(**facts)`."""
 
     @abc.abstractmethod
     def prove(self) -> str:
@@ -325,9 +325,9 @@ class Fault(abc.ABC):
         within: float = 0.0,
     ) -> T:
         """Call `seen` until it returns something true, and return that. Raises `error` after `within` seconds, by
-        default those of the scene. `waiting_for` may be a function, for a text with what was seen last.
+        default those of the context. `waiting_for` may be a function, for a text with what was seen last.
         """
-        began, within = time.monotonic(), within or self.scene.within
+        began, within = time.monotonic(), within or self.context.within
         while not (found := seen()):
             if time.monotonic() - began > within:
                 what = waiting_for if isinstance(waiting_for, str) else waiting_for()
@@ -336,37 +336,37 @@ class Fault(abc.ABC):
         return found
 
 
-def named(scene: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]:
+def named(context: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]:
     """The groups of a spec; without groups, one node that the seed chooses. Raises BadConfig for unknown nodes."""
     if not spec.groups:
-        return ((scene.chance.choice(scene.names),),)
-    if unknown := [name for group in spec.groups for name in group if name not in scene.names]:
-        known = f"there are {', '.join(scene.names)}; {ALL} alone is all"
+        return ((context.chance.choice(context.names),),)
+    if unknown := [name for group in spec.groups for name in group if name not in context.names]:
+        known = f"there are {', '.join(context.names)}; {ALL} alone is all"
         raise BadConfig(f"{spec}: there is no node {', '.join(unknown)}; {known}")
     return spec.groups
 
 
-def chosen(scene: FaultContext, spec: FaultSpec) -> tuple[str, ...]:
+def chosen(context: FaultContext, spec: FaultSpec) -> tuple[str, ...]:
     """The named nodes, `*` for all, `most` for more than half; without names, one by the seed. Raises BadConfig."""
     if len(spec.groups) > 1:
         raise BadConfig(
             f"{spec}: {spec.kind} affects single nodes, there are no sides; write @NODE.NODE, not @NODE/NODE"
         )
     if spec.groups == ((ALL,),):
-        return scene.names
-    if spec.groups == ((MOST,),) and MOST not in scene.names:
-        return tuple(sorted(scene.chance.sample(scene.names, len(scene.names) // 2 + 1)))
-    return tuple(dict.fromkeys(named(scene, spec)[0]))
+        return context.names
+    if spec.groups == ((MOST,),) and MOST not in context.names:
+        return tuple(sorted(context.chance.sample(context.names, len(context.names) // 2 + 1)))
+    return tuple(dict.fromkeys(named(context, spec)[0]))
 
 
 class NodeFault(Fault):
     """A fault that does the same to each of its nodes, and is proven for each."""
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
-        self._nodes = chosen(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self._nodes = chosen(context, spec)
         self._before: dict[str, Any] = {}
-        """What `_look` found at each node."""
+        """The result of `_look` at each node."""
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -377,14 +377,14 @@ class NodeFault(Fault):
         self._before = {name: self._look(name) for name in self.nodes}
         self.remember(nodes=list(self.nodes), **self._facts())
         for name in self.nodes if self.breaks_clients else ():
-            self.scene.left(name)
+            self.context.left(name)
         self._strike_all()
 
     def _look(self, name: str) -> Any:
         """Measure a node before the fault. Raises LabError for one that cannot be affected."""
 
     def _facts(self) -> dict[str, Any]:
-        """What `undo` needs besides the nodes."""
+        """The facts for `undo` besides the nodes."""
         return {}
 
     def _strike_all(self) -> None:

@@ -126,8 +126,8 @@ class Damage(NodeFault):
         "count": Option(1, "how many of them on each node", "", 1, 10_000),
     }
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self._hurt: list[FileEdit] = []
         self._id = secrets.token_hex(4)
         self._files = str(self.option("files"))
@@ -150,7 +150,7 @@ class Damage(NodeFault):
         there = sorted(_ask(self.driver, name, _LIST, self._files))
         if not there:
             raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self._files} that could be damaged")
-        chosen = self.scene.chance.sample(there, min(len(there), self.option("count")))
+        chosen = self.context.chance.sample(there, min(len(there), self.option("count")))
         for number, path in enumerate(chosen):
             self._hurt_one(name, path, f"{KEPT}/{self._id}/{number}")
 
@@ -214,7 +214,7 @@ class Flip(Damage, kind="flip"):
     """A bit of a node's file is flipped."""
 
     def _spoil(self, name: str, kept: str, size: int, older: str) -> tuple[list[str], str]:
-        at, bit = self.scene.chance.randrange(size), self.scene.chance.randrange(8)
+        at, bit = self.context.chance.randrange(size), self.context.chance.randrange(8)
         bad = _ask(self.driver, name, _FLIP, kept, str(at), str(1 << bit))
         return bad, f"bit {bit} of byte {at} of {size} flipped"
 
@@ -223,7 +223,7 @@ class Truncate(Damage, kind="truncate"):
     """The end of a node's file is cut off."""
 
     def _spoil(self, name: str, kept: str, size: int, older: str) -> tuple[list[str], str]:
-        left = self.scene.chance.randrange(size)
+        left = self.context.chance.randrange(size)
         return _ask(self.driver, name, _CUT, kept, str(left)), f"cut from {size} bytes to {left}"
 
 
@@ -253,7 +253,7 @@ class Rollback(Damage, kind="rollback"):
 
         what = f"{self.option('count')} of the {len(watched)} files {self._files} of {name} to change"
         self.until(enough, FaultHadNoEffect, what)
-        for number in self.scene.chance.sample(changed, self.option("count")):
+        for number in self.context.chance.sample(changed, self.option("count")):
             self._age = time.monotonic() - began
             self._hurt_one(name, watched[number], f"{KEPT}/{self._id}/{number}", f"{old}/{number}")
 

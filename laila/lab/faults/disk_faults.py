@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers import disks, mounts
+from laila.lab.drivers import disks, volume_mounts
 from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState
 from laila.lab.faults.base import (
     FaultContext,
@@ -91,13 +91,13 @@ class DiskFull(_WriteFault, kind="disk-full"):
         "really": Option(0, "1 also fills disks that the lab did not make, such as a machine's", most=1),
     }
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
-        driver = scene.driver
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        driver = context.driver
         self._volume: str = self.option("volume") or ("" if _of_disks(driver) else _some_volume(driver))
         self._fillers = self._nodes
         if self._volume:
-            mounting = tuple(name for name in scene.names if _mounts(driver, name, self._volume))
+            mounting = tuple(name for name in context.names if _mounts(driver, name, self._volume))
             named = [name for name in self._nodes if name in mounting]
             if not mounting or (spec.groups and not named):
                 driver.volume(self._nodes[0], self._volume)  # raises, and lists the volumes of the node
@@ -219,8 +219,8 @@ def _mounts(driver: Driver, node: str, volume: str) -> bool:
 
 
 _MOUNTS: Mapping[str, Callable[[Path], str]] = {
-    "cover": mounts.empty,
-    "remount": lambda place: mounts.read_only(place, place),
+    "cover": volume_mounts.empty,
+    "remount": lambda place: volume_mounts.read_only(place, place),
 }
 """Operations of the agent, as this process does them for nodes that share its files. They return why they failed."""
 
@@ -232,8 +232,8 @@ class _MountFault(_WriteFault):
     act: ClassVar[str]
     """The operation that the agent gets, a key of `_MOUNTS`."""
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self._id = secrets.token_hex(6)
         self._volume = volume = str(self.option("volume"))
         for name in self._nodes if volume else ():
@@ -259,13 +259,13 @@ class _MountFault(_WriteFault):
     def _depth(self, name: str, path: str) -> int:
         """How many mounts lie there now."""
         if _here(self.driver):
-            return mounts.depth(Path(path))
-        return int(self.scene.agent(name).must("mounts", path=path)["depth"])
+            return volume_mounts.depth(Path(path))
+        return int(self.context.agent(name).must("mounts", path=path)["depth"])
 
     def _strike(self, name: str) -> None:
         path = self._place(name)
         if not _here(self.driver):
-            self.scene.agent(name).must(self.act, fault=self._id, path=path)
+            self.context.agent(name).must(self.act, fault=self._id, path=path)
         elif why := _MOUNTS[self.act](Path(path)):
             raise LabError(f"{self.spec}: nothing can be mounted over {path}: {why}")
 
@@ -287,7 +287,7 @@ class _MountFault(_WriteFault):
         """Remove the mounts."""
         for name in self.facts.get("places", ()):
             if not _here(self.driver) and self.driver.reached(name):
-                self.scene.agent(name).must("clear", fault=self._id)
+                self.context.agent(name).must("clear", fault=self._id)
         super().heal()
 
     @classmethod
@@ -298,7 +298,7 @@ class _MountFault(_WriteFault):
             undo_by_agents(driver, "uncover", places)
             return
         for place in places.values():
-            mounts.uncover(Path(place["path"]), place["depth"])
+            volume_mounts.uncover(Path(place["path"]), place["depth"])
 
     def _look(self, name: str) -> str:
         """The files that programs beside the node see there: number of names, and device of the file system."""
@@ -335,8 +335,8 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
         "kib": Option(128, "how much the disk writes in a second", " KiB", least=4, most=1 << 20)
     }
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self._amount = round(self.option("kib") * _WORTH)
 
     @classmethod

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from laila.errors import LabError
-from laila.lab.channel import Channel
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults.base import (
     Fault,
@@ -27,6 +26,7 @@ from laila.lab.faults.base import (
     start_fallen,
 )
 from laila.lab.faults.probes import ProcessInfo
+from laila.lab.line_channel import LineChannel
 
 _SIGNALS = """
 while read -r signal pid; do
@@ -53,7 +53,7 @@ class _Signals:
 
     def __init__(self, driver: Driver, node: str) -> None:
         self.node = node
-        self._channel: Channel = driver.open(node, ["sh", "-c", _SIGNALS])
+        self._channel: LineChannel = driver.open(node, ["sh", "-c", _SIGNALS])
         self._lines: Iterator[bytes] = self._channel.lines()
 
     def send(self, signal: str, pid: int) -> ProcessInfo | None:
@@ -78,9 +78,9 @@ class KillClient(Fault, kind="kill-client"):
     }
     doing: ClassVar[str] = "was in the middle of a change"
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
-        self._allowed = chosen(scene, spec) if spec.groups else scene.names
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self._allowed = chosen(context, spec) if spec.groups else context.names
         self._victims: list[Victim] = []
         self._signals: dict[str, _Signals] = {}
         self._looked = 0
@@ -93,15 +93,15 @@ class KillClient(Fault, kind="kill-client"):
     def inject(self) -> None:
         """Wait for clients that are in the middle, and kill them. Raises FaultHadNoEffect when one was not caught."""
         for _ in range(self.option("times")):
-            end = time.monotonic() + self.scene.within
+            end = time.monotonic() + self.context.within
             struck = {victim.node for victim in self._victims}
             fresh = set(self._allowed) - struck  # one beside each node first, if it is in the middle soon
             while (victim := self._catch(fresh or self._allowed)) is None:
-                if time.monotonic() > end - self.scene.within / 2:
+                if time.monotonic() > end - self.context.within / 2:
                     fresh = set()
                 if time.monotonic() > end:
                     raise FaultHadNoEffect(
-                        f"{self.spec}: within {self.scene.within:g} s no client beside {', '.join(self._allowed)} "
+                        f"{self.spec}: within {self.context.within:g} s no client beside {', '.join(self._allowed)} "
                         f"was stopped while it {self.doing}; {self._looked} were tried"
                     )
                 time.sleep(0.002)
@@ -109,7 +109,7 @@ class KillClient(Fault, kind="kill-client"):
             self._strike(victim)
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:
-        return self.scene.writers()
+        return self.context.writers()
 
     def _catch(self, nodes: Collection[str]) -> Victim | None:
         """Stop a client beside one of these nodes. Returns it if it is still in the middle then."""
@@ -121,7 +121,7 @@ class KillClient(Fault, kind="kill-client"):
         }
         if not targets:
             return None
-        name = self.scene.chance.choice(sorted(targets))
+        name = self.context.chance.choice(sorted(targets))
         node, pid = targets[name]
         send = self._beside(node).send
         if (process := send(_LOOK, pid)) is None:
@@ -142,7 +142,7 @@ class KillClient(Fault, kind="kill-client"):
         return process is not None and process.state in _STANDS
 
     def _strike(self, victim: Victim) -> None:
-        self.scene.doomed(victim.name)
+        self.context.doomed(victim.name)
         send, pid = self._beside(victim.node).send, victim.process.pid
         send(_KILL, pid)
         self.until(lambda: send(_LOOK, pid) != victim.process, FaultHadNoEffect, f"{victim.name} to be gone")
@@ -166,7 +166,7 @@ class KillClient(Fault, kind="kill-client"):
         self._signals.clear()
         super().heal()
         for name in self.facts.get("nodes", ()):
-            self.scene.ready(name)
+            self.context.ready(name)
 
     def prove_healed(self) -> str:
         """Nothing is left to be healed: the run itself waits until every client works."""
@@ -203,8 +203,8 @@ class KillHolder(KillClient, kind="kill-holder"):
     }
     doing: ClassVar[str] = "held a lock"
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self._heirs: list[str] = []
 
     @classmethod
@@ -215,7 +215,7 @@ class KillHolder(KillClient, kind="kill-holder"):
         return f"the nodes of {topology.name} share no volume, so no client holds a lock"
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:
-        return self.scene.holders()
+        return self.context.holders()
 
     def _strike(self, victim: Victim) -> None:
         """Kill the client. Raises Unrecovered when no other one gets a lock in time."""
@@ -226,7 +226,7 @@ class KillHolder(KillClient, kind="kill-holder"):
             super()._strike(victim)
         began = time.monotonic()
         heir = self.until(
-            lambda: next((name for name, at in self.scene.holders().items() if at != dead), ""),
+            lambda: next((name for name, at in self.context.holders().items() if at != dead), ""),
             Unrecovered,
             f"another client to hold a lock after {victim.name} was killed with one",
             self.option("within"),
@@ -238,10 +238,10 @@ class KillHolder(KillClient, kind="kill-holder"):
         node = victim.node
         self._signals.pop(node).close()
         self.remember(nodes=[*self.facts.get("nodes", ()), node])
-        self.scene.dying(node)
-        self.scene.doomed(victim.name)
+        self.context.dying(node)
+        self.context.doomed(victim.name)
         self.driver.kill(node)
-        self.scene.left(node)
+        self.context.left(node)
 
     def prove(self) -> str:
         """Check the same, and report who held a lock next."""

@@ -71,8 +71,8 @@ class NetworkFault(Fault):
     standing = False
     """The proof uses connections that were open before the injection."""
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self.id = secrets.token_hex(4)
         self.sides: LinkSelection = self._choose()
         self._before: dict[Way, Dial] = {}
@@ -89,10 +89,10 @@ class NetworkFault(Fault):
 
     @cached_property
     def wires(self) -> NetworkControl:
-        return (PacketControl if by_packets(self.driver) else ProxyControl)(self.scene, self.id)
+        return (PacketControl if by_packets(self.driver) else ProxyControl)(self.context, self.id)
 
     def _choose(self) -> LinkSelection:
-        return link_selection.between(self.scene, self.spec)
+        return link_selection.between(self.context, self.spec)
 
     def _effect(self) -> Effect:
         return Effect({"drop": True})
@@ -145,7 +145,7 @@ class NetworkFault(Fault):
 
     def _some(self, ways: Iterable[Way], most: int = _MOST) -> list[Way]:
         """At most `most` ways between running nodes, evenly chosen. Ways that did not work before are left out."""
-        running = {name for name in self.scene.names if self.driver.state(name) is NodeState.RUNNING}
+        running = {name for name in self.context.names if self.driver.state(name) is NodeState.RUNNING}
         known = [
             way for way in ways if {*way} <= running and (way not in self._before or self._before[way].ok)
         ]
@@ -253,7 +253,7 @@ class Partition(NetworkFault, kind="partition"):
 
     def _choose(self) -> LinkSelection:
         shape = self.option("shape")
-        return link_selection.shaped(self.scene, self.spec, shape) if shape else super()._choose()
+        return link_selection.shaped(self.context, self.spec, shape) if shape else super()._choose()
 
     def _seen(self) -> str:
         """Check that new connections get no answer, in both directions."""
@@ -268,9 +268,9 @@ class Isolate(Partition, kind="isolate"):
     def _choose(self) -> LinkSelection:
         if len(self.spec.groups) > 1:
             raise BadConfig(f"{self.spec}: isolation has no sides; write @NODE.NODE, not @NODE/NODE")
-        alone = [name for group in link_selection.groups_of(self.scene, self.spec) for name in group]
-        links = [(name, other) for name in alone for other in self.scene.names if other != name]
-        return link_selection.of(self.scene.names, link_selection.both(links), alone)
+        alone = [name for group in link_selection.groups_of(self.context, self.spec) for name in group]
+        links = [(name, other) for name in alone for other in self.context.names if other != name]
+        return link_selection.of(self.context.names, link_selection.both(links), alone)
 
 
 class OneWay(NetworkFault, kind="one-way"):
@@ -280,17 +280,17 @@ class OneWay(NetworkFault, kind="one-way"):
         "new": Option(0, "1: only new connections fail, and open ones go on", most=1)
     }
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self.standing = bool(self.option("new"))
-        if self.standing and not by_packets(scene.driver):
+        if self.standing and not by_packets(context.driver):
             raise BadConfig(
-                f"{spec}: the {scene.driver.name} driver carries links by a program, which cannot drop only the "
+                f"{spec}: the {context.driver.name} driver carries links by a program, which cannot drop only the "
                 "packets that open a connection; use --driver docker for new=1"
             )
 
     def _choose(self) -> LinkSelection:
-        return link_selection.towards(self.scene, self.spec)
+        return link_selection.towards(self.context, self.spec)
 
     def _effect(self) -> Effect:
         return Effect({"drop": True}, f"{NEW} -j DROP" if self.standing else "-j DROP")

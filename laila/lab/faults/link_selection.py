@@ -60,38 +60,38 @@ def of(names: Sequence[str], struck: Iterable[Way], nodes: Iterable[str]) -> Lin
     return LinkSelection(chosen, free, tuple(dict.fromkeys(nodes)))
 
 
-def groups_of(scene: FaultContext, spec: FaultSpec) -> Groups:
+def groups_of(context: FaultContext, spec: FaultSpec) -> Groups:
     """As `base.named`, with a group for each node if all are meant. Raises BadConfig for a node in two groups."""
     if spec.groups == ((ALL,),):
-        return tuple((name,) for name in scene.names)
-    groups = named(scene, spec)
+        return tuple((name,) for name in context.names)
+    groups = named(context, spec)
     every = list(itertools.chain.from_iterable(groups))
     if twice := sorted({name for name in every if every.count(name) > 1}):
         raise BadConfig(f"{spec}: {', '.join(twice)} cannot be on two sides")
     return groups
 
 
-def between(scene: FaultContext, spec: FaultSpec) -> LinkSelection:
+def between(context: FaultContext, spec: FaultSpec) -> LinkSelection:
     """Both directions between the groups; a single group is separated from all other nodes."""
-    groups = groups_of(scene, spec)
-    pairs = itertools.combinations(_opposed(scene, groups), 2)
-    return of(scene.names, both(way for pair in pairs for way in itertools.product(*pair)), _fewer(groups))
+    groups = groups_of(context, spec)
+    pairs = itertools.combinations(_opposed(context, groups), 2)
+    return of(context.names, both(way for pair in pairs for way in itertools.product(*pair)), _fewer(groups))
 
 
-def towards(scene: FaultContext, spec: FaultSpec) -> LinkSelection:
+def towards(context: FaultContext, spec: FaultSpec) -> LinkSelection:
     """Only from the first group to the second, or to all other nodes. Raises BadConfig for three groups."""
-    groups = groups_of(scene, spec)
+    groups = groups_of(context, spec)
     if spec.groups != ((ALL,),) and len(groups) > 2:
         raise BadConfig(f"{spec}: from one group to one other; write @NODE/NODE.NODE")
-    sides = _opposed(scene, groups)
-    return of(scene.names, itertools.product(sides[0], sides[1]), groups[0])
+    sides = _opposed(context, groups)
+    return of(context.names, itertools.product(sides[0], sides[1]), groups[0])
 
 
-def _opposed(scene: FaultContext, groups: Groups) -> Groups:
+def _opposed(context: FaultContext, groups: Groups) -> Groups:
     """Oppose a single group to all other nodes; without other nodes, each node becomes a group."""
     if len(groups) > 1:
         return groups
-    others = tuple(name for name in scene.names if name not in groups[0])
+    others = tuple(name for name in context.names if name not in groups[0])
     return (groups[0], others) if others else tuple((name,) for name in groups[0])
 
 
@@ -114,20 +114,20 @@ SHAPES: Mapping[str, tuple[int, Callable[[int, int, int], bool]]] = {
 """
 
 
-def shaped(scene: FaultContext, spec: FaultSpec, shape: str) -> LinkSelection:
+def shaped(context: FaultContext, spec: FaultSpec, shape: str) -> LinkSelection:
     """Build a partition of this shape. Raises BadConfig for an unknown shape, named nodes or too few nodes."""
     if shape not in SHAPES:
         raise BadConfig(f"{spec}: there is no shape {shape!r}; there are {', '.join(SHAPES)}")
     if spec.groups:
         raise BadConfig(f"{spec}: a shape chooses its nodes itself; give nodes, or a shape")
     least, separated = SHAPES[shape]
-    if (count := len(scene.names)) < least:
+    if (count := len(context.names)) < least:
         raise BadConfig(f"{spec}: a {shape} needs {least} nodes or more, not {count}")
-    names = scene.chance.sample(scene.names, count)
+    names = context.chance.sample(context.names, count)
     pairs = itertools.combinations(range(count), 2)
     links = [(names[a], names[b]) for a, b in pairs if separated(a, b, count)]
     return of(
-        scene.names, both(links), _fewer([list(dict.fromkeys(side)) for side in zip(*links, strict=True)])
+        context.names, both(links), _fewer([list(dict.fromkeys(side)) for side in zip(*links, strict=True)])
     )
 
 

@@ -40,7 +40,7 @@ class Effect:
     links: Mapping[str, Any]
     """The arguments of `ProxyControlClient.rule`."""
     rule: str = "-j DROP"
-    """What iptables does with packets."""
+    """The action of iptables on packets."""
     hold: Mapping[str, float] = field(default_factory=dict)
     """How the agent holds packets, instead of the rule: `ms` and `jitter_ms`, or `kbit`."""
     ends: tuple[str, ...] = ("in", "out")
@@ -78,8 +78,8 @@ class PacketControl:
     unit: ClassVar[str] = "packets"
     """The unit of `hits`."""
 
-    def __init__(self, scene: FaultContext, fault: str) -> None:
-        self._scene = scene
+    def __init__(self, context: FaultContext, fault: str) -> None:
+        self._context = context
         self._fault = fault
         self._touched: set[str] = set()
         self._kept: dict[Way, tuple[AgentClient, int]] = {}
@@ -91,8 +91,8 @@ class PacketControl:
         """Apply an effect to these ways, under the fault's name. Raises LabError."""
         nodes = self._alive(name for way in ways for name in way)
         self._touched |= nodes
-        at_once(nodes, self._scene.agent)  # before anything is changed
-        self._ips |= {name: list(self._scene.driver.ips(name)) for name in nodes}
+        at_once(nodes, self._context.agent)  # before anything is changed
+        self._ips |= {name: list(self._context.driver.ips(name)) for name in nodes}
         peers: dict[str, list[tuple[str, str]]] = defaultdict(list)
         for a, b in ways:
             if {a, b} <= nodes:
@@ -140,7 +140,7 @@ class PacketControl:
         """Send `count` messages one way, without answers. Returns the share that arrived, 0 to 1."""
         tag = secrets.token_hex(4)
         self._ask(way, "burst", count / 1000, tag=tag, count=count)
-        far, seen, changed = self._scene.agent(way[1]), -1, time.monotonic()
+        far, seen, changed = self._context.agent(way[1]), -1, time.monotonic()
         while time.monotonic() - changed < 0.3:  # until nothing has arrived for 0.3 s
             now = int(far.must("sink", tag=tag)["arrived"])
             if now != seen:
@@ -160,7 +160,7 @@ class PacketControl:
         `answered`, or the failure.
         """
         if way not in self._kept:
-            self._kept[way] = self._scene.agent(way[0]), 1 + secrets.randbits(48)
+            self._kept[way] = self._context.agent(way[0]), 1 + secrets.randbits(48)
         agent, connection = self._kept[way]
         words = {"within": patience, "trips": 1, "connection": connection, **self._target(way)}
         answer = agent.call("probe", timeout=2 * patience + _MARGIN, **words)
@@ -179,7 +179,7 @@ class PacketControl:
     # -- inside
 
     def _tell(self, node: str, op: str, **words: Any) -> dict[str, Any]:
-        return self._scene.agent(node).must(op, fault=self._fault, timeout=30, **words)
+        return self._context.agent(node).must(op, fault=self._fault, timeout=30, **words)
 
     def _each(self, op: str) -> dict[str, dict[str, Any]]:
         """Do this beside each node that the fault affects, and that has a network now."""
@@ -187,17 +187,17 @@ class PacketControl:
 
     def _alive(self, names: Iterable[str]) -> set[str]:
         """The nodes that have a network now."""
-        return {name for name in names if self._scene.driver.reached(name)}
+        return {name for name in names if self._context.driver.reached(name)}
 
     def _addresses(self, way: Way) -> list[str]:
         """The addresses of the far end, the last known ones if it does not run; first the one that answered before."""
         if self._alive(way[1:]):
-            self._ips[way[1]] = list(self._scene.driver.ips(way[1]))
+            self._ips[way[1]] = list(self._context.driver.ips(way[1]))
         return sorted(self._ips.get(way[1], ()), key=lambda one: one != self._good.get(way))
 
     def _target(self, way: Way) -> dict[str, Any]:
         agent, port = self._sinks.get(way[1], (None, PEER_PORT))
-        if self._alive(way[1:]) and agent is not (now := self._scene.agent(way[1])):
+        if self._alive(way[1:]) and agent is not (now := self._context.agent(way[1])):
             port = int(now.must("sink")["port"])
             self._sinks[way[1]] = now, port
         return {"host": next(iter(self._addresses(way))), "port": port}
@@ -205,11 +205,13 @@ class PacketControl:
     def _ask(self, way: Way, op: str, patience: float, times: int = 2, **words: Any) -> dict[str, Any]:
         """Run an operation of the near end's agent against the sink of the far end."""
         aim = {**self._target(way), **words}
-        return self._scene.agent(way[0]).must(op, timeout=times * patience + _MARGIN, within=patience, **aim)
+        return self._context.agent(way[0]).must(
+            op, timeout=times * patience + _MARGIN, within=patience, **aim
+        )
 
     def _of_connections(self, node: str, peers: Sequence[str], rule: str) -> list[str]:
         """The same rule for each TCP connection that is open now, and for no later one: it matches both ports."""
-        found = self._scene.agent(node).must("connections", peers=peers)["connections"]
+        found = self._context.agent(node).must("connections", peers=peers)["connections"]
         return [
             f"{side} {peer} {rule.replace('-p tcp', f'-p tcp {theirs} {peer_port} {ours} {port}')}"
             for side, theirs, ours in (("-s", "--sport", "--dport"), ("-d", "--dport", "--sport"))
@@ -222,9 +224,9 @@ class ProxyControl:
 
     unit: ClassVar[str] = "connections"
 
-    def __init__(self, scene: FaultContext, fault: str) -> None:
-        self._links = scene.driver.links
-        self._until = scene.until
+    def __init__(self, context: FaultContext, fault: str) -> None:
+        self._links = context.driver.links
+        self._until = context.until
         self._fault = fault
         self._met: int | None = 0
         """The connections that were affected; None while the rule counts them."""

@@ -37,10 +37,10 @@ class PowerLoss(ProcessFault, kind="power-loss"):
     needed: ClassVar[tuple[NodeState, ...]] = ALIVE
     capability: ClassVar[FaultCapability | None] = FaultCapability.DISK
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         if not spec.groups:
-            self._nodes = scene.names
+            self._nodes = context.names
         self._witnesses: dict[str, _Witness] = {}
 
     def inject(self) -> None:
@@ -53,7 +53,7 @@ class PowerLoss(ProcessFault, kind="power-loss"):
             self._witnesses[name] = _Witness(place)
         time.sleep(_UNDISTURBED)
         for name in self.nodes:
-            self.scene.left(name)
+            self.context.left(name)
         for name in self.nodes:
             if states[name] is NodeState.RUNNING:
                 driver.pause(name)

@@ -14,8 +14,8 @@ import time
 from dataclasses import dataclass, field
 
 from laila.errors import LabError, LailaError
-from laila.lab.channel import Output
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.line_channel import Output
 
 PATIENCE = 30.0
 """Maximum seconds for a small program beside a node, on a busy machine."""
@@ -123,7 +123,7 @@ def died(driver: Driver, name: str) -> str:
 # -- the port
 
 
-def knock(host: str, port: int, patience: float) -> tuple[float, str]:
+def connect_probe(host: str, port: int, patience: float) -> tuple[float, str]:
     """Connect and wait for a byte. Returns the seconds that it took, and why no byte came; empty when one came.
 
     Any byte is an answer, whatever the protocol: the probe sends an HTTP request, and other servers answer it with an
@@ -181,15 +181,15 @@ class PeerProbe:
 
 
 def _knock(driver: Driver, asker: str, host: str, port: int, patience: float) -> tuple[float, str] | None:
-    """Call `knock` here or beside another node. None when that is not possible."""
+    """Call `connect_probe` here or beside another node. None when that is not possible."""
     if not port:
         return None
     if asker == _HERE:
-        return knock(host, port, patience)
+        return connect_probe(host, port, patience)
     if driver.state(asker) is not NodeState.RUNNING:
         return None
-    ask = "print(json.dumps(knock(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))))"
-    program = f"import json, socket, sys, time\n{inspect.getsource(knock)}\n{ask}"
+    ask = "print(json.dumps(connect_probe(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))))"
+    program = f"import json, socket, sys, time\n{inspect.getsource(connect_probe)}\n{ask}"
     try:
         words = ["python3", "-c", program, host, str(port), str(patience)]
         told = driver.exec(asker, words, timeout=patience + PATIENCE)

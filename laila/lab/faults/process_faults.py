@@ -35,8 +35,8 @@ class ProcessFault(NodeFault):
     needed: ClassVar[tuple[NodeState, ...]] = (NodeState.RUNNING,)
     """The states in which a node can be affected."""
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self._bells: dict[str, PeerProbe] = {}
         self._were: dict[str, str] = {}
 
@@ -82,7 +82,7 @@ class ProcessFault(NodeFault):
     def heal(self) -> None:
         super().heal()
         for name in self.facts.get("nodes", ()):
-            self.scene.ready(name)
+            self.context.ready(name)
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
@@ -146,8 +146,8 @@ class Restart(ProcessFault, kind="restart"):
     breaks_clients: ClassVar[bool] = True
     needed: ClassVar[tuple[NodeState, ...]] = ALIVE
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self._codes: dict[str, int] = {}
 
     def inject(self) -> None:
@@ -229,7 +229,7 @@ class _Replacing(PodFault):
         self._before = {name: self._look(name) for name in self.nodes}
         self.remember(nodes=list(self.nodes))
         for name in self.nodes:
-            self.scene.left(name)
+            self.context.left(name)
             getattr(self.driver.placement, self.act)(name)
             start_fallen(self.driver, (name,))
 
@@ -264,8 +264,8 @@ class Drain(PodFault, kind="drain"):
     Only pods of this run are evicted; other pods stay.
     """
 
-    def __init__(self, scene: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(scene, spec)
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
         self._closed: tuple[str, ...] = ()
 
     @classmethod
@@ -278,7 +278,7 @@ class Drain(PodFault, kind="drain"):
         """
         placement = self.driver.placement
         self._closed = tuple(dict.fromkeys(self._look(name).machine for name in self.nodes))
-        there = {name: placement.pod(name) for name in self.scene.names}
+        there = {name: placement.pod(name) for name in self.context.names}
         self._nodes = tuple(
             name
             for name, pod in there.items()
@@ -291,7 +291,7 @@ class Drain(PodFault, kind="drain"):
         for machine in self._closed:
             placement.cordon(machine)
         for number, name in enumerate(self.nodes, 1):
-            self.scene.left(name)
+            self.context.left(name)
             placement.evict(name)
             if not self._found_a_machine(name):  # the disruption budget allows no other eviction now
                 self._nodes = self.nodes[:number]

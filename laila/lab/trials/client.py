@@ -28,7 +28,7 @@ DEAD = ("ClientGone", "NoAnswer")
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Completion:
     """The result of an invocation. Times are by the controller's monotonic clock, around request and answer."""
 
     outcome: str
@@ -51,7 +51,7 @@ class Client(abc.ABC):
     """The operations that it says it supports; empty when it does not say."""
 
     @abc.abstractmethod
-    def invoke(self, invocation: Invocation, timeout: float) -> Answer:
+    def invoke(self, invocation: Invocation, timeout: float) -> Completion:
         """Run an operation. Never raises for errors of the system, and always returns within `timeout` and a margin."""
 
     @property
@@ -77,7 +77,7 @@ class ProgramClient(Client):
         self.name = name
         """`NODE/PART/NUMBER`, for the history."""
 
-    def invoke(self, invocation: Invocation, timeout: float) -> Answer:
+    def invoke(self, invocation: Invocation, timeout: float) -> Completion:
         words = protocol.request(invocation)
         outcome = self.client.call(invocation.op, timeout=timeout, **words)
         told = answer(invocation, outcome)
@@ -132,7 +132,7 @@ class ObjectClient(Client):
         self._thread = threading.Thread(target=self._work, name="a client in Python", daemon=True)
         self._thread.start()
 
-    def invoke(self, invocation: Invocation, timeout: float) -> Answer:
+    def invoke(self, invocation: Invocation, timeout: float) -> Completion:
         started = time.monotonic()
         self._asked.put(invocation)
         try:
@@ -141,13 +141,13 @@ class ObjectClient(Client):
             self._hangs = True
             late = f"invoke({invocation.op}) did not come back within {timeout + MARGIN:g} s"
             text = f"{late}: give the client's own requests a shorter timeout"
-            return Answer(UNKNOWN, started, time.monotonic(), error=late, died=text)
+            return Completion(UNKNOWN, started, time.monotonic(), error=late, died=text)
         when = (started, time.monotonic())
         if not isinstance(said, ClientResult):
             lie = f"invoke({invocation.op}) gave {said!r} instead of ok(…), fail(…) or unknown(…)"
-            return Answer(UNKNOWN, *when, error=lie, lie=lie)
+            return Completion(UNKNOWN, *when, error=lie, lie=lie)
         if said.outcome != OK:
-            return Answer(said.outcome, *when, error=said.error)
+            return Completion(said.outcome, *when, error=said.error)
         return _succeeded(invocation, when, protocol.given, said.value)
 
     @property
@@ -172,26 +172,28 @@ class ObjectClient(Client):
             end()
 
 
-def answer(invocation: Invocation, outcome: Outcome) -> Answer:
-    """Convert a program's outcome to an Answer."""
+def answer(invocation: Invocation, outcome: Outcome) -> Completion:
+    """Convert a program's outcome to a Completion."""
     when = (outcome.started, outcome.ended)
     if outcome.error == BAD_ANSWER:
-        return Answer(UNKNOWN, *when, error=outcome.message, lie=outcome.message)
+        return Completion(UNKNOWN, *when, error=outcome.message, lie=outcome.message)
     if not outcome.ok:
         certain = outcome.executed == "no"
-        return Answer(FAIL if certain else UNKNOWN, *when, error=f"{outcome.error}: {outcome.message}"[:300])
+        return Completion(
+            FAIL if certain else UNKNOWN, *when, error=f"{outcome.error}: {outcome.message}"[:300]
+        )
     return _succeeded(invocation, when, protocol.result, outcome.result)
 
 
 def _succeeded(
     invocation: Invocation, when: tuple[float, float], result: Callable[[str, Any], Any], value: Any
-) -> Answer:
-    """The Answer when a client reported success. `result` raises ValueError for one that the operation cannot have."""
+) -> Completion:
+    """The Completion of a reported success. `result` raises ValueError for one that the operation cannot have."""
     try:
-        return Answer(OK, *when, result(invocation.op, value))
+        return Completion(OK, *when, result(invocation.op, value))
     except ValueError as error:
         said = f"the client's answer to {invocation.op} is invalid: {error}"
-        return Answer(UNKNOWN, *when, error=said, lie=said)
+        return Completion(UNKNOWN, *when, error=said, lie=said)
 
 
 # -- a client at work
@@ -356,7 +358,7 @@ class ClientProcess:
         ended, text = time.monotonic(), f"{self.who.name}: {text}"
         self.troubles.append(Trouble(self.who.node, began, ended, text, self._worked))
 
-    def _op(self, invocation: Invocation, who: Who, told: Answer) -> Op:
+    def _op(self, invocation: Invocation, who: Who, told: Completion) -> Op:
         end = math.inf if told.outcome == UNKNOWN else round(told.ended - self.began, 6)
         result = told.result if told.outcome == OK else None
         what = (who.name, who.node, invocation.op, invocation.key, invocation.value, result)

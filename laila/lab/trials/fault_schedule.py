@@ -25,7 +25,7 @@ class ScheduledFault:
     proof_of_healing: str = ""
 
     @property
-    def bite(self) -> FaultRecord:
+    def record(self) -> FaultRecord:
         times = (self.injecting, self.injected, self.healing, self.healed)
         return FaultRecord(
             str(self.fault.spec), self.fault.kind, self.fault.nodes, *times, self.proof, self.proof_of_healing
@@ -34,7 +34,7 @@ class ScheduledFault:
 
 @contextmanager
 def broken(
-    scene: FaultContext, specs: Sequence[FaultSpec], struck: Callable[[ScheduledFault], None]
+    context: FaultContext, specs: Sequence[FaultSpec], struck: Callable[[ScheduledFault], None]
 ) -> Iterator[list[ScheduledFault]]:
     """Break something for the duration of the block. The effect is proven before it, and the healing after it.
 
@@ -44,8 +44,8 @@ def broken(
     turns: list[ScheduledFault] = []
     try:
         for spec in specs:
-            turns.append(turn := ScheduledFault(make(scene, spec)))
-            scene.tell(f"{turn.fault.spec} strikes {', '.join(turn.fault.nodes)}")
+            turns.append(turn := ScheduledFault(make(context, spec)))
+            context.tell(f"{turn.fault.spec} strikes {', '.join(turn.fault.nodes)}")
             turn.injecting = time.monotonic()
             try:
                 turn.entry = fault_journal.inject(turn.fault)
@@ -54,7 +54,7 @@ def broken(
             turn.injected = time.monotonic()
         for turn in turns:
             turn.proof = turn.fault.prove()
-            scene.tell(f"{turn.fault.spec}: {turn.proof}")
+            context.tell(f"{turn.fault.spec}: {turn.proof}")
         yield turns
     except BaseException as problem:
         for trouble in _heal(turns):

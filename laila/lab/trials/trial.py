@@ -68,13 +68,13 @@ class Trial:
     """Runs a Plan. `start` creates a client of a workload; `settled` waits until the whole system works."""
 
     plan: Plan
-    scene: FaultContext
+    context: FaultContext
     history: History
     start: Callable[[Workload, Who], Client]
     settled: Callable[[], None] = lambda: None
     alive: Callable[[str], bool] = lambda node: True
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
-    bites: list[FaultRecord] = field(default_factory=list)
+    records: list[FaultRecord] = field(default_factory=list)
     judgements: list[Judgement] = field(default_factory=list)
     _players: list[ClientProcess] = field(default_factory=list)
     _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
@@ -115,7 +115,7 @@ class Trial:
     def facts(self) -> dict[str, Any]:
         """The faults and the judgements, for the report."""
         return {
-            "bites": [one.to_dict(self.history.began) for one in self.bites],
+            "bites": [one.to_dict(self.history.began) for one in self.records],
             "judgements": [one.to_dict() for one in self.judgements],
             "trial_operations": {
                 name: dict(Counter(op.outcome for op in ops)) for name, ops in self.ops.items()
@@ -133,11 +133,11 @@ class Trial:
     # -- clients
 
     def _places(self) -> list[tuple[Workload, str, int]]:
-        nodes, plan = self.scene.names, self.plan
+        nodes, plan = self.context.names, self.plan
         return [(work, node, n) for work in plan.workloads for node in nodes for n in range(plan.clients)]
 
     def _player(self, workload: Workload, node: str, number: int) -> ClientProcess:
-        nodes, plan = self.scene.names, self.plan
+        nodes, plan = self.context.names, self.plan
         who = Who(f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes)
         common = (self.alive, plan.seed, self.history.began, plan.timeout, self._over)
         return ClientProcess(workload, who, self.start, self._sink, *common)
@@ -152,7 +152,7 @@ class Trial:
         """Run the opening of each workload on one client."""
         first = {player.workload.name: player for player in reversed(self._players)}
         for name, player in first.items():
-            self.scene.tell(f"{name}: clients begin")
+            self.context.tell(f"{name}: clients begin")
             if not player.once(player.workload.opening, "opening", self.plan.patience):
                 why = f": {player.refusal}" if player.refusal else ""
                 raise LabError(f"the workload {name} could not begin{why}{self._last_trouble()}")
@@ -163,7 +163,7 @@ class Trial:
         """
         if self._stuck is not None and not isinstance(self._stuck, Unrecovered):
             return
-        self.scene.tell("final reads")
+        self.context.tell("final reads")
         within = _BRIEFLY if self._stuck else self.plan.patience
         pool = ThreadPoolExecutor(len(self._players) or 1)
         try:
@@ -183,7 +183,7 @@ class Trial:
         plan = self.plan
         chance = random.Random(f"{plan.seed} turns")  # noqa: S311  repeatable on purpose
         began = time.monotonic()
-        self.scene.tell("undisturbed work")
+        self.context.tell("undisturbed work")
         self._enough("before any fault", began)
         time.sleep(plan.calm)
         done = 0
@@ -205,19 +205,19 @@ class Trial:
         be undone.
         """
         with broken(
-            self.scene, specs, lambda turn: self._event("fault", turn.fault, turn.injecting)
+            self.context, specs, lambda turn: self._event("fault", turn.fault, turn.injecting)
         ) as turns:
             faults, since = [turn.fault for turn in turns], max(turn.injected for turn in turns)
             kinds = "+".join(fault.kind for fault in faults)
             idle = {node for one in faults if one.breaks_clients or one.silences for node in one.nodes}
-            if set(self.scene.names) - idle:  # clients can work beside the other nodes
+            if set(self.context.names) - idle:  # clients can work beside the other nodes
                 self._enough(f"during {kinds}", since, True)
             time.sleep(max(0.0, since + hold - time.monotonic()))
         self.settled()
         for turn in turns:
             turn.healed = time.monotonic()
             self._event("heal", turn.fault, turn.healed)
-            self.bites.append(turn.bite)
+            self.records.append(turn.record)
         self._enough(f"after {kinds}", turns[-1].healed)
 
     def _event(self, what: str, fault: Fault, at: float) -> None:
@@ -252,7 +252,7 @@ class Trial:
         began = time.monotonic()
         for player in self._players:
             while player.served < since:
-                refused = bool(self.bites) and player.refusal and not player.queues
+                refused = bool(self.records) and player.refusal and not player.queues
                 patience = min(self.plan.patience, _REFUSALS if refused else math.inf)
                 if time.monotonic() > began + patience or self.exits.down(player.who.node):
                     raise self._refused([player], patience) or NotServed(
@@ -274,7 +274,7 @@ class Trial:
                 if op.start < since - self.history.began:
                     return  # no client has tried again
                 raise Unrecovered(
-                    f"the system does not {'recover' if self.bites else 'work'}: for {seconds:g} s no client could "
+                    f"the system does not {'recover' if self.records else 'work'}: for {seconds:g} s no client could "
                     f"{op.op}, which worked before; {op.client} was refused with {op.error}"
                 )
             time.sleep(0.05)
@@ -292,7 +292,7 @@ class Trial:
 
     def _all_run(self) -> None:
         """Raises Unrecovered when a node exited by itself and is still down, even if clients work without it."""
-        if exits := {text for node in self.scene.names if (text := self.exits.down(node))}:
+        if exits := {text for node in self.context.names if (text := self.exits.down(node))}:
             raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
 
     def _begun(self, name: str, since: float) -> int:
@@ -313,10 +313,10 @@ class Trial:
         if not refusals:
             return None
         name, text = refusals[0]
-        since = "after everything was healed" if self.bites else "with nothing broken"
+        since = "after everything was healed" if self.records else "with nothing broken"
         return Unrecovered(
-            f"the system does not {'recover' if self.bites else 'work'}: {seconds:g} s {since} {len(refusals)} clients "
-            f"are still refused, {name} with {text}"
+            f"the system does not {'recover' if self.records else 'work'}: {seconds:g} s {since} {len(refusals)} "
+            f"clients are still refused, {name} with {text}"
         )
 
     # -- verdicts
@@ -346,12 +346,15 @@ class Trial:
         shortly before if the client's program has not worked since.
         """
         return self.exits.covers(trouble.node, trouble.began, trouble.ended, AFTERMATH) or any(
-            bite.injecting < trouble.ended
+            record.injecting < trouble.ended
             and (
-                trouble.began < bite.healed
-                or (trouble.began < bite.healed + AFTERMATH and not bite.healed <= trouble.worked < math.inf)
+                trouble.began < record.healed
+                or (
+                    trouble.began < record.healed + AFTERMATH
+                    and not record.healed <= trouble.worked < math.inf
+                )
             )
-            for bite in self.bites
+            for record in self.records
         )
 
     def _troubles(self) -> list[Trouble]:
@@ -365,7 +368,7 @@ class Trial:
         return "".join(f"; {text}" for text in texts)
 
 
-def summary(bites: Sequence[FaultRecord]) -> str:
+def summary(records: Sequence[FaultRecord]) -> str:
     """The kinds of faults, for people: `kill 2 times, pause`."""
-    counts = Counter(bite.kind for bite in bites)
+    counts = Counter(record.kind for record in records)
     return ", ".join(kind if count == 1 else f"{kind} {count} times" for kind, count in counts.items())

@@ -9,10 +9,10 @@ from typing import Any
 
 from laila.errors import BadConfig
 from laila.lab.workloads.base import Invocation, Script, Who, Workload
-from laila.lab.workloads.kinds import (
+from laila.lab.workloads.builtin import (
     Convergence,
     GrowSet,
-    Lock,
+    LockWorkload,
     Peering,
     Register,
     Registrations,
@@ -21,7 +21,8 @@ from laila.lab.workloads.kinds import (
 )
 
 WORKLOADS: Mapping[str, type[Workload]] = {
-    kind.name: kind for kind in (Register, Swap, Lock, GrowSet, Registrations, Sessions, Peering, Convergence)
+    kind.name: kind
+    for kind in (Register, Swap, LockWorkload, GrowSet, Registrations, Sessions, Peering, Convergence)
 }
 
 

@@ -104,7 +104,7 @@ class AntiEntropyWorker:
             _COMPARISON: now + _random.uniform(0, min(2.0, interval / 10)),
             _SCRUB: now + self._scrub_in(),
         }
-        self._thread = threading.Thread(target=self._run, name="laila-keeper", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="laila-anti-entropy", daemon=True)
         self._thread.start()
 
     # -- called by the store -----------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class AntiEntropyWorker:
                     trouble = work()
                 except Exception as error:  # no error may end this thread
                     trouble = f"{type(error).__name__}: {error}"
-                    log.debug("the keeper's work failed", exc_info=True)
+                    log.debug("the work of the anti-entropy worker failed", exc_info=True)
                 self._tell(name, trouble)
             with self._mutex:
                 due = min(self._due.values())

@@ -416,7 +416,7 @@ class _Opening:
 
 
 def _advice(copy: str, original: str) -> str:
-    """What to do with a clone, in words."""
+    """The advice for a clone."""
     detach = f"run `laila replicas detach {copy}`"
     change = f"run `laila replicas members replace {original} {copy} --lost`"
     if copy.startswith("pool:"):

@@ -139,7 +139,7 @@ class ReplicatedStore:
         self._background = background
         self._maintain = frozenset(maintain)
         self._lock = threading.Lock()
-        self._keeper: AntiEntropyWorker | None = None
+        self._anti_entropy: AntiEntropyWorker | None = None
         self._own_state: Path | None = None
         self._closed = False
         self._locations = ReplicaAddresses(
@@ -401,19 +401,19 @@ class ReplicatedStore:
         return describe(self._members, self._label, timeout)
 
     @property
-    def keeper(self) -> AntiEntropyWorker:
+    def anti_entropy(self) -> AntiEntropyWorker:
         """The anti-entropy worker, which repairs replicas in the background; started at the first use."""
         with self._lock:
             if self._closed:
                 raise Closed("this store was closed; open it again")
-            if self._keeper is None:
-                self._keeper = AntiEntropyWorker(
+            if self._anti_entropy is None:
+                self._anti_entropy = AntiEntropyWorker(
                     self._repair,
                     self._hints(),
                     mine=self._maintain,
                     state=self._private(),
                 )
-            return self._keeper
+            return self._anti_entropy
 
     # -- for coroutines ----------------------------------------------------------------------------------
 
@@ -462,9 +462,9 @@ class ReplicatedStore:
             if self._closed:
                 return
             self._closed = True
-            keeper = self._keeper
-        if keeper is not None:
-            keeper.close()
+            worker = self._anti_entropy
+        if worker is not None:
+            worker.close()
         self._members.close()
         self._locations.close()
 
@@ -519,21 +519,21 @@ class ReplicatedStore:
         try:
             yield
         except QuorumLost:
-            keeper = self._keeper
-            if keeper is not None:
-                keeper.note_quorum_lost()
+            worker = self._anti_entropy
+            if worker is not None:
+                worker.note_quorum_lost()
             raise
 
     def _record_hint(self, id: str, name: str) -> None:
         """Record a version that a replica missed; without a background thread the next repair finds it."""
         if self._background and not self._closed:
             with contextlib.suppress(Closed):
-                self.keeper.record_hint(id, name)
+                self.anti_entropy.record_hint(id, name)
 
     def _rebuild(self, id: str) -> None:
         if self._background and not self._closed:
             with contextlib.suppress(Closed):
-                self.keeper.wake(id)
+                self.anti_entropy.wake(id)
 
     def _deliver_hints(self) -> None:
         """Start the background thread if an earlier program left hints. Without a directory for them there is none."""
@@ -546,7 +546,7 @@ class ReplicatedStore:
             self._background = False
         else:
             if owed:
-                self.keeper.wake()
+                self.anti_entropy.wake()
 
     def _private(self) -> Path:
         """The directory for this program's hints."""

@@ -214,7 +214,7 @@ class StoredReplica(StoredRecords, Generic[S]):
             if found is None:
                 return None
             if isinstance(found, Suspect):
-                # What looks like an older version may be a damaged one. Over a network, only a scrub reads its bytes.
+                # A damaged version may look like an older one. Over a network, only a scrub reads its bytes.
                 if slot.fear is not None and not slot.ours and (slot.trouble or not self.remote):
                     health, damaged = self._judge(name)
                     if damaged is not None:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 from laila.errors import LabError, LailaError
-from laila.lab.channel import STDERR, STDOUT, Program
+from laila.lab.line_channel import STDERR, STDOUT, Program
 
 T = TypeVar("T")
 _SECONDS = 30

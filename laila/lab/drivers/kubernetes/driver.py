@@ -20,14 +20,13 @@ from typing import Any, ClassVar
 
 from laila.common.secret import new_secret
 from laila.errors import DeadlineExceeded, LabError
-from laila.lab import registry, supervisor
-from laila.lab.channel import Channel, Program, started
+from laila.lab import run_registry, supervisor
 from laila.lab.drivers.base import (
     ALIVE,
     DOWN,
     PEER_PORT,
     STATUS_PORT,
-    Capabilities,
+    DriverCapabilities,
     FaultCapability,
     NodeAddress,
     NodeState,
@@ -44,8 +43,9 @@ from laila.lab.drivers.supervised import (
     programs,
     with_marks,
 )
+from laila.lab.line_channel import LineChannel, Program, started
 from laila.lab.polling import wait_until
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 
 POD_STARTS = 180.0
@@ -68,7 +68,7 @@ class KubernetesDriver(SupervisedDriver):
     """See the top of this file."""
 
     name: ClassVar[str] = "kubernetes"
-    capabilities: ClassVar[Capabilities] = Capabilities(pods=True)
+    capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(pods=True)
     places: ClassVar[Mapping[str, str]] = objects.PLACES
 
     def __init__(self, run: Run, topology: Topology) -> None:
@@ -109,7 +109,7 @@ class KubernetesDriver(SupervisedDriver):
     def prepare(self) -> None:
         make, run, spec = self.cluster.create, self.run, self.topology.cluster
         self.note(context=self.cluster.context, kubeconfig=self.cluster.paths(), namespace=self.namespace)
-        make(objects.namespace(run, registry.home_id(make=True)))
+        make(objects.namespace(run, run_registry.home_id(make=True)))
         every = (*self.topology.nodes, self.topology.stranger)
         for name in sorted({node.secret for node in every}):
             make(objects.secret(run, name, new_secret() + "\n"))
@@ -277,7 +277,7 @@ class KubernetesDriver(SupervisedDriver):
             raise LabError(f"{name} has no address yet: {objects.progress(self._pod(name))}")
         return found
 
-    def agent(self, name: str) -> Channel:
+    def agent(self, name: str) -> LineChannel:
         """See Driver.agent. The agent has a lease of ten seconds, so its faults also end when the controller is
         gone.
         """
@@ -287,7 +287,9 @@ class KubernetesDriver(SupervisedDriver):
         with self._debugging[name]:
             container = self._debug(name)
         argv = ["python3", "-I", f"{CODE_DIR}/agent.py", "--lease", f"{AGENT_LEASE:g}"]
-        return Channel(PodProgram(self.cluster, (self.namespace, objects.pod_name(name), container), argv))
+        return LineChannel(
+            PodProgram(self.cluster, (self.namespace, objects.pod_name(name), container), argv)
+        )
 
     def _debug(self, name: str) -> str:
         """The name of a running debug container in the node's pod. It is made when there is none."""

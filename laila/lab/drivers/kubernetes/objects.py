@@ -14,7 +14,7 @@ from typing import Any
 
 from laila.lab import supervisor
 from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, node_environment
-from laila.lab.registry import Run
+from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 
 STATE_DIR = "/var/lib/laila"

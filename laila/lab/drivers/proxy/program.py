@@ -87,7 +87,7 @@ class Place:
     def __init__(self, name: str) -> None:
         self.name = name
         self.listens = False
-        self.doors: list[Listener] = []
+        self.doors: list[Forwarder] = []
         self._held = (reserve(), reserve())
 
     @property
@@ -137,14 +137,14 @@ class Forwarding(enum.Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Listener:
+class Forwarder:
     """Forwards connections from `source` to `place`. An empty `source` means unknown clients."""
 
     source: str
     place: Place
     forth: Way
     back: Way
-    came: Callable[[Listener], None]
+    came: Callable[[Forwarder], None]
     """Called for every accepted connection."""
     measured: Mapping[int, tuple[object, int]]
     """The ports from which the lab itself dials to measure. Each has its control client, and the port to which its
@@ -246,7 +246,7 @@ class Listener:
 
 
 @dataclass(slots=True, eq=False)
-class Rule:
+class ProxyRule:
     """A change to the bytes that travel from one node to another, for some such pairs."""
 
     name: str
@@ -267,7 +267,7 @@ class Rule:
             return any(source in (a, ANYBODY) and target in (b, ANYBODY) for a, b in self.pairs)
         return (source, target) in self.pairs
 
-    def touches(self, door: Listener) -> bool:
+    def touches(self, door: Forwarder) -> bool:
         """Whether the rule affects connections at this listener, in either direction."""
         ends = (door.source, door.place.name)
         return self.concerns(*ends) or self.concerns(*reversed(ends))
@@ -277,13 +277,13 @@ class ProxyProgram:
     """All nodes, listeners and rules. The methods named `op_…` are the operations of control clients."""
 
     def __init__(self, names: Sequence[str]) -> None:
-        self.rules: dict[str, Rule] = {}
+        self.rules: dict[str, ProxyRule] = {}
         self.measured: dict[int, tuple[object, int]] = {}
         self.places = {name: Place(name) for name in names}
         who = (ANYBODY, *names)
         self.ways = {(a, b): Way() for a in who for b in who if a != b}
         self.doors = {
-            (a, b): Listener(a, self.places[b], self.ways[a, b], self.ways[b, a], self._came, self.measured)
+            (a, b): Forwarder(a, self.places[b], self.ways[a, b], self.ways[b, a], self._came, self.measured)
             for a, b in self.ways
             if b != ANYBODY
         }
@@ -326,8 +326,8 @@ class ProxyProgram:
     def op_rule(
         self, client: object, rule: str, pairs: Sequence[Pair], seconds: float = 0.0, **effect: Any
     ) -> dict[str, Any]:
-        """Add a rule, with the fields of `Rule`. It replaces the rule with the same name."""
-        made = Rule(rule, frozenset((a, b) for a, b in pairs), None if seconds else client, **effect)
+        """Add a rule, with the fields of `ProxyRule`. It replaces the rule with the same name."""
+        made = ProxyRule(rule, frozenset((a, b) for a, b in pairs), None if seconds else client, **effect)
         self.rules[rule] = made
         touched = self._touched(made)
         made.connections = sum(len(door.connections) for door in touched)
@@ -353,14 +353,14 @@ class ProxyProgram:
             self.measured[port] = (client, to)
         return {}
 
-    def _drop(self, rules: Iterable[Rule]) -> None:
+    def _drop(self, rules: Iterable[ProxyRule]) -> None:
         """Remove those of the rules that are still in effect."""
         for rule in rules:
             if self.rules.get(rule.name) is rule:
                 del self.rules[rule.name]
         self._settle()
 
-    def _touched(self, rule: Rule) -> list[Listener]:
+    def _touched(self, rule: ProxyRule) -> list[Forwarder]:
         return [door for door in self.doors.values() if rule.touches(door)]
 
     def _settle(self) -> None:
@@ -379,7 +379,7 @@ class ProxyProgram:
             for connection in list(door.connections):
                 connection.pump()
 
-    def _came(self, door: Listener) -> None:
+    def _came(self, door: Forwarder) -> None:
         for rule in self.rules.values():
             if rule.touches(door):
                 rule.connections += 1

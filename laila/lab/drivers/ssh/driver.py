@@ -17,12 +17,12 @@ from typing import Any, ClassVar
 import laila.lab.drivers.clock_shift as clock_shift
 from laila.common.secret import new_secret
 from laila.errors import LabError
-from laila.lab.channel import Channel, Program, started
-from laila.lab.drivers.base import Capabilities, FaultCapability, NodeAddress, NodeState
+from laila.lab.drivers.base import DriverCapabilities, FaultCapability, NodeAddress, NodeState
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.ssh.host import SshHost, SshHosts, SshVolumes
 from laila.lab.drivers.supervised import HostedDriver, programs
-from laila.lab.registry import Run
+from laila.lab.line_channel import LineChannel, Program, started
+from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 from laila.version import VERSION
 
@@ -36,7 +36,7 @@ class SshDriver(HostedDriver):
     """See the top of this file."""
 
     name: ClassVar[str] = "ssh"
-    capabilities: ClassVar[Capabilities] = Capabilities(resource_limits=False)
+    capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(resource_limits=False)
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
@@ -183,14 +183,14 @@ class SshDriver(HostedDriver):
         """The addresses of a node's door, as another node's host knows them."""
         return list(self._hosts.of(by).ask("resolve", host=self._hosts.dialed(name))["ips"])
 
-    def agent(self, name: str) -> Channel:
+    def agent(self, name: str) -> LineChannel:
         """See Driver.agent. Its faults affect the whole host, and it has a lease of ten seconds."""
         root, host = self._root(name), self._hosts.of(name)
         if why := self.lever(FaultCapability.PACKETS):
             raise LabError(f"no fault agent for {name}: {why}")
         if host.powers()["sudo"] and not self.run.facts.get("sudo"):
             self.note(sudo=True)  # `remove` then ends the agent with sudo too
-        return Channel(host.agent(root, mounts=not _no_mounts(host.powers())))
+        return LineChannel(host.agent(root, mounts=not _no_mounts(host.powers())))
 
     # -- beside a node
 

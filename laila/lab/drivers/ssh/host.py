@@ -19,9 +19,9 @@ from types import SimpleNamespace
 from typing import Any, ClassVar, TypeVar
 
 from laila.errors import BadConfig, LabError
-from laila.lab.channel import STDERR, STDOUT, Program
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, programs, with_marks
+from laila.lab.line_channel import STDERR, STDOUT, Program
 from laila.lab.supervisor import HELPER, RUN, TOKEN
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 

@@ -15,7 +15,7 @@ import pytest
 from compose_support import ROOT, need_engine
 
 from laila.errors import BadConfig, LabError
-from laila.lab import persistent_labs, registry
+from laila.lab import persistent_labs, run_registry
 from laila.lab.drivers import engine
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
 
@@ -66,7 +66,7 @@ def lab(pair: dict[str, Any], tmp_path: Path) -> Iterator[Lab]:
     with Lab.adopt(pair, seed=3, out=tmp_path) as adopted:
         yield adopted
     assert statuses(pair) == {"leader": "running", "east": "running"}
-    assert registry.runs() == []
+    assert run_registry.runs() == []
     assert labelled(adopted) == []
 
 
@@ -119,8 +119,8 @@ def refused(node: Node, key: str) -> bool:
 
 def test_a_trial_on_them(lab: Lab) -> None:
     ran = lab.run("register", client=Client, faults="partition@leader/east,kill@east").check()
-    assert [bite["what"] for bite in ran.bites] == ["partition", "kill"]
-    assert ":8000 answered in" in ran.bites[1]["proof"]
+    assert [record["what"] for record in ran.faults] == ["partition", "kill"]
+    assert ":8000 answered in" in ran.faults[1]["proof"]
     facts = json.loads((ran.folder / "environment.json").read_text())["driver"]
     assert facts["name"] == "adopted"
     assert facts["nodes are"] == "containers that the lab did not start"
@@ -164,9 +164,9 @@ def test_another_command_ends_it_too(pair: dict[str, Any], tmp_path: Path) -> No
     lab.nodes["east"].pause()
     run_id = lab.driver.run.run_id
     assert run_id in lab.keep()
-    persistent_labs.down(registry.load(run_id))
+    persistent_labs.down(run_registry.load(run_id))
     assert statuses(pair) == {"leader": "running", "east": "running"}
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_containers_are_found_by_object_id_and_name(pair: dict[str, Any], tmp_path: Path) -> None:
@@ -205,7 +205,7 @@ def test_what_cannot_be_a_node_is_refused(containers: dict[str, Any], tmp_path: 
         own.get_wrapped_container().kill()
         with pytest.raises(LabError, match="other is exited, not running"):
             Lab.adopt({"leader": leader, "other": own.get_wrapped_container().id}, out=tmp_path)
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_a_container_that_would_vanish_is_not_killed(tmp_path: Path, containers: dict[str, Any]) -> None:
@@ -225,7 +225,7 @@ def test_those_that_their_owner_removed_are_no_trouble(tmp_path: Path, container
     with DockerContainer(IMAGE).with_command(["sleep", "60"]) as one:
         lab = Lab.adopt({"one": one}, out=tmp_path)
     lab.close()
-    assert registry.runs() == []
+    assert run_registry.runs() == []
 
 
 def test_without_a_client_it_says_what_to_do(lab: Lab) -> None:

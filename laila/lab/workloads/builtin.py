@@ -171,7 +171,7 @@ class Swap(Names):
 
 
 @dataclass
-class Lock(Limited, Keyed):
+class LockWorkload(Limited, Keyed):
     """Many clients compete for a few locks: one holder at a time, rising tokens, and no lost update under a lock.
 
     A client acquires a lock, reads a counter, writes the next number, and releases the lock. With a shared hold it

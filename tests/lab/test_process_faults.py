@@ -33,14 +33,14 @@ class LifeFaults(FaultConformance):
         return replicated(2)
 
     def fault(self, driver: Driver, text: str, seed: int = SEED) -> Fault:
-        return faults.make(fault_holder.scene_of(driver, seed), FaultSpec.parse(text))
+        return faults.make(fault_holder.context_of(driver, seed), FaultSpec.parse(text))
 
     def test_clients_are_told_before_their_node_dies(self, driver: Driver) -> None:
         """And who waits for a node is asked after all of them were started."""
         told: list[str] = []
         fault = self.fault(driver, "kill@*")
-        fault.scene.left = lambda node: told.append(f"left {node} {driver.state(node).value}")
-        fault.scene.ready = lambda node: told.append(f"ready {node} {driver.state('node2').value}")
+        fault.context.left = lambda node: told.append(f"left {node} {driver.state(node).value}")
+        fault.context.ready = lambda node: told.append(f"ready {node} {driver.state('node2').value}")
         entry = fault_journal.inject(fault)
         fault_journal.heal(fault, entry)
         assert told == [
@@ -124,7 +124,7 @@ class TestLifeOfProcesses(LifeFaults):
         going_on.join()
         assert driver.state("node1") is NodeState.RUNNING
         assert family(driver, "node1")[0] != before
-        fault_holder.scene_of(driver, SEED).ready("node1")
+        fault_holder.context_of(driver, SEED).ready("node1")
 
     def test_the_word_of_a_driver_is_not_enough(
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
@@ -136,7 +136,7 @@ class TestLifeOfProcesses(LifeFaults):
         )
         entry = fault_journal.inject(fault)
         assert driver.state("node1") is NodeState.PAUSED
-        fault.scene.within = 1.0
+        fault.context.within = 1.0
         with pytest.raises(FaultHadNoEffect, match="the port of node1 to stop answering"):
             fault.prove()
         fault_journal.heal(fault, entry)

@@ -105,7 +105,7 @@ class OutOfMemory(_NodeLimit, kind="oom"):
         pids = [str(process.pid) for process in family(self.driver, name)]
         self.driver.limit(name, memory=min(least, was.memory_limit or least))
         with contextlib.suppress(LailaError):  # the program may end with the node
-            shell(self.driver, name, _EAT, *pids, timeout=self.scene.within)
+            shell(self.driver, name, _EAT, *pids, timeout=self.context.within)
 
     def _proof(self, name: str) -> str:
         """Check that the node was killed, for lack of memory."""

@@ -39,7 +39,7 @@ class Program(abc.ABC):
     def __init__(self) -> None:
         self.sending = threading.Lock()
         self.unread: list[tuple[int, bytes]] = []
-        """What `started` has read too early."""
+        """Output that `started` has read too early."""
 
     def read(self) -> tuple[int, bytes]:
         """STDOUT or STDERR, and the next bytes of it; no bytes when the program has ended. A complaint comes before the
@@ -79,7 +79,7 @@ class Program(abc.ABC):
         """Free the connection to it, after `cut` or its end."""
 
 
-class Channel:
+class LineChannel:
     """A program that runs beside a node and exchanges lines. It must write only answers to requests."""
 
     def __init__(self, program: Program) -> None:

@@ -70,7 +70,7 @@ class ClockReading:
         return self.wall - before.wall - passed, passed, error + self.error + before.error
 
 
-class Clock(NodeFault, kind="clock"):
+class ClockSkew(NodeFault, kind="clock"):
     """The wall clock of nodes jumps, or runs fast or slow."""
 
     options: ClassVar[Mapping[str, Option]] = {

@@ -20,10 +20,10 @@ from typing import Any
 
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.channel import Channel
 from laila.lab.drivers.containers import ContainerProgram
 from laila.lab.drivers.engine import absent, elsewhere, short, tar_of
 from laila.lab.drivers.local_programs import LocalProgram
+from laila.lab.line_channel import LineChannel
 
 AGENT = Path(__file__).parents[1] / "faults" / "agent.py"
 IMAGE = "laila-faults:dev"
@@ -34,14 +34,14 @@ _NEEDED = {21: "SYS_ADMIN", 12: "NET_ADMIN"}
 """Linux capabilities by number."""
 
 
-def start_here(pid: int, run_id: str, *, lease: float = 0.0) -> Channel:
+def start_here(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
     """Start an agent on this host, in the namespaces of that process. Raises LabError. It has its own session, so that
     Ctrl-C in a terminal does not end it before its controller has healed the fault.
     """
     path = f"{os.environ.get('PATH', '')}:{_SYSTEM_PATHS}"
     environment = {"PATH": path, supervisor.RUN: run_id, supervisor.HELPER: "agent"}
     argv = [sys.executable, "-I", str(AGENT), "--pid", str(pid), "--lease", f"{lease:g}"]
-    return Channel(LocalProgram(argv, environment))
+    return LineChannel(LocalProgram(argv, environment))
 
 
 @functools.cache
@@ -124,7 +124,7 @@ class ContainerAgents:
 
     # -- starting and ending agents
 
-    def open(self, node: str, container: Any) -> Channel:
+    def open(self, node: str, container: Any) -> LineChannel:
         """Start an agent for a running container. Raises LabError."""
         container.reload()
         pid = int(container.attrs["State"]["Pid"])
@@ -137,7 +137,7 @@ class ContainerAgents:
             raise LabError(f"no fault agent for {node}: {not_here}")
         return self._open_beside(node, container)
 
-    def _open_beside(self, node: str, container: Any) -> Channel:
+    def _open_beside(self, node: str, container: Any) -> LineChannel:
         """Start an agent in a side container. The side container is replaced when the node was restarted, because a
         restarted node has a new network.
         """
@@ -164,8 +164,8 @@ class ContainerAgents:
         made.start()
         return self._converse(made)
 
-    def _converse(self, side: Any) -> Channel:
-        return Channel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
+    def _converse(self, side: Any) -> LineChannel:
+        return LineChannel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
 
 
 def _is(pid: int, container: str) -> bool:
