@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # Sourced by tools/*-image: names, fingerprints, locks, labels, and the step that builds.
 #
-# An image is built again only when what decides its content has changed; a label keeps the fingerprint. What differs from
-# build to build without a reason is kept out: all times are that of the last commit (SOURCE_DATE_EPOCH, when set, counts).
+# An image is built again only when its sources have changed; a label keeps their fingerprint. Builds of the same sources
+# are equal: all times are that of the last commit (SOURCE_DATE_EPOCH, when set, counts).
 #
 #   LAILA_IMAGE_TAG       the tag of everything that is built (dev): another one leaves other checkouts' images alone
 #   LAILA_BUILD_OPTIONS   further options of `docker build`, such as --no-cache

@@ -1,7 +1,7 @@
 # Everything that must hold, for each Python that laila is for. The container engine is the runner's own.
 #
 # In all workflows here: actions are named by the tag of their major version, which their makers move to each fix, so that
-# a fix needs no commit of ours; Dependabot (.github/dependabot.yml) tells of new majors. Who must not trust the makers' tags
+# a fix needs no commit of ours; Dependabot (.github/dependabot.yml) tells of new majors. A team that must not trust these tags
 # replaces them by hashes (`zizmor --fix=all` does it) and lets Dependabot move those.
 name: tests
 

@@ -18,7 +18,7 @@ ARG BASE_IMAGE=python:3.13-slim
 ARG SETTLE="import os, sys; [os.utime(os.path.join(d, n), (315532800,) * 2, follow_symlinks=False) \
 for top in sys.argv[1:] for d, ds, fs in os.walk(top) for n in ['', *ds, *fs]]"
 
-# What laila wants, as two plain lists: the layers below change only when these lists do.
+# laila's requirements, as two plain lists: the layers below change only when these lists do.
 FROM ${BASE_IMAGE} AS wanted
 COPY pyproject.toml /
 RUN python3 -c "import tomllib; t = tomllib.load(open('/pyproject.toml', 'rb')); p = t['project']; \

@@ -23,7 +23,7 @@ RUN if [ ! -x /usr/sbin/sshd ]; then \
       DEBIAN_FRONTEND=noninteractive xargs --arg-file=/tmp/packages apt-get install -y --no-install-recommends && \
       rm -rf /var/lib/apt/lists/* /tmp/packages /etc/ssh/ssh_host_*; \
     fi
-# What maintainer scripts do elsewhere. A user without a password is locked to sshd, unless it is `*`.
+# Maintainer scripts do this elsewhere. A user without a password is locked to sshd, unless it is `*`.
 RUN for name in iptables iptables-save iptables-restore; do \
       [ -e /usr/sbin/$name ] || ln -s xtables-nft-multi /usr/sbin/$name; \
     done && \

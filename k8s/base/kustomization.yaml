@@ -1,4 +1,4 @@
-# What every cluster of nodes has. Not applied by itself: overlays/ bring the Secret `laila-secret` and what the nodes keep.
+# The objects of every cluster. Not applied by itself: overlays/ bring the Secret `laila-secret` and what the nodes keep.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 

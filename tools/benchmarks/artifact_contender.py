@@ -1,6 +1,6 @@
 """What every way to keep signed artifacts is: save, verify and append to a file, in this process.
 
-"Verify" is as strict as the contender can be. What is durable is on the disk under its name when the call
+"Verify" is as strict as the contender can be. A durable file is on the disk under its name when the call
 returns, also when the machine stops then; everything else is handed to the kernel.
 """
 

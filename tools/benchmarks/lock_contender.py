@@ -1,7 +1,7 @@
 """What every way to lock is: two calls, `acquire` and `release`, for one lock that other processes use too.
 
-A contender is built with the folder of its lock files (and the port of a redis-server). What its manual
-advises for a lock that is taken again and again is what is measured; waiting for it has no limit that is
+A contender is built with the folder of its lock files (and the port of a redis-server). It is used as
+its manual advises for a lock that is taken again and again; waiting for it has no limit that is
 reached here. `acquire` returns when the lock is held.
 """
 

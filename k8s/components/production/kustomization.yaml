@@ -1,4 +1,4 @@
-# What a cluster that others rely on has: no two nodes on one machine, zones evenly, memory that is its own, more room.
+# Settings for production: no two nodes on one machine, zones evenly, memory that is its own, more room.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

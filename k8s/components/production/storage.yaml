@@ -2,7 +2,7 @@
 - op: replace
   path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage
   value: 100Gi
-# Without a class the cluster's default is taken. What counts is that fsync is true, and that a volume can follow its pod.
+# Without a class the cluster's default is taken. The class must honour fsync, and let a volume follow its pod.
 # - op: add
 #   path: /spec/volumeClaimTemplates/0/spec/storageClassName
 #   value: your-fast-class
