@@ -197,6 +197,24 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         until(lambda: program.gone, "the program to be gone")
         fault.heal()
 
+    def test_a_client_is_caught_though_each_journal_entry_outlasts_its_change(
+        self, driver: Driver, client: tuple[RemoteClient, int]
+    ) -> None:
+        program, pid = client
+        written: list[object] = []
+
+        def writers() -> Mapping[str, tuple[str, int]]:
+            if written:
+                written.clear()
+                return {}
+            return {"the client": ("node1", pid)}
+
+        fault = self.fault(driver, dict, "kill-client")
+        fault.context.writers, fault.context.within, fault._keep = writers, 60.0, written.append
+        fault.inject()
+        until(lambda: program.gone, "the program to be gone")
+        fault.heal()
+
     def test_who_was_stopped_by_a_controller_that_died_goes_on(
         self, driver: Driver, client: tuple[RemoteClient, int]
     ) -> None:

@@ -37,6 +37,8 @@ done
 _LOOK, _STOP, _GO_ON, _KILL = "LOOK", "STOP", "CONT", "KILL"
 _STANDS = ("T", "t")
 _STOPS_WITHIN = 2.0
+_SAME_CLIENT_FOR = 1.0
+"""Seconds in which only the client in the journal is tried. Under load a journal entry took 3 s, and a change 5 ms."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +86,8 @@ class KillClient(Fault, kind="kill-client"):
         self._victims: list[Victim] = []
         self._signals: dict[str, _Signals] = {}
         self._looked = 0
+        self._recorded: Victim | None = None
+        self._recorded_at = 0.0
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -119,6 +123,8 @@ class KillClient(Fault, kind="kill-client"):
             for name, at in self._targets().items()
             if at[0] in nodes and (not workload or f"/{workload}/" in name)
         }
+        if self._recorded and time.monotonic() < self._recorded_at + _SAME_CLIENT_FOR:
+            targets = {name: at for name, at in targets.items() if name == self._recorded.name}
         if not targets:
             return None
         name = self.context.chance.choice(sorted(targets))
@@ -127,11 +133,15 @@ class KillClient(Fault, kind="kill-client"):
         if (process := send(_LOOK, pid)) is None:
             return None
         self._looked += 1
-        self.remember(name=name, node=node, pid=pid, started=str(process.started))
+        victim = Victim(name, node, process)
+        if victim != self._recorded:
+            self.remember(name=name, node=node, pid=pid, started=str(process.started))
+            self._recorded, self._recorded_at = victim, time.monotonic()
         if not self._stop(node, pid) or self._targets().get(name) != (node, pid):
             send(_GO_ON, pid)
             return None
-        return Victim(name, node, process)
+        self._recorded = None
+        return victim
 
     def _stop(self, node: str, pid: int) -> bool:
         """Stop the process. Returns whether it is stopped."""
