@@ -156,7 +156,7 @@ MOUNTS = """
 import os, shutil, subprocess, sys
 from pathlib import Path
 from laila.common.mounts import mount_of
-from laila.volumecheck.verdict import Verdict, assess, keep, stored
+from laila.volumecheck.verdict import VolumeVerdict, assess, keep, stored
 place = Path(sys.argv[1])
 def sh(*words): subprocess.run(words, check=True)
 def said(path): return (lambda v: None if v is None else v.answer)(stored(path))
@@ -164,7 +164,7 @@ outer, inner = place / "outer", place / "outer" / "in ner"
 outer.mkdir()
 sh("mount", "-t", "tmpfs", "first", str(outer))
 inner.mkdir()
-keep(outer, Verdict("UNSAFE", "as tried", (), mount_of(outer), mounts=(mount_of(outer),)))
+keep(outer, VolumeVerdict("UNSAFE", "as tried", (), mount_of(outer), mounts=(mount_of(outer),)))
 print(said(outer), said(inner))
 sh("mount", "-t", "tmpfs", "second", str(inner))
 print(mount_of(inner).source, said(inner))

@@ -386,10 +386,10 @@ def test_permission_denied(make: Make, shared: Path) -> None:
         """
 import ctypes, sys
 from pathlib import Path
-from laila.stores.agents.agent import Directory
+from laila.stores.agents.agent import AgentDirectory
 from laila.artifacts import TrustSet
 from laila.errors import StorageError
-directory = Directory(sys.argv[1], TrustSet())
+directory = AgentDirectory(sys.argv[1], TrustSet())
 for path in Path(sys.argv[1]).rglob("*.maif"):
     path.chmod(0)
 # root without its right to read everything

@@ -30,9 +30,9 @@ pytestmark = [
 ]
 
 
-def commands(context: str) -> str:
+def commands(stage: str) -> str:
     """Of one stage; what makes the environment and the image has been done. There is no terminal here, hence -T."""
-    shell = re.sub(r"^tools/.*$", "", walking.commands("compose.md", context), flags=re.MULTILINE)
+    shell = re.sub(r"^tools/.*$", "", walking.commands("compose.md", stage), flags=re.MULTILINE)
     return shell.replace("compose exec node", "compose exec -T node")
 
 

@@ -139,7 +139,7 @@ def test_gc_removes_the_disks_of_a_killed_run(engine: Any) -> None:
     program = (
         "import os, signal\n"
         "from dataclasses import replace\n"
-        "from laila.lab import drivers, registry\n"
+        "from laila.lab import drivers, run_registry\n"
         "from laila.lab.process_id import ProcessId\n"
         "from laila.lab.topology import replicated\n"
         "shape = replace(replicated(2), state_mib=16)\n"

@@ -71,8 +71,8 @@ def walk(request: pytest.FixtureRequest, cluster: Cluster, kubeconfig: str, tmp_
             run(remove, tmp_path, environ, 200)
 
 
-def page(context: str) -> str:
-    return commands("kubernetes.md", context)
+def page(stage: str) -> str:
+    return commands("kubernetes.md", stage)
 
 
 def test_a_clusters_life(walk: Walk, tmp_path: Path) -> None:

@@ -187,7 +187,7 @@ def test_levers_say_what_processes_can_do(nodes: Nodes) -> None:
 
 CONTROLLER = """
 import os, sys, time
-from laila.lab import persistent_labs, registry
+from laila.lab import persistent_labs, run_registry
 with persistent_labs.attached(run_registry.load(sys.argv[1])) as driver:
     driver.links.rule("cut", [("node2", "node1")], drop=True)
     print("cut", flush=True)

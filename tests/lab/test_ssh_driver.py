@@ -42,7 +42,7 @@ from laila.lab.topology import HostSpec, Topology, VolumeSpec, replicated
 
 CONTROLLER = """
 import json, os, sys
-from laila.lab import drivers, registry, topology, topology_file
+from laila.lab import drivers, run_registry, topology, topology_file
 from laila.lab.process_id import ProcessId
 shape = topology_file.from_dict(json.loads(sys.argv[1]))
 run = run_registry.Run(run_registry.new_run_id(), "ssh", shape.to_dict(), "check", ProcessId.of(os.getpid()))

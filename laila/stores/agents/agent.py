@@ -9,7 +9,7 @@
     ...     [one["agent_id"] for one in agent.get_active_agents(capability="resize")]
     ['worker-1']
 
-The files are described in files.py, and the clock that decides whether an agent is alive in liveness.py.
+The files are described in signed_files.py, and the clock that tells which agents are alive in liveness.py.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A replica on another node, reached over a link: `laila://NODE/STORE`.
 
 Rules
-- This side checks everything that the other side sends: values when they are read (messages.py), versions against its
+- This side checks everything that the other side sends: values (replica_messages.py), and versions against its
   own trust set. An acknowledgement must be for the version that was sent, or for a newer one.
 - Errors from the replica are raised here with their class. Errors of the connection (no such peer, a lost link, no
   such service) name the replica and give advice.
