@@ -8,15 +8,20 @@ the engine and its images.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
+import gc
+import os
 import signal
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import hypothesis
 import pytest
 
 if TYPE_CHECKING:
+    from execnet import Gateway
     from xdist.workermanage import WorkerController
 
 ALONE = "alone"
@@ -24,6 +29,30 @@ CONTAINER = "container "  # how the groups of such tests begin
 PREPARING = (
     Path(__file__).parents[1] / ".build" / "containers.lock"
 )  # held by tools/test for as long as it prepares
+_workers: list[int] = []
+
+hypothesis.settings.register_profile(
+    "no time limits",
+    hypothesis.settings(),
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+)
+hypothesis.settings.load_profile("no time limits")
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_newgateway(gateway: Gateway) -> None:
+    """Give each worker a session of its own. Linux shares processor time between sessions (autogroup), and each node
+    of a lab has one: all workers together got as little as one node, and a step of 5 ms took them 3 s.
+    """
+    _workers.append(gateway.remote_exec("import os; os.setsid(); channel.send(os.getpid())").receive())
+
+
+def pytest_keyboard_interrupt() -> None:
+    """Pass Ctrl-C on to the workers, which the terminal does not reach."""
+    for pid in _workers:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGINT)
 
 
 def pytest_configure() -> None:
@@ -34,6 +63,7 @@ def pytest_configure() -> None:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Where tests that start programs are left out, let none start one."""
+    gc.freeze()  # else every full collection visits all tests and modules
     if "not real" in session.config.option.markexpr:
         subprocess.Popen.__init__ = _refuse  # type: ignore[method-assign]
 

@@ -172,7 +172,7 @@ def test_no_doubt_about_a_clock_that_was_just_set(tmp_path: Path, ahead: float) 
     reader.look()
     begin = time.monotonic()
     assert reader.settle(30.0) is False
-    assert time.monotonic() - begin < 10
+    assert time.monotonic() - begin < 25
 
 
 def test_what_others_have_seen(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ SMALL = VolumeSpec("small", "/mnt/small", size_mib=4)
 @contextmanager
 def context_of(driver: Driver) -> Iterator[FaultContext]:
     chance = random.Random(1)  # noqa: S311  repeatable on purpose
-    context = FaultContext(driver, driver.topology.names, chance, within=5.0)
+    context = FaultContext(driver, driver.topology.names, chance, within=60.0)
     try:
         yield context
     finally:
@@ -56,7 +56,7 @@ def broken(driver: Driver, text: str) -> Iterator[str]:
             with pytest.raises(NotHealed):
                 fault.prove_healed()
         finally:
-            context.within = 5.0
+            context.within = 60.0
             fault_journal.heal(fault, entry)
         fault.prove_healed()
 

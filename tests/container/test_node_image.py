@@ -49,7 +49,7 @@ def secret(tmp_path: Path) -> Path:
     return path
 
 
-def healthy(container: Any, seconds: float = 30) -> bool:
+def healthy(container: Any, seconds: float = 90) -> bool:
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         if container.exec_run(["laila", "health"]).exit_code == 0:

@@ -196,7 +196,7 @@ class DriverConformance:
         with pytest.raises(LabError, match="it is paused, not running"):
             driver.exec(node, ["true"])
         found = []
-        asking = threading.Thread(target=lambda: found.append(client.call("peers", timeout=20)))
+        asking = threading.Thread(target=lambda: found.append(client.call("peers", timeout=60)))
         asking.start()
         asking.join(0.5)
         assert asking.is_alive()

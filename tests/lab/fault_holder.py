@@ -24,9 +24,9 @@ def context_of(driver: Driver, seed: int) -> FaultContext:
     """Nodes are ready when they say so themselves; those that are not laila's when they run."""
 
     def ready(node: str) -> None:
-        wait_until(lambda: _works(driver, node), 30.0, f"{node} to work again")
+        wait_until(lambda: _works(driver, node), 90.0, f"{node} to work again")
 
-    return FaultContext(driver, driver.topology.names, random.Random(seed), ready=ready, within=20.0)  # noqa: S311  a seed that is told
+    return FaultContext(driver, driver.topology.names, random.Random(seed), ready=ready, within=60.0)  # noqa: S311  a seed that is told
 
 
 def _works(driver: Driver, node: str) -> bool:

@@ -23,7 +23,7 @@ def calls(made: RemoteClient, *ops: str) -> tuple[list[threading.Thread], dict[s
     found: dict[str, Outcome] = {}
 
     def call(op: str) -> None:
-        found[op] = made.call(op, timeout=5)
+        found[op] = made.call(op, timeout=60)
 
     threads = [threading.Thread(target=call, args=(op,)) for op in ops]
     for thread in threads:
@@ -81,7 +81,7 @@ def test_the_end_of_the_program_ends_calls_under_way_and_later_ones() -> None:
         thread.join(60)
     assert {outcome.error for outcome in found.values()} == {"ClientGone"}
     assert made.gone
-    assert made.call("three", timeout=5).error == "ClientGone"
+    assert made.call("three", timeout=60).error == "ClientGone"
     made.close()
 
 

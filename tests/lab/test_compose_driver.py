@@ -51,7 +51,7 @@ class TestComposeDriver(DriverConformance):
         assert driver.exec(node, ["sh", "-c", "echo x > /x"]).code != 0
 
     def test_a_node_is_ready_when_its_health_check_says_so(self, driver: Driver, node: str) -> None:
-        driver.wait_ready(node, 30)
+        driver.wait_ready(node, 90)
         driver.kill(node)
         with pytest.raises(
             LabError, match=r"node1 ended with 137 instead of getting ready; its last output: \{.*"

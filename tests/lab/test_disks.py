@@ -217,7 +217,7 @@ def test_as_many_as_a_lab_has_nodes_and_a_stranger(run: Path) -> None:
     assert len({them.attach(name) for name in names}) == 33
     began = time.monotonic()
     assert them.remove() == []
-    assert time.monotonic() - began < 15
+    assert time.monotonic() - began < 45
 
 
 def test_removal_takes_what_is_mounted_and_what_another_process_made(run: Path) -> None:

@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 from typing import ClassVar
 
@@ -51,7 +52,7 @@ class ClockFaults(FaultConformance):
         until(lambda: b'"event": "ready"' in driver.logs("node1")[before:], "node1 to say that it is ready")
         lines = [json.loads(line) for line in driver.logs("node1")[before:].splitlines()]
         (ready,) = [line["time"] for line in lines if line["event"] == "ready"]
-        assert ready.startswith(time.strftime("%Y-%m-%dT%H:", time.gmtime(time.time() + 86400)))
+        assert datetime.fromisoformat(ready).timestamp() - time.time() == pytest.approx(86400, abs=600)
         days = [
             int(driver.exec(node, ["date", "+%s"]).stdout) - time.time() for node in driver.topology.names
         ]

@@ -95,7 +95,7 @@ def client(request: pytest.FixtureRequest, driver: Driver) -> Iterator[RemoteCli
     beside.close()
 
 
-def ask(client: RemoteClient, op: str, key: str, value: object = None, timeout: float = 5.0) -> Outcome:
+def ask(client: RemoteClient, op: str, key: str, value: object = None, timeout: float = 60.0) -> Outcome:
     """As a trial asks."""
     return client.call(op, timeout=timeout, **protocol.request(Invocation(op, key, value)))
 
@@ -309,7 +309,7 @@ def test_a_client_that_is_none_says_nothing(
     monkeypatch.setattr(client_connection, "MARGIN", 0.3)
     other = elsewhere(driver, argv=("python3", "-c", program))
     client = RemoteClient(other.open_client(REDIS), REDIS)
-    outcome = ask(client, "read", "x", timeout=5.0 if error != "NoAnswer" else 0.2)
+    outcome = ask(client, "read", "x", timeout=60.0 if error != "NoAnswer" else 0.2)
     assert (outcome.error, told("read", outcome)[0]) == (error, "unknown")
     if "no such server" in program:
         assert client.complaints() == " (no such server)"

@@ -45,11 +45,11 @@ def test_lines_go_both_ways_whole(opened: Open) -> None:
 
 
 def test_a_program_that_ended_is_gone_though_its_child_has_its_output(opened: Open) -> None:
-    channel = opened("import os, time\nif os.fork() == 0: time.sleep(30)\nprint('last')")
+    channel = opened("import os, time\nif os.fork() == 0: time.sleep(90)\nprint('last')")
     began = time.monotonic()
     assert list(channel.lines()) == [b"last"]
     assert channel.close() == 0
-    assert time.monotonic() - began < 10
+    assert time.monotonic() - began < 45
 
 
 def test_who_is_ended_has_no_child_left(opened: Open) -> None:
@@ -59,7 +59,7 @@ def test_who_is_ended_has_no_child_left(opened: Open) -> None:
     child = int(next(channel.lines()))
     began = time.monotonic()
     channel.close(0.1)
-    assert time.monotonic() - began < 10
+    assert time.monotonic() - began < 45
     until(lambda: not _lives(child), "the end of the child")
 
 

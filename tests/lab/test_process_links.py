@@ -61,7 +61,7 @@ class Nodes:
 
     def up(self, name: str) -> list[str]:
         """Whom the node itself lists as connected."""
-        found = self.clients[name].must("peers", timeout=20)["peers"]
+        found = self.clients[name].must("peers", timeout=60)["peers"]
         return sorted(str(item["peer_name"]) for item in found if item["state"] == "up")
 
     def wait(self, counts: dict[str, int]) -> None:

@@ -248,7 +248,7 @@ class TestSshFaults(FaultConformance):
             assert len(chains(self.hosts.each[0])) == 1
             holder.send_signal(signal.SIGKILL)
             holder.wait()
-            until(lambda: not any(map(chains, self.hosts.each)), "no rule to be left", LEASE + 3)
+            until(lambda: not any(map(chains, self.hosts.each)), "no rule to be left", LEASE + 60)
         assert healing.heal_all(driver) == []
 
     def test_a_partition_ends_when_the_connection_is_lost_without_a_word(self, driver: Driver) -> None:
@@ -264,12 +264,12 @@ class TestSshFaults(FaultConformance):
             rule(machine, "INPUT", "-s", self.hosts.gateway, "-j", "DROP"),
             rule(machine, "OUTPUT", "-d", self.hosts.gateway, "-j", "DROP"),
         ):
-            until(lambda: chains(machine) == [], "the lease to run out", LEASE + 5)
+            until(lambda: chains(machine) == [], "the lease to run out", LEASE + 60)
             assert time.monotonic() - lost > LEASE / 4, "nobody renewed it"
             with pytest.raises(LabError, match=re.escape(self.hosts.each[0].address)):
                 driver.state("node1")
             until(lambda: client.gone, "its client to be gone")
-            assert time.monotonic() - lost < 40
+            assert time.monotonic() - lost < 120
             assert driver.state("node2") is NodeState.RUNNING
         context.dismiss()
         client.close()

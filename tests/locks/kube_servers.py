@@ -74,7 +74,7 @@ class KubeServer(Server):
             method=method,
         )
         context = ssl.create_default_context(cafile=self.certificate) if self.certificate else None
-        with urllib.request.urlopen(request, timeout=20, context=context) as answer:  # noqa: S310  # as above
+        with urllib.request.urlopen(request, timeout=60, context=context) as answer:  # noqa: S310  # as above
             return json.loads(answer.read() or b"{}")
 
     def answers(self) -> bool:
@@ -83,7 +83,7 @@ class KubeServer(Server):
                 f"{self.root}/readyz", headers={"Authorization": f"Bearer {PASSWORD}"}
             )
             context = ssl.create_default_context(cafile=self.certificate) if self.certificate else None
-            with urllib.request.urlopen(request, timeout=5, context=context) as answer:  # noqa: S310  # as above
+            with urllib.request.urlopen(request, timeout=60, context=context) as answer:  # noqa: S310  # as above
                 return bool(answer.status == 200)
         except (OSError, ValueError):
             return False

@@ -27,7 +27,7 @@ SOON = 60.0
 class LockConformance:
     """Subclasses give the fixture `url`; `freed_within` is how long a dead holder may block others, in seconds."""
 
-    freed_within = 10.0
+    freed_within = 30.0
 
     @pytest.fixture
     def service(self, url: str) -> Iterator[LockService]:

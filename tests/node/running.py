@@ -90,7 +90,7 @@ class Running:
         except LailaError:
             return False
 
-    def get(self, path: str, timeout: float = 5.0) -> HttpAnswer:
+    def get(self, path: str, timeout: float = 60.0) -> HttpAnswer:
         return get(ListenAddress("127.0.0.1", self.status_port), path, timeout=timeout)
 
     def status(self) -> dict[str, Any]:

@@ -125,13 +125,13 @@ def good(nodes: Nodes) -> list[str]:
 def test_bad_configuration_is_one_sentence(nodes: Nodes, case: str) -> None:
     """What cannot be run ends at once: exit code 2, one line that names the key, and no traceback."""
     make, sentence = WRONG[case]
-    done = laila("node", *make(nodes), "--log-level", "error", timeout=20)
+    done = laila("node", *make(nodes), "--log-level", "error", timeout=60)
     lines = done.stderr.decode().splitlines()
     assert len(lines) == 1, lines
     assert lines[0].startswith("laila: ")
     assert sentence in lines[0]
     assert (done.returncode, done.stdout) == (2, b"")
-    as_json = laila("node", *make(nodes), "--log-level", "error", "--json", timeout=20)
+    as_json = laila("node", *make(nodes), "--log-level", "error", "--json", timeout=60)
     assert sentence in json.loads(as_json.stderr)["error"]["message"]
 
 

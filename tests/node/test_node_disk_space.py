@@ -22,9 +22,9 @@ def small(tmp_path: Path) -> Iterator[Path]:
         pytest.skip("a small file system is mounted by root")
     place = tmp_path / "small"
     place.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", place], check=True, timeout=10)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "tmpfs", place], check=True, timeout=60)
     yield place
-    subprocess.run(["umount", "-l", place], check=True, timeout=10)
+    subprocess.run(["umount", "-l", place], check=True, timeout=60)
 
 
 def fill(place: Path) -> Path:
@@ -44,7 +44,7 @@ def test_room_and_no_room(small: Path, tmp_path: Path) -> None:
     assert found.startswith(f"No space left on the disk of {small}/state: 0 KiB of 4 MiB are free")
     file.unlink()
     assert lacking(both) == []
-    subprocess.run(["mount", "-o", "remount,ro", small], check=True, timeout=10)
+    subprocess.run(["mount", "-o", "remount,ro", small], check=True, timeout=60)
     assert lacking(both) == [f"{small}/state is mounted read-only: nothing can be stored there"]
     assert lacking([tmp_path / "not there"]) == []
 

@@ -42,7 +42,7 @@ def insider(port: int) -> Iterator[ssl.SSLSocket]:
     """Somebody who knows the secret but not the manners: an authenticated raw connection."""
     identity = Identity.ephemeral()
     context = make_context(identity, SECRET, server=False)
-    with socket.create_connection(("127.0.0.1", port), timeout=20) as raw, context.wrap_socket(raw) as sock:
+    with socket.create_connection(("127.0.0.1", port), timeout=60) as raw, context.wrap_socket(raw) as sock:
         hello = Hello(identity.node_id, "insider", "x", max_body=1 << 40)
         sock.sendall(frame(FrameKind.HELLO, 0, pack_hello(hello)))
         read(sock, HEADER.unpack(read(sock, 12))[0])
@@ -130,7 +130,7 @@ def test_ten_thousand_connections_that_never_speak() -> None:
     try:
         with watched() as (pid, port):
             for _ in range(most):
-                held.append(socket.create_connection(("127.0.0.1", port), timeout=20))
+                held.append(socket.create_connection(("127.0.0.1", port), timeout=60))
             with DefaultPolicy(name="late") as late:
                 late.communication.add_tcpip_peer("127.0.0.1", port, SECRET)
             assert len(list(Path(f"/proc/{pid}/fd").iterdir())) < 300
@@ -174,7 +174,7 @@ def test_half_a_handshake_is_held_only_so_long() -> None:
     with watched() as (pid, port):
         try:
             for _ in range(500):
-                sock = socket.create_connection(("127.0.0.1", port), timeout=20)
+                sock = socket.create_connection(("127.0.0.1", port), timeout=60)
                 sock.sendall(greeting)  # the node answers, and waits for what never comes
                 held.append(sock)
             until(lambda: len(list(Path(f"/proc/{pid}/fd").iterdir())) < 200)

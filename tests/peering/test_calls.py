@@ -444,7 +444,7 @@ def test_more_requests_than_allowed_are_refused() -> None:
         capabilities = MemoryPool.capabilities.__class__(durable=False, blocking=True, shared=False)
 
         def get(self, key: str) -> None:
-            gate.wait(10)
+            gate.wait(60)
 
     with node("b", limits=limits) as (b, at_b), node("a") as (a, _):
         b.memory.extend(Slow(), "slow")

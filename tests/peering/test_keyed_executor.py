@@ -35,7 +35,7 @@ def test_who_is_there_does_it_all_when_no_more_can_be_started(
 
     def first() -> None:
         begun.set()
-        go_on.wait(10)
+        go_on.wait(60)
 
     lanes.submit(first)
     assert begun.wait(60)

@@ -129,7 +129,7 @@ def test_a_request_that_never_ends_is_given_up(tmp_path: Path) -> None:
 
     class Stuck(SqlitePool):
         def get(self, key: str) -> None:
-            gate.wait(10)
+            gate.wait(60)
 
     with DefaultPolicy(limits=limits) as a, node("b") as (b, at_b):
         b.memory.extend(Stuck(tmp_path / "s.sqlite"), "stuck")

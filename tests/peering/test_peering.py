@@ -321,7 +321,7 @@ def test_a_slow_pool_holds_nobody_up(tmp_path: object) -> None:
 
     class Slow(SqlitePool):
         def put(self, key: str, record: object) -> None:
-            gate.wait(10)
+            gate.wait(60)
             super().put(key, record)  # type: ignore[arg-type]
 
     with node("a") as (a, _), node("b") as (b, at_b):

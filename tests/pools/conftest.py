@@ -15,8 +15,8 @@ pytest.register_assert_rewrite("pool_conformance", "durable_conformance", "serve
 
 def unmount(path: Path) -> None:
     """Raises if a test left a file open there; it is gone in any case."""
-    if subprocess.run(["umount", str(path)], timeout=10).returncode != 0:
-        subprocess.run(["umount", "--lazy", str(path)], check=True, timeout=10)
+    if subprocess.run(["umount", str(path)], timeout=60).returncode != 0:
+        subprocess.run(["umount", "--lazy", str(path)], check=True, timeout=60)
         raise AssertionError(f"something in {path} was still open")
 
 
@@ -29,7 +29,7 @@ def mounts() -> Iterator[Callable[..., None]]:
             absent = pytest.fail if os.environ.get("CI") else pytest.skip  # what CI must run does not vanish
             if os.geteuid() != 0:
                 absent("mounting a file system needs root")
-            done = subprocess.run(["mount", *map(str, arguments)], capture_output=True, text=True, timeout=10)
+            done = subprocess.run(["mount", *map(str, arguments)], capture_output=True, text=True, timeout=60)
             if done.returncode != 0:
                 absent(f"mount is not allowed here: {done.stderr.strip()}")
             stack.callback(unmount, Path(arguments[-1]))
@@ -54,7 +54,7 @@ def read_only_view(tmp_path: Path, mounts: Callable[..., None]) -> Callable[[Pat
         path = tmp_path / "read-only"
         path.mkdir()
         mounts("--bind", directory, path)
-        subprocess.run(["mount", "-o", "remount,ro,bind", str(path)], check=True, timeout=10)
+        subprocess.run(["mount", "-o", "remount,ro,bind", str(path)], check=True, timeout=60)
         return path
 
     return view

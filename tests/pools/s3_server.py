@@ -44,7 +44,7 @@ class S3Server(Server):
     def answers(self) -> bool:
         try:
             request = urllib.request.Request(f"http://127.0.0.1:{self.port}/{BUCKET}", method="HEAD")
-            with urllib.request.urlopen(request, timeout=5) as answer:  # noqa: S310  # our own server
+            with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310  # our own server
                 return bool(answer.status == 200)
         except urllib.error.HTTPError as error:
             error.close()

@@ -27,7 +27,7 @@ def test_two_nodes_make_one_file_on_moosefs(tmp_path: Path, monkeypatch: pytest.
         return real(path, flags, mode, dir_fd=dir_fd)
 
     monkeypatch.setattr(os, "open", moosefs)
-    with connect(f"{tmp_path}/locks") as service, service.lock("report").hold(timeout=5):
+    with connect(f"{tmp_path}/locks") as service, service.lock("report").hold(timeout=60):
         pass
     with DistributedAgent("worker", tmp_path / "agents") as agent:
         agent.register()
@@ -43,7 +43,7 @@ def test_what_is_written_and_locked_is_synced_on_network_volumes(
     real = os.fdatasync
     synced: set[int] = set()
     monkeypatch.setattr(os, "fdatasync", lambda file: (synced.add(os.fstat(file).st_ino), real(file)))
-    with connect(str(tmp_path)) as service, service.lock("report").hold(timeout=5):
+    with connect(str(tmp_path)) as service, service.lock("report").hold(timeout=60):
         pass
     assert synced == {place.stat().st_ino for place in tmp_path.iterdir() if place.stat().st_size}
     assert len(synced) == 2

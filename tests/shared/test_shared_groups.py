@@ -39,7 +39,7 @@ def work(uid):
         agent.register([])
     with DistributedAgent("worker", f"{ground}/agents", identity=people[0], trust=trust) as agent:
         agent.register([])  # one agent, started again as another user
-    with connect(f"{ground}/locks") as service, service.lock("report").hold(timeout=5):
+    with connect(f"{ground}/locks") as service, service.lock("report").hold(timeout=60):
         pass
     for pool in (FilesystemPool(f"{ground}/pool"), SqlitePool(f"{ground}/database/kept.sqlite")):
         with pool:

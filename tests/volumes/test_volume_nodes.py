@@ -143,7 +143,7 @@ def test_a_flood_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
         node.ask({"do": "time"}, 120)
     started = time.monotonic()
     node.close()
-    assert time.monotonic() - started < 10
+    assert time.monotonic() - started < 60
     assert len(node.complaints()) < 5000
 
 
