@@ -28,7 +28,7 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
@@ -36,6 +36,7 @@ from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
+V = TypeVar("V", int, float, str)
 _KIND = re.compile(r"[a-z][a-z0-9-]*")
 ALL = "*"
 MOST = "most"
@@ -96,15 +97,36 @@ class Unrecovered(NotServed):
     """The system is the cause: it refuses operations, keeps the lock of a dead client, or a node is down."""
 
 
-@dataclass(frozen=True, slots=True)
-class Option:
-    """One setting of a fault: its default, its unit and what it means. The type is the default's."""
+@dataclass(slots=True)
+class Option(Generic[V]):
+    """One setting of a fault, declared in its class: its default, what it means and its unit. The type is the
+    default's. On a fault, the attribute is the value.
+    """
 
-    default: float | int | str
+    default: V
     text: str
     unit: str = ""
     least: float = 0.0
     most: float = float("inf")
+    name: str = field(init=False)
+
+    def __set_name__(self, owner: type[Fault], name: str) -> None:
+        self.name = name
+
+    def __get__(self, fault: Fault, owner: type[Fault] | None = None) -> V:
+        """The value in the fault's spec, or the default. Raises BadConfig when it is out of bounds."""
+        text = fault.spec.options.get(self.name)
+        if text is None:
+            return self.default
+        try:
+            value = type(self.default)(text)
+        except ValueError:
+            raise BadConfig(
+                f"{fault.kind}: {self.name}={text!r} is no {type(self.default).__name__}"
+            ) from None
+        if not isinstance(value, str) and not self.least <= value <= self.most:
+            raise BadConfig(f"{fault.kind}: {self.name} must be {self.least:g} to {self.most:g}, not {text}")
+        return value
 
 
 @dataclass(slots=True)
@@ -229,7 +251,8 @@ class Fault(abc.ABC):
     """
     summary: ClassVar[str]
     """A short description for `laila lab fault list`: the first sentence of the docstring."""
-    options: ClassVar[Mapping[str, Option]] = {}
+    options: ClassVar[Mapping[str, Option[Any]]] = {}
+    """The attributes of the class and its bases that are an `Option`."""
     breaks_clients: ClassVar[bool] = False
     """The fault ends the client programs beside its nodes."""
     silences: ClassVar[bool] = False
@@ -238,6 +261,8 @@ class Fault(abc.ABC):
     """The capability that the driver needs."""
 
     def __init_subclass__(cls, kind: str = "") -> None:
+        own = {name: one for name, one in vars(cls).items() if isinstance(one, Option)}
+        cls.options = {**cls.options, **own}
         if kind:
             text = " ".join((cls.__doc__ or "").partition("\n\n")[0].split())
             cls.kind, cls.summary = kind, text[:1].lower() + text[1:].rstrip(".")
@@ -252,7 +277,7 @@ class Fault(abc.ABC):
             known = ", ".join(self.options) or "none"
             raise BadConfig(f"{self.kind} has no option {', '.join(unknown)}; it has {known}")
         for name in spec.options:
-            self.option(name)  # a value that is out of bounds raises now, not in the middle of a run
+            getattr(self, name)  # a value that is out of bounds raises now, not in the middle of a run
 
     @property
     def driver(self) -> Driver:
@@ -295,20 +320,6 @@ class Fault(abc.ABC):
         """Heal from the facts in the journal, in another process than the one that injected the fault. Idempotent."""
 
     # -- for all faults
-
-    def option(self, name: str) -> Any:
-        """The value of an option, from the spec or the default. Raises BadConfig when it is out of bounds."""
-        known = self.options[name]
-        if name not in self.spec.options:
-            return known.default
-        text = self.spec.options[name]
-        try:
-            value = type(known.default)(text)
-        except ValueError:
-            raise BadConfig(f"{self.kind}: {name}={text!r} is no {type(known.default).__name__}") from None
-        if not isinstance(value, str) and not known.least <= value <= known.most:
-            raise BadConfig(f"{self.kind}: {name} must be {known.least:g} to {known.most:g}, not {text}")
-        return value
 
     def remember(self, **facts: Any) -> None:
         """Write facts, as plain JSON, to the journal now. `fault_journal` sets the function that does it."""

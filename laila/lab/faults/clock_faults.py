@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, FaultCapability
@@ -73,23 +73,18 @@ class ClockReading:
 class ClockSkew(NodeFault, kind="clock"):
     """The wall clock of nodes jumps, or runs fast or slow."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "seconds": Option(
-            600.0, "how far it jumps; negative: back", "s", -_DECADES, _DECADES
-        ),
-        "ppm": Option(
-            0.0, "by how many parts per million it runs fast from then on; negative: slow", "ppm", -1e6, 1e6
-        ),
-    }  # fmt: skip
-
-    capability: ClassVar[FaultCapability | None] = FaultCapability.CLOCK
+    seconds = Option(600.0, "how far it jumps; negative: back", "s", -_DECADES, _DECADES)
+    ppm = Option(
+        0.0, "by how many parts per million it runs fast from then on; negative: slow", "ppm", -1e6, 1e6
+    )
+    capability = FaultCapability.CLOCK
 
     def _look(self, name: str) -> ClockReading:
         return ClockReading.of(self.driver, name)
 
     def _strike(self, name: str) -> None:
         """Shift the clock from the time that it showed."""
-        shift = Shift(self.option("seconds"), self.option("ppm"), self._before[name].wall)
+        shift = Shift(self.seconds, self.ppm, self._before[name].wall)
         self.driver.set_clock(name, shift.pack())
 
     def _proof(self, name: str) -> str:
@@ -100,7 +95,7 @@ class ClockSkew(NodeFault, kind="clock"):
         def moved() -> tuple[ClockReading, float, float] | None:
             now = ClockReading.of(self.driver, name)
             by, passed, error = now.gained(before)
-            wanted = self.option("seconds") + self.option("ppm") / 1e6 * passed
+            wanted = self.seconds + self.ppm / 1e6 * passed
             seen = abs(by) > error + _CREEP and abs(by - wanted) <= 2 * error + _CREEP
             return (now, by, error) if seen else None
 

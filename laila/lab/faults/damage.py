@@ -15,7 +15,7 @@ import hashlib
 import secrets
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState
@@ -121,18 +121,15 @@ _TRIES = 10
 class Damage(NodeFault):
     """Base class of faults that damage files."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "files": Option(_FILES, "which files may be damaged: a pattern below the node's state directory"),
-        "count": Option(1, "how many of them on each node", "", 1, 10_000),
-    }
+    files = Option(_FILES, "which files may be damaged: a pattern below the node's state directory")
+    count = Option(1, "how many of them on each node", "", 1, 10_000)
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._hurt: list[FileEdit] = []
         self._id = secrets.token_hex(4)
-        self._files = str(self.option("files"))
-        if self._files.startswith("/") or ".." in self._files.split("/"):
-            raise BadConfig(f"{spec}: files={self._files} is not below the state directory of a node")
+        if self.files.startswith("/") or ".." in self.files.split("/"):
+            raise BadConfig(f"{spec}: files={self.files} is not below the state directory of a node")
 
     @classmethod
     def hindrance_of(cls, driver: Driver, spec: FaultSpec) -> str:
@@ -147,10 +144,10 @@ class Damage(NodeFault):
 
     def _strike(self, name: str) -> None:
         """Choose files, copy them, create damaged versions, and put these in their place."""
-        there = sorted(_ask(self.driver, name, _LIST, self._files))
+        there = sorted(_ask(self.driver, name, _LIST, self.files))
         if not there:
-            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self._files} that could be damaged")
-        chosen = self.context.chance.sample(there, min(len(there), self.option("count")))
+            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be damaged")
+        chosen = self.context.chance.sample(there, min(len(there), self.count))
         for number, path in enumerate(chosen):
             self._hurt_one(name, path, f"{KEPT}/{self._id}/{number}")
 
@@ -230,30 +227,27 @@ class Truncate(Damage, kind="truncate"):
 class Rollback(Damage, kind="rollback"):
     """An older version of a node's file is put back."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        **Damage.options,
-        "after": Option(1.0, "how old the version is at least", "s", 0.0, 3600),
-    }
+    after = Option(1.0, "how old the version is at least", "s", 0.0, 3600)
     _age = 0.0
 
     def _strike(self, name: str) -> None:
         """Copy files, wait, and put back old versions of files that have changed since."""
-        watched = sorted(_ask(self.driver, name, _NEWEST, self._files, str(_WATCHED)))
+        watched = sorted(_ask(self.driver, name, _NEWEST, self.files, str(_WATCHED)))
         old = f"{KEPT}/{self._id}/old"
         began = time.monotonic()
         were = _ask(self.driver, name, _COPIES, old, *watched) if watched else []
-        time.sleep(self.option("after"))
+        time.sleep(self.after)
         changed: list[int] = []
 
         def enough() -> bool:
             now = digests(self.driver, name, watched) if watched else []
             pairs = enumerate(zip(were, now, strict=True))
             changed[:] = [n for n, (was, is_) in pairs if GONE not in (was, is_) and was != is_]
-            return len(changed) >= int(self.option("count"))
+            return len(changed) >= self.count
 
-        what = f"{self.option('count')} of the {len(watched)} files {self._files} of {name} to change"
+        what = f"{self.count} of the {len(watched)} files {self.files} of {name} to change"
         self.until(enough, FaultHadNoEffect, what)
-        for number in self.context.chance.sample(changed, self.option("count")):
+        for number in self.context.chance.sample(changed, self.count):
             self._age = time.monotonic() - began
             self._hurt_one(name, watched[number], f"{KEPT}/{self._id}/{number}", f"{old}/{number}")
 

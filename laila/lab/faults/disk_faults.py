@@ -55,14 +55,11 @@ _SLOW, _QUICK = 0.6 * _WORTH, 0.5 * _WORTH
 class _WriteFault(NodeFault):
     """A fault that refuses writes to the nodes' own disks, or to a volume."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "volume": Option("", "this volume instead of the nodes' own disks")
-    }
-    _volume = ""
+    volume = Option("", "this volume instead of the nodes' own disks")
 
     def _place(self, name: str) -> str:
         """The directory, as programs beside the node see it."""
-        return self.driver.volume_path(name, self._volume) if self._volume else self.driver.state_path(name)
+        return self.driver.volume_path(name, self.volume) if self.volume else self.driver.state_path(name)
 
     def _write(self, name: str) -> str:
         """Write beside the node. Returns the error, such as ENOSPC; empty on success."""
@@ -86,23 +83,20 @@ class DiskFull(_WriteFault, kind="disk-full"):
     takes all free space, until a real write gets ENOSPC.
     """
 
-    options: ClassVar[Mapping[str, Option]] = {
-        **_WriteFault.options,
-        "really": Option(0, "1 also fills disks that the lab did not make, such as a machine's", most=1),
-    }
+    really = Option(0, "1 also fills disks that the lab did not make, such as a machine's", most=1)
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         driver = context.driver
-        self._volume: str = self.option("volume") or ("" if _of_disks(driver) else _some_volume(driver))
+        self.volume = self.volume or ("" if _of_disks(driver) else _some_volume(driver))
         self._fillers = self._nodes
-        if self._volume:
-            mounting = tuple(name for name in context.names if _mounts(driver, name, self._volume))
+        if self.volume:
+            mounting = tuple(name for name in context.names if _mounts(driver, name, self.volume))
             named = [name for name in self._nodes if name in mounting]
             if not mounting or (spec.groups and not named):
-                driver.volume(self._nodes[0], self._volume)  # raises, and lists the volumes of the node
+                driver.volume(self._nodes[0], self.volume)  # raises, and lists the volumes of the node
             self._fillers, self._nodes = (*named, *mounting)[:1], mounting
-        self._size = _of_volume(driver, self._fillers[0], self._volume) if self._volume else _of_disks(driver)
+        self._size = _of_volume(driver, self._fillers[0], self.volume) if self.volume else _of_disks(driver)
         if not disks.awaited(driver.run, driver.topology):  # unknown until the run has made its disks
             self._need_own()
         self._ballast: dict[str, str] = {}
@@ -129,7 +123,7 @@ class DiskFull(_WriteFault, kind="disk-full"):
                     "gave it; it is left alone"
                 )
             self._ballast[name] = f"{place}/.lab-ballast-{secrets.token_hex(4)}"
-        self.remember(ballast=self._ballast, volume=self._volume, nodes=list(self._nodes))
+        self.remember(ballast=self._ballast, volume=self.volume, nodes=list(self._nodes))
         for name in self._fillers:
             self._fill(name)
 
@@ -165,11 +159,11 @@ class DiskFull(_WriteFault, kind="disk-full"):
 
     def _need_own(self) -> None:
         """Raises BadConfig for a file system that the lab did not make, unless `really=1` is set."""
-        if self._size or self.option("really"):
+        if self._size or self.really:
             return
-        if self._volume:
-            why = self.driver.hindrance(self._volume) or "give it size_mib"
-            foreign = f"the volume {self._volume!r} has no limited size ({why})"
+        if self.volume:
+            why = self.driver.hindrance(self.volume) or "give it size_mib"
+            foreign = f"the volume {self.volume!r} has no limited size ({why})"
         else:
             why = self.driver.lever(FaultCapability.DISK)
             foreign = f"the state of {self._fillers[0]} is on no disk of its own ({why})"
@@ -228,14 +222,14 @@ _MOUNTS: Mapping[str, Callable[[Path], str]] = {
 class _MountFault(_WriteFault):
     """Mount something over a directory."""
 
-    capability: ClassVar[FaultCapability | None] = FaultCapability.MOUNTS
+    capability = FaultCapability.MOUNTS
     act: ClassVar[str]
     """The operation that the agent gets, a key of `_MOUNTS`."""
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._id = secrets.token_hex(6)
-        self._volume = volume = str(self.option("volume"))
+        volume = self.volume
         for name in self._nodes if volume else ():
             others = [one for one in self.driver.topology.names if one != name]
             shared = [one for one in others if _mounts(self.driver, one, volume)]
@@ -314,13 +308,13 @@ def _here(driver: Driver) -> bool:
 class VolumeGone(_MountFault, kind="volume-gone"):
     """The disk of a node, or a volume, is gone for it: an empty directory is in its place."""
 
-    act: ClassVar[str] = "cover"
+    act = "cover"
 
 
 class ReadOnly(_MountFault, kind="read-only"):
     """A node can only read its disk, or a volume: to open a file for writing gives EROFS."""
 
-    act: ClassVar[str] = "remount"
+    act = "remount"
 
 
 class SlowFsync(NodeFault, kind="slow-fsync"):
@@ -331,20 +325,18 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
     commits all writes together.
     """
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "kib": Option(128, "how much the disk writes in a second", " KiB", least=4, most=1 << 20)
-    }
+    kib = Option(128, "how much the disk writes in a second", " KiB", least=4, most=1 << 20)
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self._amount = round(self.option("kib") * _WORTH)
+        self._amount = round(self.kib * _WORTH)
 
     @classmethod
     def hindrance(cls, driver: Driver) -> str:
         return driver.unslowable()
 
     def _strike(self, name: str) -> None:
-        self.driver.slow_disk(name, self.option("kib") << 10)
+        self.driver.slow_disk(name, self.kib << 10)
 
     def _proof(self, name: str) -> str:
         """Check that a real fsync beside the node takes as long as expected."""

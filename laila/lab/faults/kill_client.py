@@ -74,10 +74,8 @@ class _Signals:
 class KillClient(Fault, kind="kill-client"):
     """Client programs die of SIGKILL in the middle of a change."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "times": Option(1, "how many of them, one after another", "", 1, 1000),
-        "workload": Option("", "only clients of this workload"),
-    }
+    times = Option(1, "how many of them, one after another", "", 1, 1000)
+    workload = Option("", "only clients of this workload")
     doing: ClassVar[str] = "was in the middle of a change"
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
@@ -96,7 +94,7 @@ class KillClient(Fault, kind="kill-client"):
 
     def inject(self) -> None:
         """Wait for clients that are in the middle, and kill them. Raises FaultHadNoEffect when one was not caught."""
-        for _ in range(self.option("times")):
+        for _ in range(self.times):
             end = time.monotonic() + self.context.within
             struck = {victim.node for victim in self._victims}
             fresh = set(self._allowed) - struck  # one beside each node first, if it is in the middle soon
@@ -117,11 +115,10 @@ class KillClient(Fault, kind="kill-client"):
 
     def _catch(self, nodes: Collection[str]) -> Victim | None:
         """Stop a client beside one of these nodes. Returns it if it is still in the middle then."""
-        workload = self.option("workload")
         targets = {
             name: at
             for name, at in self._targets().items()
-            if at[0] in nodes and (not workload or f"/{workload}/" in name)
+            if at[0] in nodes and (not self.workload or f"/{self.workload}/" in name)
         }
         if self._recorded and time.monotonic() < self._recorded_at + _SAME_CLIENT_FOR:
             targets = {name: at for name, at in targets.items() if name == self._recorded.name}
@@ -206,12 +203,9 @@ class KillHolder(KillClient, kind="kill-holder"):
     After each of them another client must soon hold one.
     """
 
-    options: ClassVar[Mapping[str, Option]] = {
-        **KillClient.options,
-        "within": Option(30.0, "how soon another client must hold a lock", "s", 0.1, 600),
-        "node": Option(0, "1: the whole node of the client dies with it", "", 0, 1),
-    }
-    doing: ClassVar[str] = "held a lock"
+    within = Option(30.0, "how soon another client must hold a lock", "s", 0.1, 600)
+    node = Option(0, "1: the whole node of the client dies with it", "", 0, 1)
+    doing = "held a lock"
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -230,7 +224,7 @@ class KillHolder(KillClient, kind="kill-holder"):
     def _strike(self, victim: Victim) -> None:
         """Kill the client. Raises Unrecovered when no other one gets a lock in time."""
         dead = victim.node, victim.process.pid
-        if self.option("node"):
+        if self.node:
             self._kill_node(victim)
         else:
             super()._strike(victim)
@@ -239,7 +233,7 @@ class KillHolder(KillClient, kind="kill-holder"):
             lambda: next((name for name, at in self.context.holders().items() if at != dead), ""),
             Unrecovered,
             f"another client to hold a lock after {victim.name} was killed with one",
-            self.option("within"),
+            self.within,
         )
         took = time.monotonic() - began
         self._heirs.append(f"{heir} held a lock {took:.2f} s after {victim.name} was killed with one")

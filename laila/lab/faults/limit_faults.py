@@ -65,7 +65,7 @@ _FREE_AFTER = 16
 class _NodeLimit(ProcessFault):
     """A fault that sets limits of a whole node, through the driver. Healing restores them."""
 
-    capability: ClassVar[FaultCapability | None] = FaultCapability.LIMITS
+    capability = FaultCapability.LIMITS
     restored: ClassVar[tuple[str, ...]]
     """The limits that it changes, as arguments of `Driver.limit`."""
 
@@ -89,11 +89,9 @@ class _NodeLimit(ProcessFault):
 class OutOfMemory(_NodeLimit, kind="oom"):
     """Nodes run out of memory and are killed by the kernel, and are started again later."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "mib": Option(16, "how much more memory it may have than it uses", "MiB", 8, 4096),
-    }
-    breaks_clients: ClassVar[bool] = True
-    restored: ClassVar[tuple[str, ...]] = ("memory", "swap")
+    mib = Option(16, "how much more memory it may have than it uses", "MiB", 8, 4096)
+    breaks_clients = True
+    restored = ("memory", "swap")
 
     def _strike_all(self) -> None:
         at_once(self.nodes, self._strike)  # it takes seconds to use up the memory
@@ -101,7 +99,7 @@ class OutOfMemory(_NodeLimit, kind="oom"):
     def _strike(self, name: str) -> None:
         """Lower the memory limit, and take what is left."""
         was = self._before[name]
-        least = was.memory + self.option("mib") * _MIB
+        least = was.memory + self.mib * _MIB
         pids = [str(process.pid) for process in family(self.driver, name)]
         self.driver.limit(name, memory=min(least, was.memory_limit or least))
         with contextlib.suppress(LailaError):  # the program may end with the node
@@ -123,7 +121,7 @@ class OutOfMemory(_NodeLimit, kind="oom"):
         """Check that the node runs, and that the lowered memory limit is gone."""
         self._until_it_runs(name)
         now, was = self.driver.usage(name), self._before.get(name)
-        if was is not None and 0 < now.memory_limit <= was.memory + self.option("mib") * _MIB:
+        if was is not None and 0 < now.memory_limit <= was.memory + self.mib * _MIB:
             raise NotHealed(f"{self.spec}: {name} may still use {now.memory_limit / _MIB:.0f} MiB only")
         most = f"{now.memory_limit / _MIB:.0f} MiB" if now.memory_limit else "all memory"
         return f"{name} runs as {incarnation(self.driver, name)} and may use {most}"
@@ -132,7 +130,7 @@ class OutOfMemory(_NodeLimit, kind="oom"):
 class NoProcesses(_NodeLimit, kind="pids"):
     """Nodes can start no more processes and threads."""
 
-    restored: ClassVar[tuple[str, ...]] = ("pids",)
+    restored = ("pids",)
 
     def _strike(self, name: str) -> None:
         """Set the limit to the current number."""

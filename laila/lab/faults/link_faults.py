@@ -62,7 +62,9 @@ REJECT = "-j REJECT --reject-with tcp-reset"
 
 
 class NetworkFault(Fault):
-    """Subclasses choose the ways and the effect (`_choose`, `_effect`), and measure it (`_seen`)."""
+    """Subclasses choose the ways and the effect (`_choose`, `_effect`), and measure it (`_seen`). By default, all
+    packets between groups are dropped, and new connections get no answer in both directions.
+    """
 
     needs: ClassVar[str] = "drop"
     """The feature that the agent must support."""
@@ -133,9 +135,9 @@ class NetworkFault(Fault):
     def prove(self) -> str:
         return f"{self._seen()}, {self._hits()}; others: {self._others_work()}"
 
-    @abc.abstractmethod
     def _seen(self) -> str:
         """Measure the effect on the affected ways. Raises FaultHadNoEffect."""
+        return f"{shown(self.sides.struck)} cut: {self._cut()} after {QUICK:g} s"
 
     def prove_healed(self) -> str:
         """Check that all ways work that worked before the fault; if that is unknown, all ways."""
@@ -244,26 +246,16 @@ def _counted(found: Mapping[Way, object]) -> str:
 class Partition(NetworkFault, kind="partition"):
     """Groups of nodes do not reach each other."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "shape": Option(
-            "",
-            f"which nodes, by the seed: {', '.join(link_selection.SHAPES)}; without it one against the rest",
-        )
-    }
+    shape = Option(
+        "", f"which nodes, by the seed: {', '.join(link_selection.SHAPES)}; without it one against the rest"
+    )
 
     def _choose(self) -> LinkSelection:
-        shape = self.option("shape")
-        return link_selection.shaped(self.context, self.spec, shape) if shape else super()._choose()
-
-    def _seen(self) -> str:
-        """Check that new connections get no answer, in both directions."""
-        return f"{shown(self.sides.struck)} cut: {self._cut()} after {QUICK:g} s"
+        return link_selection.shaped(self.context, self.spec, self.shape) if self.shape else super()._choose()
 
 
-class Isolate(Partition, kind="isolate"):
+class Isolate(NetworkFault, kind="isolate"):
     """One node, or each of several, reaches no other node."""
-
-    options: ClassVar[Mapping[str, Option]] = {}
 
     def _choose(self) -> LinkSelection:
         if len(self.spec.groups) > 1:
@@ -276,13 +268,11 @@ class Isolate(Partition, kind="isolate"):
 class OneWay(NetworkFault, kind="one-way"):
     """Data from one group to another is lost, and data the other way arrives."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "new": Option(0, "1: only new connections fail, and open ones go on", most=1)
-    }
+    new = Option(0, "1: only new connections fail, and open ones go on", most=1)
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self.standing = bool(self.option("new"))
+        self.standing = bool(self.new)
         if self.standing and not by_packets(context.driver):
             raise BadConfig(
                 f"{spec}: the {context.driver.name} driver carries links by a program, which cannot drop only the "
@@ -320,20 +310,18 @@ _ALL: Bounds = (80, 100)
 class Reset(NetworkFault, kind="reset"):
     """Connections are reset, and can be made again."""
 
-    needs: ClassVar[str] = "reject"
-    options: ClassVar[Mapping[str, Option]] = {
-        "again": Option(0, "1: new ones are reset as well, as long as it lasts", most=1)
-    }
+    needs = "reject"
+    again = Option(0, "1: new ones are reset as well, as long as it lasts", most=1)
     standing = True
 
     def _effect(self) -> Effect:
-        if self.option("again"):
+        if self.again:
             return Effect({"reset": True}, f"{OPEN} {REJECT}")
         return Effect({"reset": True}, f"{OPEN} {REJECT}", ends=("in",), once=True)
 
     def _seen(self) -> str:
-        reset, again = self._talk(RESET), self.option("again")
-        return f"{reset}, {f'new ones: {self._cut()}' if again else self._connect(self.sides.struck)}"
+        reset = self._talk(RESET)
+        return f"{reset}, {f'new ones: {self._cut()}' if self.again else self._connect(self.sides.struck)}"
 
     def prove_healed(self) -> str:
         try:
@@ -345,7 +333,7 @@ class Reset(NetworkFault, kind="reset"):
 class Refuse(NetworkFault, kind="refuse"):
     """New connections are refused, and standing ones go on."""
 
-    needs: ClassVar[str] = "reject"
+    needs = "reject"
     standing = True
 
     def _effect(self) -> Effect:
@@ -391,16 +379,14 @@ _TRIPS = 8
 class Latency(_MeasuredFault, kind="latency"):
     """Packets are delayed, each way."""
 
-    needs: ClassVar[str] = "delay"
-    options: ClassVar[Mapping[str, Option]] = {
-        "ms": Option(100.0, "how much later, each way", " ms", least=2, most=10_000),
-        "jitter": Option(0.0, "random variation of the delay", " ms", most=10_000),
-    }
-    unit: ClassVar[str] = " ms"
-    what: ClassVar[str] = "round trips"
+    needs = "delay"
+    ms = Option(100.0, "how much later, each way", " ms", least=2, most=10_000)
+    jitter = Option(0.0, "random variation of the delay", " ms", most=10_000)
+    unit = " ms"
+    what = "round trips"
 
     def _delay(self) -> tuple[float, float]:
-        return self.option("ms"), min(self.option("jitter"), self.option("ms"))
+        return self.ms, min(self.jitter, self.ms)
 
     def _effect(self) -> Effect:
         ms, jitter = self._delay()
@@ -409,7 +395,7 @@ class Latency(_MeasuredFault, kind="latency"):
 
     def _number(self, way: Way, struck: bool) -> float:
         """The mean of round trips, infinite when one fails. A single quick one shows that there is no delay."""
-        dial = self.wires.dial(way, PATIENT + 4 * self.option("ms") / 1000, _TRIPS if struck else 1)
+        dial = self.wires.dial(way, PATIENT + 4 * self.ms / 1000, _TRIPS if struck else 1)
         return dial.seconds * 1000 if dial.ok else float("inf")
 
     def _bounds(self, struck: bool) -> Bounds:
@@ -421,53 +407,44 @@ class Latency(_MeasuredFault, kind="latency"):
 class Loss(_MeasuredFault, kind="loss"):
     """Some packets are lost, each way."""
 
-    needs: ClassVar[str] = "chance"
-    links_cannot: ClassVar[str] = (
+    needs = "chance"
+    links_cannot = (
         "the program that carries the links forwards the bytes of connections, where no packet can be lost; "
         "use --driver docker"
     )
-    options: ClassVar[Mapping[str, Option]] = {
-        "percent": Option(30.0, "how many of a hundred, each way", " %", least=1, most=100)
-    }
-    unit: ClassVar[str] = " %"
-    what: ClassVar[str] = "datagrams lost"
+    percent = Option(30.0, "how many of a hundred, each way", " %", least=1, most=100)
+    unit = " %"
+    what = "datagrams lost"
 
     def _effect(self) -> Effect:
-        chance = f"--probability {self.option('percent') / 100:.6f}"
+        chance = f"--probability {self.percent / 100:.6f}"
         return Effect({}, f"-m statistic --mode random {chance} -j DROP", ends=("in",))
 
     def _number(self, way: Way, struck: bool) -> float:
         """Send so many datagrams that at least 40 should be lost, so that chance matters little."""
-        return 100 * (
-            1 - self.wires.arrived(way, round(min(4000.0, max(400.0, 4000 / self.option("percent")))))
-        )
+        return 100 * (1 - self.wires.arrived(way, round(min(4000.0, max(400.0, 4000 / self.percent)))))
 
     def _bounds(self, struck: bool) -> Bounds:
-        percent = self.option("percent")
+        percent = self.percent
         return (percent / 2, percent + (100 - percent) / 2 + 2) if struck else (0.0, percent / 10)
 
 
 class Bandwidth(_MeasuredFault, kind="bandwidth"):
     """The bandwidth is limited, each way."""
 
-    needs: ClassVar[str] = "shape"
-    options: ClassVar[Mapping[str, Option]] = {
-        "kbit": Option(
-            1000, "thousand bits a second, each way of each link", " kbit/s", least=64, most=1_000_000
-        )
-    }
-    unit: ClassVar[str] = " kbit/s"
-    what: ClassVar[str] = "bandwidth"
+    needs = "shape"
+    kbit = Option(1000, "thousand bits a second, each way of each link", " kbit/s", least=64, most=1_000_000)
+    unit = " kbit/s"
+    what = "bandwidth"
 
     def _effect(self) -> Effect:
-        kbit = {"kbit": self.option("kbit")}
+        kbit = {"kbit": self.kbit}
         return Effect(kbit, hold=kbit, ends=("out",))
 
     def _number(self, way: Way, struck: bool) -> float:
         """Measure with data that takes a second at the requested bandwidth."""
-        nbytes = max(32_768, self.option("kbit") * 125)
-        return self.wires.pour(way, nbytes, PATIENT + 2 * nbytes * 8 / 1000 / self.option("kbit"))
+        nbytes = max(32_768, self.kbit * 125)
+        return self.wires.pour(way, nbytes, PATIENT + 2 * nbytes * 8 / 1000 / self.kbit)
 
     def _bounds(self, struck: bool) -> Bounds:
-        kbit = self.option("kbit")
-        return (1e-9, 1.3 * kbit) if struck else (1.6 * kbit, float("inf"))
+        return (1e-9, 1.3 * self.kbit) if struck else (1.6 * self.kbit, float("inf"))

@@ -12,7 +12,7 @@ import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 from laila.common.durable_files import sync_directory
 from laila.errors import LabError
@@ -33,9 +33,9 @@ class PowerLoss(ProcessFault, kind="power-loss"):
     Healing starts them on what their disks have.
     """
 
-    breaks_clients: ClassVar[bool] = True
-    needed: ClassVar[tuple[NodeState, ...]] = ALIVE
-    capability: ClassVar[FaultCapability | None] = FaultCapability.DISK
+    breaks_clients = True
+    needed = ALIVE
+    capability = FaultCapability.DISK
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)

@@ -92,8 +92,8 @@ class ProcessFault(NodeFault):
 class Kill(ProcessFault, kind="kill"):
     """Nodes die of SIGKILL and are started again later."""
 
-    breaks_clients: ClassVar[bool] = True
-    needed: ClassVar[tuple[NodeState, ...]] = ALIVE
+    breaks_clients = True
+    needed = ALIVE
 
     def _strike(self, name: str) -> None:
         self.driver.kill(name)
@@ -108,7 +108,7 @@ class Kill(ProcessFault, kind="kill"):
 class Pause(ProcessFault, kind="pause"):
     """Nodes are paused, and resumed later."""
 
-    silences: ClassVar[bool] = True
+    silences = True
 
     def _strike(self, name: str) -> None:
         self.driver.pause(name)
@@ -140,11 +140,9 @@ class Pause(ProcessFault, kind="pause"):
 class Restart(ProcessFault, kind="restart"):
     """Nodes are asked to end, and are started again at once."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "grace": Option(30.0, "how long a node may take to end", "s", 0.1, 600),
-    }
-    breaks_clients: ClassVar[bool] = True
-    needed: ClassVar[tuple[NodeState, ...]] = ALIVE
+    grace = Option(30.0, "how long a node may take to end", "s", 0.1, 600)
+    breaks_clients = True
+    needed = ALIVE
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -156,7 +154,7 @@ class Restart(ProcessFault, kind="restart"):
         start_fallen(self.driver, self.nodes)
 
     def _strike(self, name: str) -> None:
-        self._codes[name] = self.driver.stop(name, self.option("grace"))
+        self._codes[name] = self.driver.stop(name, self.grace)
 
     def _proof(self, name: str) -> str:
         """Check that the node ended by itself, and that another process runs in its place."""
@@ -164,7 +162,7 @@ class Restart(ProcessFault, kind="restart"):
             raise FaultHadNoEffect(f"{self.spec}: {name} was not restarted")
         if (code := self._codes[name]) in KILLED:
             raise FaultHadNoEffect(
-                f"{self.spec}: {name} did not end within {self.option('grace'):g} s and was killed; give it more "
+                f"{self.spec}: {name} did not end within {self.grace:g} s and was killed; give it more "
                 f"time with restart:grace=SECONDS, or use kill"
             )
         was, now = self._were[name], incarnation(self.driver, name)
@@ -192,7 +190,7 @@ class PodFault(ProcessFault):
     pods, these faults cannot be injected.
     """
 
-    breaks_clients: ClassVar[bool] = True
+    breaks_clients = True
 
     @classmethod
     def hindrance(cls, driver: Driver) -> str:
@@ -240,13 +238,13 @@ class Rollout(_Replacing, kind="rollout"):
     The StatefulSet gets a new revision, as by `kubectl rollout restart`.
     """
 
-    act: ClassVar[str] = "roll"
+    act = "roll"
 
 
 class Evict(_Replacing, kind="evict"):
     """Pods are evicted, as the disruption budget allows it."""
 
-    act: ClassVar[str] = "evict"
+    act = "evict"
 
 
 class DeletePod(_Replacing, kind="delete-pod"):
@@ -255,7 +253,7 @@ class DeletePod(_Replacing, kind="delete-pod"):
     The disruption budget is not checked.
     """
 
-    act: ClassVar[str] = "delete"
+    act = "delete"
 
 
 class Drain(PodFault, kind="drain"):
