@@ -22,6 +22,7 @@ from __future__ import annotations
 import abc
 import random
 import re
+import secrets
 import threading
 import time
 from collections import defaultdict
@@ -259,6 +260,8 @@ class Fault(abc.ABC):
     """Client programs beside its nodes do nothing while the fault lasts."""
     capability: ClassVar[FaultCapability | None] = None
     """The capability that the driver needs."""
+    nodes: tuple[str, ...]
+    """The nodes that the fault affects. Subclasses set it when they are created."""
 
     def __init_subclass__(cls, kind: str = "") -> None:
         own = {name: one for name, one in vars(cls).items() if isinstance(one, Option)}
@@ -270,7 +273,10 @@ class Fault(abc.ABC):
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         """Choose the nodes. Raises BadConfig for invalid nodes, groups or options."""
         self.context = context
+        self.driver = context.driver
         self.spec = spec
+        self.id = secrets.token_hex(4)
+        """The name of its rules, mounts and copies of files."""
         self.facts: dict[str, Any] = {}
         """The facts for `undo`, as they are in the journal."""
         if unknown := sorted(set(spec.options) - set(self.options)):
@@ -278,10 +284,6 @@ class Fault(abc.ABC):
             raise BadConfig(f"{self.kind} has no option {', '.join(unknown)}; it has {known}")
         for name in spec.options:
             getattr(self, name)  # a value that is out of bounds raises now, not in the middle of a run
-
-    @property
-    def driver(self) -> Driver:
-        return self.context.driver
 
     @classmethod
     def hindrance(cls, driver: Driver) -> str:
@@ -292,11 +294,6 @@ class Fault(abc.ABC):
     def hindrance_of(cls, driver: Driver, spec: FaultSpec) -> str:
         """Like `hindrance`, for one spec, whose options may make a difference."""
         return cls.hindrance(driver)
-
-    @property
-    @abc.abstractmethod
-    def nodes(self) -> tuple[str, ...]:
-        """The nodes that the fault affects."""
 
     @abc.abstractmethod
     def inject(self) -> None:
@@ -375,13 +372,9 @@ class NodeFault(Fault):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self._nodes = chosen(context, spec)
+        self.nodes = chosen(context, spec)
         self._before: dict[str, Any] = {}
         """The result of `_look` at each node."""
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        return self._nodes
 
     def inject(self) -> None:
         """Look at all nodes, then affect one after another, without a pause."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import abc
 import hashlib
-import secrets
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -127,7 +126,6 @@ class Damage(NodeFault):
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._hurt: list[FileEdit] = []
-        self._id = secrets.token_hex(4)
         if self.files.startswith("/") or ".." in self.files.split("/"):
             raise BadConfig(f"{spec}: files={self.files} is not below the state directory of a node")
 
@@ -140,7 +138,7 @@ class Damage(NodeFault):
         return f"the nodes of {topology.name} serve no replicas; say which files: {cls.kind}:files=PATTERN"
 
     def _facts(self) -> dict[str, Any]:
-        return {"fault": self._id, "hurt": []}
+        return {"fault": self.id, "hurt": []}
 
     def _strike(self, name: str) -> None:
         """Choose files, copy them, create damaged versions, and put these in their place."""
@@ -149,7 +147,7 @@ class Damage(NodeFault):
             raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be damaged")
         chosen = self.context.chance.sample(there, min(len(there), self.count))
         for number, path in enumerate(chosen):
-            self._hurt_one(name, path, f"{KEPT}/{self._id}/{number}")
+            self._hurt_one(name, path, f"{KEPT}/{self.id}/{number}")
 
     def _hurt_one(self, name: str, path: str, kept: str, older: str = "") -> None:
         """Damage one file; try again if it is replaced meanwhile. Raises FaultHadNoEffect if it does not change."""
@@ -184,12 +182,12 @@ class Damage(NodeFault):
     def _proof_of_healing(self, name: str) -> str:
         """Check that no file has the bad bytes, of this fault or, when it was not injected here, of any."""
         mine = self._of(name)
-        bad = _ask(self.driver, name, _STILL, f"{KEPT}/{self._id if self._hurt else ''}")
+        bad = _ask(self.driver, name, _STILL, f"{KEPT}/{self.id if self._hurt else ''}")
         now = digests(self.driver, name, [hurt.path for hurt in mine]) if mine else []
         bad += [hurt.path for hurt, digest in zip(mine, now, strict=True) if digest == hurt.bad]
         if bad:
             raise NotHealed(f"{self.spec}: {', '.join(sorted(set(bad)))} of {name}: still damaged")
-        _forget(self.driver, name, self._id)  # not possible in `heal` while a node is down
+        _forget(self.driver, name, self.id)  # not possible in `heal` while a node is down
         said = []
         for hurt, digest in zip(mine, now, strict=True):
             by_system = "was removed by the system" if digest == GONE else "was replaced by the system"
@@ -233,7 +231,7 @@ class Rollback(Damage, kind="rollback"):
     def _strike(self, name: str) -> None:
         """Copy files, wait, and put back old versions of files that have changed since."""
         watched = sorted(_ask(self.driver, name, _NEWEST, self.files, str(_WATCHED)))
-        old = f"{KEPT}/{self._id}/old"
+        old = f"{KEPT}/{self.id}/old"
         began = time.monotonic()
         were = _ask(self.driver, name, _COPIES, old, *watched) if watched else []
         time.sleep(self.after)
@@ -249,7 +247,7 @@ class Rollback(Damage, kind="rollback"):
         self.until(enough, FaultHadNoEffect, what)
         for number in self.context.chance.sample(changed, self.count):
             self._age = time.monotonic() - began
-            self._hurt_one(name, watched[number], f"{KEPT}/{self._id}/{number}", f"{old}/{number}")
+            self._hurt_one(name, watched[number], f"{KEPT}/{self.id}/{number}", f"{old}/{number}")
 
     def _spoil(self, name: str, kept: str, size: int, older: str) -> tuple[list[str], str]:
         return _ask(self.driver, name, _AGE, kept, older), f"put back as it was {self._age:.1f} s before"

@@ -89,13 +89,13 @@ class DiskFull(_WriteFault, kind="disk-full"):
         super().__init__(context, spec)
         driver = context.driver
         self.volume = self.volume or ("" if _of_disks(driver) else _some_volume(driver))
-        self._fillers = self._nodes
+        self._fillers = self.nodes
         if self.volume:
             mounting = tuple(name for name in context.names if _mounts(driver, name, self.volume))
-            named = [name for name in self._nodes if name in mounting]
+            named = [name for name in self.nodes if name in mounting]
             if not mounting or (spec.groups and not named):
-                driver.volume(self._nodes[0], self.volume)  # raises, and lists the volumes of the node
-            self._fillers, self._nodes = (*named, *mounting)[:1], mounting
+                driver.volume(self.nodes[0], self.volume)  # raises, and lists the volumes of the node
+            self._fillers, self.nodes = (*named, *mounting)[:1], mounting
         self._size = _of_volume(driver, self._fillers[0], self.volume) if self.volume else _of_disks(driver)
         if not disks.awaited(driver.run, driver.topology):  # unknown until the run has made its disks
             self._need_own()
@@ -123,7 +123,7 @@ class DiskFull(_WriteFault, kind="disk-full"):
                     "gave it; it is left alone"
                 )
             self._ballast[name] = f"{place}/.lab-ballast-{secrets.token_hex(4)}"
-        self.remember(ballast=self._ballast, volume=self.volume, nodes=list(self._nodes))
+        self.remember(ballast=self._ballast, volume=self.volume, nodes=list(self.nodes))
         for name in self._fillers:
             self._fill(name)
 
@@ -228,9 +228,8 @@ class _MountFault(_WriteFault):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self._id = secrets.token_hex(6)
         volume = self.volume
-        for name in self._nodes if volume else ():
+        for name in self.nodes if volume else ():
             others = [one for one in self.driver.topology.names if one != name]
             shared = [one for one in others if _mounts(self.driver, one, volume)]
             if self.driver.volume(name, volume).read_only_of:
@@ -244,7 +243,7 @@ class _MountFault(_WriteFault):
     def _facts(self) -> dict[str, Any]:
         paths = {name: self._place(name) for name in self.nodes}
         return {
-            "fault": self._id,
+            "fault": self.id,
             "places": {
                 name: {"path": path, "depth": self._depth(name, path)} for name, path in paths.items()
             },
@@ -259,7 +258,7 @@ class _MountFault(_WriteFault):
     def _strike(self, name: str) -> None:
         path = self._place(name)
         if not _here(self.driver):
-            self.context.agent(name).must(self.act, fault=self._id, path=path)
+            self.context.agent(name).must(self.act, fault=self.id, path=path)
         elif why := _MOUNTS[self.act](Path(path)):
             raise LabError(f"{self.spec}: nothing can be mounted over {path}: {why}")
 
@@ -281,7 +280,7 @@ class _MountFault(_WriteFault):
         """Remove the mounts."""
         for name in self.facts.get("places", ()):
             if not _here(self.driver) and self.driver.reached(name):
-                self.context.agent(name).must("clear", fault=self._id)
+                self.context.agent(name).must("clear", fault=self.id)
         super().heal()
 
     @classmethod

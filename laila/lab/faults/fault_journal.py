@@ -72,7 +72,7 @@ def place(run: Run) -> Path:
 
 def inject(fault: Fault, until: float = 0.0) -> JournalEntry:
     """Write an entry, inject the fault, and store the facts that undo it. A failed injection is undone."""
-    path = place(fault.context.driver.run) / f"{secrets.token_hex(4)}.json"
+    path = place(fault.driver.run) / f"{secrets.token_hex(4)}.json"
     by = str(ProcessId.of(os.getpid()))
     entry = JournalEntry(path, fault.kind, str(fault.spec), fault.nodes, until, by=by)
 
@@ -94,7 +94,7 @@ def _take_back(fault: Fault, entry: JournalEntry) -> None:
     """Undo a failed injection, from the stored facts and by the fault itself. If that fails, the entry stays."""
     with suppress(LailaError, OSError):
         try:
-            fault.undo(fault.context.driver, entry.facts)
+            fault.undo(fault.driver, entry.facts)
         finally:
             fault.heal()
         entry.path.unlink(missing_ok=True)

@@ -81,16 +81,13 @@ class KillClient(Fault, kind="kill-client"):
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._allowed = chosen(context, spec) if spec.groups else context.names
+        self.nodes = self._allowed
+        """The nodes beside which clients may be killed; after the first kill, those where it happened."""
         self._victims: list[Victim] = []
         self._signals: dict[str, _Signals] = {}
         self._looked = 0
         self._recorded: Victim | None = None
         self._recorded_at = 0.0
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        """The nodes beside which clients may be killed; after the first kill, those where it happened."""
-        return tuple(dict.fromkeys(victim.node for victim in self._victims)) or self._allowed
 
     def inject(self) -> None:
         """Wait for clients that are in the middle, and kill them. Raises FaultHadNoEffect when one was not caught."""
@@ -108,6 +105,7 @@ class KillClient(Fault, kind="kill-client"):
                     )
                 time.sleep(0.002)
             self._victims.append(victim)
+            self.nodes = tuple(dict.fromkeys(one.node for one in self._victims))
             self._strike(victim)
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:

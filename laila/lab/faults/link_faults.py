@@ -8,7 +8,6 @@ before. Latency, loss and bandwidth affect each direction separately, as over lo
 from __future__ import annotations
 
 import abc
-import secrets
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
@@ -75,8 +74,8 @@ class NetworkFault(Fault):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self.id = secrets.token_hex(4)
         self.sides: LinkSelection = self._choose()
+        self.nodes = self.sides.nodes
         self._before: dict[Way, Dial] = {}
 
     @classmethod
@@ -84,10 +83,6 @@ class NetworkFault(Fault):
         if not (why := driver.lever(FaultCapability.PACKETS)):
             return driver.lacks(cls.needs)
         return why if driver.lever(FaultCapability.LINKS) else cls.links_cannot
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        return self.sides.nodes
 
     @cached_property
     def wires(self) -> NetworkControl:

@@ -40,7 +40,7 @@ class PowerLoss(ProcessFault, kind="power-loss"):
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         if not spec.groups:
-            self._nodes = context.names
+            self.nodes = context.names
         self._witnesses: dict[str, _Witness] = {}
 
     def inject(self) -> None:

@@ -262,9 +262,7 @@ class Drain(PodFault, kind="drain"):
     Only pods of this run are evicted; other pods stay.
     """
 
-    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(context, spec)
-        self._closed: tuple[str, ...] = ()
+    _closed: tuple[str, ...] = ()
 
     @classmethod
     def hindrance(cls, driver: Driver) -> str:
@@ -277,7 +275,7 @@ class Drain(PodFault, kind="drain"):
         placement = self.driver.placement
         self._closed = tuple(dict.fromkeys(self._look(name).machine for name in self.nodes))
         there = {name: placement.pod(name) for name in self.context.names}
-        self._nodes = tuple(
+        self.nodes = tuple(
             name
             for name, pod in there.items()
             if pod is not None
@@ -292,7 +290,7 @@ class Drain(PodFault, kind="drain"):
             self.context.left(name)
             placement.evict(name)
             if not self._found_a_machine(name):  # the disruption budget allows no other eviction now
-                self._nodes = self.nodes[:number]
+                self.nodes = self.nodes[:number]
                 break
 
     def _found_a_machine(self, name: str) -> bool:
