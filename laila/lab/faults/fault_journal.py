@@ -12,7 +12,6 @@ import json
 import os
 import secrets
 import time
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -74,13 +73,8 @@ def inject(fault: Fault, until: float = 0.0) -> JournalEntry:
     """Write an entry, inject the fault, and store the facts that undo it. A failed injection is undone."""
     path = place(fault.driver.run) / f"{secrets.token_hex(4)}.json"
     by = str(ProcessId.of(os.getpid()))
-    entry = JournalEntry(path, fault.kind, str(fault.spec), fault.nodes, until, by=by)
-
-    def keep(facts: Mapping[str, Any]) -> None:
-        entry.facts |= facts
-        entry.save()
-
-    fault._keep = keep
+    entry = JournalEntry(path, fault.kind, str(fault.spec), fault.nodes, until, fault.facts, by)
+    fault._keep = lambda facts: entry.save()
     entry.save()
     try:
         fault.inject()
