@@ -110,11 +110,7 @@ class NetworkFault(Fault):
             raise LabError(f"{self.spec}: no connection between these nodes worked before the fault ({how})")
         for way in self._some(self.sides.links, _STANDING) if self.standing else ():
             self.wires.talk(way, PATIENT)
-        try:
-            self.wires.impose(self.sides.struck, self._effect())
-        except BaseException:
-            self.wires.lift()
-            raise
+        self.wires.impose(self.sides.struck, self._effect())
 
     def heal(self) -> None:
         self.wires.end()
