@@ -370,7 +370,7 @@ class Lab:
             name = self.name or f"{self.topology.name}-{self.driver.run.run_id}"
             folder = Folder.make(str(self.out), name)
             context = self._check_context(self._history)
-            context.facts["bites"] = [turn.record.to_dict(began) for turn in turns]
+            context.facts["bites"] = [turn.to_dict(began) for turn in turns]
             self._history.close()
             shutil.copyfile(self.driver.run.path / HISTORY, folder.history)
             self._write(folder, context, [step], time.time() - (now - began))

@@ -208,7 +208,7 @@ def at_once(keys: Iterable[K], task: Callable[[K], T]) -> dict[K, T]:
     return {key: future.result() for key, future in futures.items()}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FaultRecord:
     """One fault that was injected. Times are by the controller's monotonic clock; proofs say what was measured."""
 
@@ -216,12 +216,12 @@ class FaultRecord:
     kind: str
     nodes: tuple[str, ...]
     """The nodes that the report shades."""
-    injecting: float
-    injected: float
-    healing: float
-    healed: float
-    proof: str
-    proof_of_healing: str
+    injecting: float = 0.0
+    injected: float = 0.0
+    healing: float = 0.0
+    healed: float = 0.0
+    proof: str = ""
+    proof_of_healing: str = ""
 
     def to_dict(self, began: float) -> dict[str, Any]:
         """Convert to JSON for the report; times are seconds since the run began."""

@@ -11,25 +11,12 @@ from laila.errors import LabError, LailaError
 from laila.lab.faults import Fault, FaultContext, FaultRecord, FaultSpec, fault_journal, make
 
 
-@dataclass(slots=True)
-class ScheduledFault:
-    """One fault of a turn, with its times and proofs."""
+@dataclass(slots=True, kw_only=True)
+class ScheduledFault(FaultRecord):
+    """The record of one fault of a turn, with the fault itself and its entry in the journal."""
 
     fault: Fault
     entry: fault_journal.JournalEntry | None = None
-    injecting: float = 0.0
-    injected: float = 0.0
-    healing: float = 0.0
-    healed: float = 0.0
-    proof: str = ""
-    proof_of_healing: str = ""
-
-    @property
-    def record(self) -> FaultRecord:
-        times = (self.injecting, self.injected, self.healing, self.healed)
-        return FaultRecord(
-            str(self.fault.spec), self.fault.kind, self.fault.nodes, *times, self.proof, self.proof_of_healing
-        )
 
 
 @contextmanager
@@ -44,12 +31,14 @@ def broken(
     turns: list[ScheduledFault] = []
     try:
         for spec in specs:
-            turns.append(turn := ScheduledFault(make(context, spec)))
-            context.tell(f"{turn.fault.spec} strikes {', '.join(turn.fault.nodes)}")
+            fault = make(context, spec)
+            turns.append(turn := ScheduledFault(str(spec), fault.kind, fault.nodes, fault=fault))
+            context.tell(f"{spec} strikes {', '.join(fault.nodes)}")
             turn.injecting = time.monotonic()
             try:
-                turn.entry = fault_journal.inject(turn.fault)
+                turn.entry = fault_journal.inject(fault)
             finally:  # some faults choose their nodes only then
+                turn.nodes = fault.nodes
                 struck(turn)
             turn.injected = time.monotonic()
         for turn in turns:

@@ -20,7 +20,7 @@ from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
-from laila.lab.faults import Fault, FaultContext, FaultRecord, FaultSpec, NotServed, Schedule, Unrecovered
+from laila.lab.faults import FaultContext, FaultRecord, FaultSpec, NotServed, Schedule, Unrecovered
 from laila.lab.history import History
 from laila.lab.trials.client import Client, ClientProcess, Trouble
 from laila.lab.trials.exits import ExitWatch
@@ -204,9 +204,7 @@ class Trial:
         Raises FaultHadNoEffect, NotHealed, the errors of `_enough` and `settled`, and LabError when something could not
         be undone.
         """
-        with broken(
-            self.context, specs, lambda turn: self._event("fault", turn.fault, turn.injecting)
-        ) as turns:
+        with broken(self.context, specs, lambda turn: self._event("fault", turn, turn.injecting)) as turns:
             faults, since = [turn.fault for turn in turns], max(turn.injected for turn in turns)
             kinds = "+".join(fault.kind for fault in faults)
             idle = {node for one in faults if one.breaks_clients or one.silences for node in one.nodes}
@@ -216,13 +214,13 @@ class Trial:
         self.settled()
         for turn in turns:
             turn.healed = time.monotonic()
-            self._event("heal", turn.fault, turn.healed)
-            self.records.append(turn.record)
+            self._event("heal", turn, turn.healed)
+            self.records.append(turn)
         self._enough(f"after {kinds}", turns[-1].healed)
 
-    def _event(self, what: str, fault: Fault, at: float) -> None:
+    def _event(self, what: str, fault: FaultRecord, at: float) -> None:
         for node in fault.nodes:
-            text = f"{fault.spec}" if what == "fault" else f"{fault.spec} is over"
+            text = fault.spec if what == "fault" else f"{fault.spec} is over"
             self.history.event(what, text, node=node, at=at)
 
     def _enough(self, phase: str, since: float, broken: bool = False) -> None:
