@@ -272,12 +272,8 @@ class ProxyControl:
         except OSError:
             return "not connected"
         try:
-            for sender, taker in ((pipe.near, pipe.far), (pipe.far, pipe.near)):
-                sender.settimeout(patience)
-                taker.settimeout(patience)
-                sender.sendall(b"x")
-                if not taker.recv(1):
-                    raise ConnectionResetError
+            for sender in way:
+                pipe.carry(sender, time.monotonic() + patience)
         except TimeoutError:
             return "timed out"
         except OSError:

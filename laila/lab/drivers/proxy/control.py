@@ -42,15 +42,27 @@ Pair = tuple[str, str]
 
 @dataclass(slots=True)
 class Pipe:
-    """Both ends of one connection through the port at which `source` dials `target`."""
+    """Both ends of one connection through the port at which `source` dials another node."""
 
     source: str
-    target: str
     near: socket.socket
     far: socket.socket
 
-    def end(self, node: str) -> socket.socket:
-        return self.near if node == self.source else self.far
+    def carry(self, sender: str, deadline: float, nbytes: int = 0) -> None:
+        """Send `nbytes` bytes and a random token at the end of the node `sender`, and wait for the token at the other,
+        where bytes of an earlier try may arrive first. Raises OSError; TimeoutError at the deadline.
+        """
+        near, far = (self.near, self.far) if sender == self.source else (self.far, self.near)
+        token, seen = secrets.token_bytes(16), b""
+        rest = memoryview(bytes(nbytes) + token)
+        while token not in seen:
+            ready = _wait([far], [near] if rest else [], deadline)
+            if near in ready:
+                rest = rest[near.send(rest) :]
+            if far in ready:
+                if not (came := far.recv(1 << 18)):
+                    raise ConnectionResetError("the connection has ended")
+                seen = seen[-len(token) :] + came
 
     def close(self) -> None:
         self.near.close()
@@ -110,8 +122,8 @@ class ProxyControlClient:
         try:
             with contextlib.closing(self._dial(src, dst, deadline)) as pipe:
                 began = time.monotonic()
-                _carry(pipe.near, pipe.far, bytes(nbytes), deadline)
-                _carry(pipe.far, pipe.near, b"", deadline)
+                pipe.carry(src, deadline, nbytes)
+                pipe.carry(dst, deadline)
                 return {"connected": True, "seconds": time.monotonic() - began, "error": ""}
         except OSError as error:
             return {"connected": False, "seconds": 0.0, "error": _word(error)}
@@ -127,10 +139,9 @@ class ProxyControlClient:
         try:
             pipe = self._standing(src, dst, deadline)
             try:
-                _carry(pipe.end(src), pipe.end(dst), b"", deadline)
+                pipe.carry(src, deadline)
             except ConnectionError:  # it may have been reset before
-                pipe = self._standing(src, dst, deadline, fresh=True)
-                _carry(pipe.end(src), pipe.end(dst), b"", deadline)
+                self._standing(src, dst, deadline, fresh=True).carry(src, deadline)
         except OSError as error:
             return {"arrived": False, "error": _word(error)}
         return {"arrived": True, "error": ""}
@@ -188,7 +199,7 @@ class ProxyControlClient:
         for sock in (near, far):
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        return Pipe(source, target, near, far)
+        return Pipe(source, near, far)
 
     def _standing(self, source: str, target: str, deadline: float, *, fresh: bool = False) -> Pipe:
         """The connection between two nodes on which `flow` measures, made when there is none; `fresh` replaces it."""
@@ -260,22 +271,6 @@ def _connected(place: Path) -> socket.socket:
     except BaseException:
         control.close()
         raise
-
-
-def _carry(near: socket.socket, far: socket.socket, data: bytes, deadline: float) -> None:
-    """Send data and a random token at one end, and wait for the token at the other, where bytes of an earlier try may
-    arrive first. Raises OSError; TimeoutError at the deadline.
-    """
-    token, seen = secrets.token_bytes(16), b""
-    rest = memoryview(data + token)
-    while token not in seen:
-        ready = _wait([far], [near] if rest else [], deadline)
-        if near in ready:
-            rest = rest[near.send(rest) :]
-        if far in ready:
-            if not (came := far.recv(1 << 18)):
-                raise ConnectionResetError("the connection has ended")
-            seen = seen[-len(token) :] + came
 
 
 def _wait(
