@@ -63,19 +63,17 @@ class Client(abc.ABC):
     def close(self) -> None: ...
 
 
+@dataclass(eq=False)
 class ProgramClient(Client):
     """A client program, which several clients may share. An error with `executed: "no"` is a certain failure; any other
     leaves the outcome unknown.
     """
 
-    def __init__(
-        self, client: RemoteClient, pid: int = 0, offers: tuple[str, ...] = (), name: str = ""
-    ) -> None:
-        self.client = client
-        self.pid = pid
-        self.offers = offers
-        self.name = name
-        """`NODE/PART/NUMBER`, for the history."""
+    client: RemoteClient
+    pid: int = 0
+    offers: tuple[str, ...] = ()
+    name: str = ""
+    """`NODE/PART/NUMBER`, for the history."""
 
     def invoke(self, invocation: Invocation, timeout: float) -> Completion:
         words = protocol.request(invocation)
@@ -228,7 +226,6 @@ class ClientProcess:
     began: float
     timeout: float
     over: threading.Event
-    pause: tuple[float, float] = PAUSE
     troubles: list[Trouble] = field(default_factory=list)
     """Times when the client ended or hung, or could not be started though its node ran."""
     lies: list[str] = field(default_factory=list)
@@ -255,7 +252,8 @@ class ClientProcess:
         chance = random.Random(f"{self.seed} {self.workload.name} {self.who.name}")  # noqa: S311  repeatable on purpose
         incarnation = 0
         while not self.over.is_set():
-            who = self._named(incarnation)
+            name = f"{self.who.name}#{incarnation}" if incarnation else self.who.name
+            who = replace(self.who, name=name, incarnation=incarnation)
             if self._have_client():
                 self._play(self.workload.script(who, chance), who, chance)
                 incarnation += 1
@@ -280,10 +278,6 @@ class ClientProcess:
             self._invoker = None
 
     # -- inside
-
-    def _named(self, incarnation: int) -> Who:
-        name = f"{self.who.name}#{incarnation}" if incarnation else self.who.name
-        return replace(self.who, name=name, incarnation=incarnation)
 
     def _have_client(self) -> bool:
         if self._invoker is not None and self._invoker.gone:
@@ -311,7 +305,7 @@ class ClientProcess:
                 if op.outcome == UNKNOWN:
                     return False
                 if chance is not None:
-                    time.sleep(chance.uniform(*self.pause))
+                    time.sleep(chance.uniform(*PAUSE))
                 elif not op.ok:
                     if time.monotonic() > deadline:
                         return False
@@ -344,7 +338,8 @@ class ClientProcess:
         elif told.died:
             self._trouble(told.started, f"{told.died} (asked for {invocation.op})")
         op = self._op(invocation, who, told)
-        self._note_hold(op)
+        if op.op == "acquire" and op.ok and op.value is None:
+            self.holding = op.key
         if op.outcome != UNKNOWN:
             self._worked = min(self._worked, told.ended)
         if op.ok:
@@ -363,7 +358,3 @@ class ClientProcess:
         result = told.result if told.outcome == OK else None
         what = (who.name, who.node, invocation.op, invocation.key, invocation.value, result)
         return Op(*what, round(told.started - self.began, 6), end, told.outcome, told.error)
-
-    def _note_hold(self, op: Op) -> None:
-        if op.op == "acquire" and op.ok and op.value is None:
-            self.holding = op.key
