@@ -33,7 +33,6 @@ class Contenders:
 
     def __init__(self, driver: Driver) -> None:
         self.holders: dict[str, tuple[str, int]] = {}
-        self.doomed: list[str] = []
         self._over = threading.Event()
         self._clients = {
             f"client of {node}": driver.client(node, argv=locks_on(driver.volume_path(node, "shared")))
@@ -94,7 +93,6 @@ class KillsOfHolders(FaultConformance):
             driver.topology.names,
             random.Random(SEED),  # noqa: S311  a seed that is told
             holders=lambda: dict(contenders.holders),
-            doomed=contenders.doomed.append,
         )
 
     def test_a_holder_dies_and_the_next_one_gets_the_lock(
@@ -105,10 +103,10 @@ class KillsOfHolders(FaultConformance):
             fault.prove()
         entry = fault_journal.inject(fault)
         proof = fault.prove()
-        (victim,) = contenders.doomed
+        until(lambda: bool(contenders.gone()), "the program to be gone")
+        (victim,) = contenders.gone()
         assert f"{victim} (pid {contenders.pids[victim]} beside" in proof
         assert fault.nodes == (victim.removeprefix("client of "),)
-        until(lambda: contenders.gone() == [victim], "the program to be gone")
         assert f"{({*contenders.pids} - {victim}).pop()} held a lock " in proof
         fault_journal.heal(fault, entry)
         assert fault_journal.open_entries(driver.run) == []

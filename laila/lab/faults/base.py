@@ -152,8 +152,6 @@ class FaultContext:
     """
     writers: Callable[[], Mapping[str, tuple[str, int]]] = lambda: {}
     """Client programs that were asked to change something and have not answered yet."""
-    doomed: Callable[[str], None] = lambda client: None
-    """Called with the name of a client program before it is killed."""
     within: float = 30.0
     """Maximum seconds for a proof."""
     until: float = 0.0

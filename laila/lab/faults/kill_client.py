@@ -147,7 +147,6 @@ class KillClient(Fault, kind="kill-client"):
         return process is not None and process.state in _STANDS
 
     def _strike(self, victim: Victim) -> None:
-        self.context.doomed(victim.name)
         send, pid = self._beside(victim.node).send, victim.process.pid
         send(_KILL, pid)
         self.until(lambda: send(_LOOK, pid) != victim.process, FaultHadNoEffect, f"{victim.name} to be gone")
@@ -241,7 +240,6 @@ class KillHolder(KillClient, kind="kill-holder"):
         self._signals.pop(node).close()
         self.remember(nodes=[*self.facts.get("nodes", ()), node])
         self.context.dying(node)
-        self.context.doomed(victim.name)
         self.driver.kill(node)
         self.context.left(node)
 

@@ -121,9 +121,8 @@ class ObjectClient(Client):
     It works in a thread of its own, so that a call that never returns does not block the trial.
     """
 
-    def __init__(self, client: Any, offers: tuple[str, ...] = ()) -> None:
+    def __init__(self, client: Any) -> None:
         self._client = client
-        self.offers = offers
         self._asked: queue.SimpleQueue[Invocation | None] = queue.SimpleQueue()
         self._told: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._hangs = False
