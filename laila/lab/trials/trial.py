@@ -6,12 +6,13 @@ invalid answers. Operations are stored when they end, so that an interrupted tri
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -87,7 +88,7 @@ class Trial:
 
     def run(self) -> None:
         """Run the trial and judge all its operations. Then raises the reason if the trial shows nothing."""
-        self._players = [self._player(*place) for place in self._places()]
+        self._players = list(self._clients())
         for workload in self.plan.workloads:
             self.history.workload(workload.name, workload.settings())
         try:
@@ -110,7 +111,7 @@ class Trial:
             self._judge()
         if self._stuck:
             raise self._stuck
-        self._believe()
+        self._check_clients()
 
     def facts(self) -> dict[str, Any]:
         """The faults and the judgements, for the report."""
@@ -132,15 +133,12 @@ class Trial:
 
     # -- clients
 
-    def _places(self) -> list[tuple[Workload, str, int]]:
+    def _clients(self) -> Iterator[ClientProcess]:
         nodes, plan = self.context.names, self.plan
-        return [(work, node, n) for work in plan.workloads for node in nodes for n in range(plan.clients)]
-
-    def _player(self, workload: Workload, node: str, number: int) -> ClientProcess:
-        nodes, plan = self.context.names, self.plan
-        who = Who(f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes)
         common = (self.alive, plan.seed, self.history.began, plan.timeout, self._over)
-        return ClientProcess(workload, who, self.start, self._sink, *common)
+        for workload, node, number in itertools.product(plan.workloads, nodes, range(plan.clients)):
+            who = Who(f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes)
+            yield ClientProcess(workload, who, self.start, self._sink, *common)
 
     def _sink(self, workload: Workload, op: Op) -> None:
         with self._lock:
@@ -172,7 +170,8 @@ class Trial:
         finally:
             pool.shutdown(wait=False)  # what an interrupted run made is removed at once
         if failed and not self._stuck:
-            raise self._refused(failed, within) or LabError(
+            self._raise_if_refused(failed, within)
+            raise LabError(
                 f"{len(failed)} clients could not make their final reads within {within:g} s: "
                 f"{', '.join(sorted(one.who.name for one in failed)[:4])}{self._last_trouble()}"
             )
@@ -232,7 +231,7 @@ class Trial:
         if not broken:
             self._all_served(phase, since)
             self._every_kind_served(since)
-            self._all_run()
+            self._need_running(self.context.names)
         for workload in self.plan.workloads:
             while (count := self._begun(workload.name, since - self.history.began)) < least:
                 if broken and self.exits.exits:  # perhaps no client can work until the fault is healed
@@ -253,7 +252,8 @@ class Trial:
                 refused = bool(self.records) and player.refusal and not player.queues
                 patience = min(self.plan.patience, _REFUSALS if refused else math.inf)
                 if time.monotonic() > began + patience or self.exits.down(player.who.node):
-                    raise self._refused([player], patience) or NotServed(
+                    self._raise_if_refused([player], patience)
+                    raise NotServed(
                         f"{phase}: {player.who.name} completed no operation in {patience:g} s with nothing broken"
                         f"{self._last_trouble()}"
                     )
@@ -288,11 +288,6 @@ class Trial:
                 found.append(bad)
         return found
 
-    def _all_run(self) -> None:
-        """Raises Unrecovered when a node exited by itself and is still down, even if clients work without it."""
-        if exits := {text for node in self.context.names if (text := self.exits.down(node))}:
-            raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
-
     def _begun(self, name: str, since: float) -> int:
         """The number of operations of a workload that were begun since then."""
         with self._lock:
@@ -303,16 +298,20 @@ class Trial:
                 count += op.start >= since
             return count
 
-    def _refused(self, players: Sequence[ClientProcess], seconds: float) -> Unrecovered | None:
-        """The error when the system does not serve these clients; None when the clients themselves do not work."""
-        if exits := {text for one in players if (text := self.exits.down(one.who.node))}:
-            return Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
+    def _need_running(self, nodes: Sequence[str]) -> None:
+        """Raises Unrecovered when a node exited by itself and is still down, even if clients work without it."""
+        if exits := {text for node in nodes if (text := self.exits.down(node))}:
+            raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
+
+    def _raise_if_refused(self, players: Sequence[ClientProcess], seconds: float) -> None:
+        """Raises Unrecovered when the system does not serve these clients, unless only they themselves do not work."""
+        self._need_running([one.who.node for one in players])
         refusals = [(one.who.name, one.refusal) for one in players if one.refusal]
         if not refusals:
-            return None
+            return
         name, text = refusals[0]
         since = "after everything was healed" if self.records else "with nothing broken"
-        return Unrecovered(
+        raise Unrecovered(
             f"the system does not {'recover' if self.records else 'work'}: {seconds:g} s {since} {len(refusals)} "
             f"clients are still refused, {name} with {text}"
         )
@@ -330,7 +329,7 @@ class Trial:
                 text = f"{one.check}, {one.name}: {why.kind}: {why.text}"
                 self.history.event("bad", text, node=why.offender.node, at=at)
 
-    def _believe(self) -> None:
+    def _check_clients(self) -> None:
         """Raises LabError when clients gave invalid answers or failed with nothing broken: nothing is shown then."""
         if lies := [lie for player in self._players for lie in player.lies]:
             raise LabError(f"{len(lies)} answers were invalid, first: {lies[0]}")
