@@ -29,7 +29,7 @@ from laila.lab.polling import wait_until
 
 CONTROL, LOG = "control", "log"
 """Files in the proxy's directory."""
-_HOST = "127.0.0.1"
+HOST = "127.0.0.1"
 _ANSWER = 10.0
 _STARTS = 60.0
 """Seconds that the proxy may take until it answers, on a busy machine."""
@@ -117,7 +117,6 @@ class ProxyControlClient:
         the dialing. `error`: `refused`, `reset`, `silent` or empty. While one direction is dropped, no new connection
         is made, because it needs both.
         """
-        self._check([(src, dst)])
         deadline = time.monotonic() + timeout
         try:
             with contextlib.closing(self._dial(src, dst, deadline)) as pipe:
@@ -134,7 +133,6 @@ class ProxyControlClient:
         If this object has made the rule, the bytes use a connection from before the rule, else a new one. The result
         has `arrived`, and `error` as in `probe`.
         """
-        self._check([(src, dst)])
         deadline = time.monotonic() + timeout
         try:
             pipe = self._standing(src, dst, deadline)
@@ -150,7 +148,6 @@ class ProxyControlClient:
         """Make a new connection, which stays until it is closed or reset, and return both of its ends. Raises OSError
         as dialing a node would.
         """
-        self._check([(src, dst)])
         return self._dial(src, dst, time.monotonic() + timeout)
 
     def hello(self) -> dict[str, Any]:
@@ -177,17 +174,18 @@ class ProxyControlClient:
 
     def _dial(self, source: str, target: str, deadline: float) -> Pipe:
         """Make a new connection, and return both of its ends. Raises OSError as dialing a node would."""
+        self._check([(source, target)])
         with socket.socket() as end:
-            end.bind((_HOST, 0))
+            end.bind((HOST, 0))
             end.listen(1)
             near = socket.socket()
             try:
-                near.bind((_HOST, 0))
+                near.bind((HOST, 0))
                 port = near.getsockname()[1]
                 self._ask("measure", port=port, to=end.getsockname()[1])
                 try:
                     near.settimeout(_left(deadline))
-                    near.connect((_HOST, self._doors[target][source]))
+                    near.connect((HOST, self._doors[target][source]))
                     if end not in _wait([end, near], [], deadline):
                         raise ConnectionResetError("ended as soon as it was there")
                     far, _ = end.accept()

@@ -27,10 +27,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.lab.drivers.proxy.control import CONTROL, Pair
+from laila.lab.drivers.proxy.control import CONTROL, HOST, Pair
 from laila.lab.drivers.proxy.relay import Connection, Way
 
-HOST = "127.0.0.1"
 ANYBODY = ""
 """The source name of unknown clients. Such a client can be any node, so every rule about another node applies to it."""
 LOOK = 0.05
@@ -89,11 +88,8 @@ class Place:
         self.listens = False
         self.doors: list[Forwarder] = []
         self._held = (reserve(), reserve())
-
-    @property
-    def ports(self) -> tuple[int, int]:
+        self.ports = port_of(self._held[0]), port_of(self._held[1])
         """The port for its peers, and the port for its status page."""
-        return port_of(self._held[0]), port_of(self._held[1])
 
     def look(self) -> None:
         """Check whether the node listens, and repeat the check until it does."""
@@ -329,7 +325,7 @@ class ProxyProgram:
         """Add a rule, with the fields of `ProxyRule`. It replaces the rule with the same name."""
         made = ProxyRule(rule, frozenset((a, b) for a, b in pairs), None if seconds else client, **effect)
         self.rules[rule] = made
-        touched = self._touched(made)
+        touched = [door for door in self.doors.values() if made.touches(door)]
         made.connections = sum(len(door.connections) for door in touched)
         self._settle()
         if made.reset:
@@ -359,9 +355,6 @@ class ProxyProgram:
             if self.rules.get(rule.name) is rule:
                 del self.rules[rule.name]
         self._settle()
-
-    def _touched(self, rule: ProxyRule) -> list[Forwarder]:
-        return [door for door in self.doors.values() if rule.touches(door)]
 
     def _settle(self) -> None:
         """Apply the current rules to every way and listener."""

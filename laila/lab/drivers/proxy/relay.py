@@ -75,9 +75,8 @@ class End(asyncio.Protocol):
         self.transport = transport
         if self.connection.closed:
             self.close(reset=True)
-        self.connection.loop.call_soon(
-            self.connection.pump
-        )  # first asyncio begins to read, also if that is paused
+        # First asyncio begins to read, also if that is paused.
+        self.connection.loop.call_soon(self.connection.pump)
 
     def data_received(self, data: bytes) -> None:
         self._came(data)
@@ -102,9 +101,8 @@ class End(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self.full = False
-        self.connection.loop.call_soon(
-            self.other.pump
-        )  # asyncio does not expect that this closes the connection
+        # asyncio does not expect that this call closes the connection.
+        self.connection.loop.call_soon(self.other.pump)
 
     # -- forwarding
 
