@@ -22,13 +22,14 @@ from __future__ import annotations
 import abc
 import random
 import re
+import secrets
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
@@ -36,6 +37,7 @@ from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
+V = TypeVar("V", int, float, str)
 _KIND = re.compile(r"[a-z][a-z0-9-]*")
 ALL = "*"
 MOST = "most"
@@ -96,15 +98,36 @@ class Unrecovered(NotServed):
     """The system is the cause: it refuses operations, keeps the lock of a dead client, or a node is down."""
 
 
-@dataclass(frozen=True, slots=True)
-class Option:
-    """One setting of a fault: its default, its unit and what it means. The type is the default's."""
+@dataclass(slots=True)
+class Option(Generic[V]):
+    """One setting of a fault, declared in its class: its default, what it means and its unit. The type is the
+    default's. On a fault, the attribute is the value.
+    """
 
-    default: float | int | str
+    default: V
     text: str
     unit: str = ""
     least: float = 0.0
     most: float = float("inf")
+    name: str = field(init=False)
+
+    def __set_name__(self, owner: type[Fault], name: str) -> None:
+        self.name = name
+
+    def __get__(self, fault: Fault, owner: type[Fault] | None = None) -> V:
+        """The value in the fault's spec, or the default. Raises BadConfig when it is out of bounds."""
+        text = fault.spec.options.get(self.name)
+        if text is None:
+            return self.default
+        try:
+            value = type(self.default)(text)
+        except ValueError:
+            raise BadConfig(
+                f"{fault.kind}: {self.name}={text!r} is no {type(self.default).__name__}"
+            ) from None
+        if not isinstance(value, str) and not self.least <= value <= self.most:
+            raise BadConfig(f"{fault.kind}: {self.name} must be {self.least:g} to {self.most:g}, not {text}")
+        return value
 
 
 @dataclass(slots=True)
@@ -129,8 +152,6 @@ class FaultContext:
     """
     writers: Callable[[], Mapping[str, tuple[str, int]]] = lambda: {}
     """Client programs that were asked to change something and have not answered yet."""
-    doomed: Callable[[str], None] = lambda client: None
-    """Called with the name of a client program before it is killed."""
     within: float = 30.0
     """Maximum seconds for a proof."""
     until: float = 0.0
@@ -185,7 +206,7 @@ def at_once(keys: Iterable[K], task: Callable[[K], T]) -> dict[K, T]:
     return {key: future.result() for key, future in futures.items()}
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class FaultRecord:
     """One fault that was injected. Times are by the controller's monotonic clock; proofs say what was measured."""
 
@@ -193,12 +214,12 @@ class FaultRecord:
     kind: str
     nodes: tuple[str, ...]
     """The nodes that the report shades."""
-    injecting: float
-    injected: float
-    healing: float
-    healed: float
-    proof: str
-    proof_of_healing: str
+    injecting: float = 0.0
+    injected: float = 0.0
+    healing: float = 0.0
+    healed: float = 0.0
+    proof: str = ""
+    proof_of_healing: str = ""
 
     def to_dict(self, began: float) -> dict[str, Any]:
         """Convert to JSON for the report; times are seconds since the run began."""
@@ -229,15 +250,20 @@ class Fault(abc.ABC):
     """
     summary: ClassVar[str]
     """A short description for `laila lab fault list`: the first sentence of the docstring."""
-    options: ClassVar[Mapping[str, Option]] = {}
+    options: ClassVar[Mapping[str, Option[Any]]] = {}
+    """The attributes of the class and its bases that are an `Option`."""
     breaks_clients: ClassVar[bool] = False
     """The fault ends the client programs beside its nodes."""
     silences: ClassVar[bool] = False
     """Client programs beside its nodes do nothing while the fault lasts."""
     capability: ClassVar[FaultCapability | None] = None
     """The capability that the driver needs."""
+    nodes: tuple[str, ...]
+    """The nodes that the fault affects. Subclasses set it when they are created."""
 
     def __init_subclass__(cls, kind: str = "") -> None:
+        own = {name: one for name, one in vars(cls).items() if isinstance(one, Option)}
+        cls.options = {**cls.options, **own}
         if kind:
             text = " ".join((cls.__doc__ or "").partition("\n\n")[0].split())
             cls.kind, cls.summary = kind, text[:1].lower() + text[1:].rstrip(".")
@@ -245,18 +271,17 @@ class Fault(abc.ABC):
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         """Choose the nodes. Raises BadConfig for invalid nodes, groups or options."""
         self.context = context
+        self.driver = context.driver
         self.spec = spec
+        self.id = secrets.token_hex(4)
+        """The name of its rules, mounts and copies of files."""
         self.facts: dict[str, Any] = {}
         """The facts for `undo`, as they are in the journal."""
         if unknown := sorted(set(spec.options) - set(self.options)):
             known = ", ".join(self.options) or "none"
             raise BadConfig(f"{self.kind} has no option {', '.join(unknown)}; it has {known}")
         for name in spec.options:
-            self.option(name)  # a value that is out of bounds raises now, not in the middle of a run
-
-    @property
-    def driver(self) -> Driver:
-        return self.context.driver
+            getattr(self, name)  # a value that is out of bounds raises now, not in the middle of a run
 
     @classmethod
     def hindrance(cls, driver: Driver) -> str:
@@ -267,11 +292,6 @@ class Fault(abc.ABC):
     def hindrance_of(cls, driver: Driver, spec: FaultSpec) -> str:
         """Like `hindrance`, for one spec, whose options may make a difference."""
         return cls.hindrance(driver)
-
-    @property
-    @abc.abstractmethod
-    def nodes(self) -> tuple[str, ...]:
-        """The nodes that the fault affects."""
 
     @abc.abstractmethod
     def inject(self) -> None:
@@ -295,20 +315,6 @@ class Fault(abc.ABC):
         """Heal from the facts in the journal, in another process than the one that injected the fault. Idempotent."""
 
     # -- for all faults
-
-    def option(self, name: str) -> Any:
-        """The value of an option, from the spec or the default. Raises BadConfig when it is out of bounds."""
-        known = self.options[name]
-        if name not in self.spec.options:
-            return known.default
-        text = self.spec.options[name]
-        try:
-            value = type(known.default)(text)
-        except ValueError:
-            raise BadConfig(f"{self.kind}: {name}={text!r} is no {type(known.default).__name__}") from None
-        if not isinstance(value, str) and not known.least <= value <= known.most:
-            raise BadConfig(f"{self.kind}: {name} must be {known.least:g} to {known.most:g}, not {text}")
-        return value
 
     def remember(self, **facts: Any) -> None:
         """Write facts, as plain JSON, to the journal now. `fault_journal` sets the function that does it."""
@@ -364,13 +370,9 @@ class NodeFault(Fault):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self._nodes = chosen(context, spec)
+        self.nodes = chosen(context, spec)
         self._before: dict[str, Any] = {}
         """The result of `_look` at each node."""
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        return self._nodes
 
     def inject(self) -> None:
         """Look at all nodes, then affect one after another, without a pause."""

@@ -74,29 +74,24 @@ class _Signals:
 class KillClient(Fault, kind="kill-client"):
     """Client programs die of SIGKILL in the middle of a change."""
 
-    options: ClassVar[Mapping[str, Option]] = {
-        "times": Option(1, "how many of them, one after another", "", 1, 1000),
-        "workload": Option("", "only clients of this workload"),
-    }
+    times = Option(1, "how many of them, one after another", "", 1, 1000)
+    workload = Option("", "only clients of this workload")
     doing: ClassVar[str] = "was in the middle of a change"
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._allowed = chosen(context, spec) if spec.groups else context.names
+        self.nodes = self._allowed
+        """The nodes beside which clients may be killed; after the first kill, those where it happened."""
         self._victims: list[Victim] = []
         self._signals: dict[str, _Signals] = {}
         self._looked = 0
         self._recorded: Victim | None = None
         self._recorded_at = 0.0
 
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        """The nodes beside which clients may be killed; after the first kill, those where it happened."""
-        return tuple(dict.fromkeys(victim.node for victim in self._victims)) or self._allowed
-
     def inject(self) -> None:
         """Wait for clients that are in the middle, and kill them. Raises FaultHadNoEffect when one was not caught."""
-        for _ in range(self.option("times")):
+        for _ in range(self.times):
             end = time.monotonic() + self.context.within
             struck = {victim.node for victim in self._victims}
             fresh = set(self._allowed) - struck  # one beside each node first, if it is in the middle soon
@@ -110,6 +105,7 @@ class KillClient(Fault, kind="kill-client"):
                     )
                 time.sleep(0.002)
             self._victims.append(victim)
+            self.nodes = tuple(dict.fromkeys(one.node for one in self._victims))
             self._strike(victim)
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:
@@ -117,11 +113,10 @@ class KillClient(Fault, kind="kill-client"):
 
     def _catch(self, nodes: Collection[str]) -> Victim | None:
         """Stop a client beside one of these nodes. Returns it if it is still in the middle then."""
-        workload = self.option("workload")
         targets = {
             name: at
             for name, at in self._targets().items()
-            if at[0] in nodes and (not workload or f"/{workload}/" in name)
+            if at[0] in nodes and (not self.workload or f"/{self.workload}/" in name)
         }
         if self._recorded and time.monotonic() < self._recorded_at + _SAME_CLIENT_FOR:
             targets = {name: at for name, at in targets.items() if name == self._recorded.name}
@@ -152,7 +147,6 @@ class KillClient(Fault, kind="kill-client"):
         return process is not None and process.state in _STANDS
 
     def _strike(self, victim: Victim) -> None:
-        self.context.doomed(victim.name)
         send, pid = self._beside(victim.node).send, victim.process.pid
         send(_KILL, pid)
         self.until(lambda: send(_LOOK, pid) != victim.process, FaultHadNoEffect, f"{victim.name} to be gone")
@@ -206,12 +200,9 @@ class KillHolder(KillClient, kind="kill-holder"):
     After each of them another client must soon hold one.
     """
 
-    options: ClassVar[Mapping[str, Option]] = {
-        **KillClient.options,
-        "within": Option(30.0, "how soon another client must hold a lock", "s", 0.1, 600),
-        "node": Option(0, "1: the whole node of the client dies with it", "", 0, 1),
-    }
-    doing: ClassVar[str] = "held a lock"
+    within = Option(30.0, "how soon another client must hold a lock", "s", 0.1, 600)
+    node = Option(0, "1: the whole node of the client dies with it", "", 0, 1)
+    doing = "held a lock"
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -230,7 +221,7 @@ class KillHolder(KillClient, kind="kill-holder"):
     def _strike(self, victim: Victim) -> None:
         """Kill the client. Raises Unrecovered when no other one gets a lock in time."""
         dead = victim.node, victim.process.pid
-        if self.option("node"):
+        if self.node:
             self._kill_node(victim)
         else:
             super()._strike(victim)
@@ -239,7 +230,7 @@ class KillHolder(KillClient, kind="kill-holder"):
             lambda: next((name for name, at in self.context.holders().items() if at != dead), ""),
             Unrecovered,
             f"another client to hold a lock after {victim.name} was killed with one",
-            self.option("within"),
+            self.within,
         )
         took = time.monotonic() - began
         self._heirs.append(f"{heir} held a lock {took:.2f} s after {victim.name} was killed with one")
@@ -249,7 +240,6 @@ class KillHolder(KillClient, kind="kill-holder"):
         self._signals.pop(node).close()
         self.remember(nodes=[*self.facts.get("nodes", ()), node])
         self.context.dying(node)
-        self.context.doomed(victim.name)
         self.driver.kill(node)
         self.context.left(node)
 
