@@ -8,11 +8,10 @@ from collections.abc import Callable
 from laila.errors import DeadlineExceeded
 
 
-def wait_until(done: Callable[[], bool], timeout: float, waiting_for: str, *, every: float = 0.05) -> float:
-    """Call `done` until it is true; returns the seconds that it took. DeadlineExceeded says what it waited for."""
+def wait_until(done: Callable[[], bool], timeout: float, waiting_for: str, *, every: float = 0.05) -> None:
+    """Call `done` until it is true. Raises DeadlineExceeded, which says what it waited for."""
     started = time.monotonic()
     while not done():
         if time.monotonic() - started > timeout:
             raise DeadlineExceeded(f"waited {timeout:g} s for {waiting_for}")
         time.sleep(every)
-    return time.monotonic() - started

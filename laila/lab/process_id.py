@@ -6,11 +6,8 @@ other systems it comes from `ps`.
 
 from __future__ import annotations
 
-import os
-import signal
 import socket
 import subprocess
-import time
 from dataclasses import dataclass
 
 from laila.lab import supervisor
@@ -47,21 +44,6 @@ class ProcessId:
     @property
     def alive(self) -> bool:
         return bool(self.started) and self.host == _host() and _start_time(self.pid) == self.started
-
-    def end(self, timeout: float = 5.0) -> bool:
-        """Kill the process with SIGKILL and wait for its end. True when it has ended."""
-        deadline = time.monotonic() + timeout
-        while self.alive:
-            try:
-                os.kill(self.pid, signal.SIGKILL)
-            except ProcessLookupError:
-                return True
-            except PermissionError:
-                return False
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.02)
-        return True
 
 
 def _start_time(pid: int) -> str:

@@ -80,9 +80,6 @@ class Run:
         """Whether its controller has ended and the run is not meant to stay."""
         return self.state == "working" and self.controller.here and not self.controller.alive
 
-    def with_facts(self, **facts: Any) -> Run:
-        return dataclasses.replace(self, facts={**self.facts, **facts})
-
     def save(self) -> None:
         """Write the record atomically: a reader sees the old text or the new one."""
         self.path.mkdir(mode=0o700, exist_ok=True)

@@ -184,7 +184,8 @@ class DriverConformance:
 
     def test_logs_are_of_all_starts(self, driver: Driver, node: str) -> None:
         before = driver.logs(node).count(b'"ready"')
-        driver.restart(node)
+        driver.stop(node)
+        driver.start(node)
         self.healthy(driver, node)
         until(lambda: driver.logs(node).count(b'"ready"') == before + 1, "another ready in its log")
 

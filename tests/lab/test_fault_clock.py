@@ -47,7 +47,8 @@ class ClockFaults(FaultConformance):
         fault = self.fault(driver, "clock:seconds=86400@node1")
         entry = fault_journal.inject(fault)
         before = len(driver.logs("node1"))
-        driver.restart("node1")
+        driver.stop("node1")
+        driver.start("node1")
         until(lambda: b'"event": "ready"' in driver.logs("node1")[before:], "node1 to say that it is ready")
         lines = [json.loads(line) for line in driver.logs("node1")[before:].splitlines()]
         (ready,) = [line["time"] for line in lines if line["event"] == "ready"]

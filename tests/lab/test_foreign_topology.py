@@ -154,7 +154,8 @@ def test_what_was_acknowledged_outlives_a_kill(driver: Driver, client: RemoteCli
 def test_a_restart_keeps_it_too(driver: Driver) -> None:
     client = RemoteClient(driver.open_client(REDIS), REDIS)
     assert ask(client, "write", "again", 8).ok
-    driver.restart(REDIS)
+    driver.stop(REDIS)
+    driver.start(REDIS)
     driver.wait_ready(REDIS)
     client.close()
     client = RemoteClient(driver.open_client(REDIS), REDIS)

@@ -24,7 +24,7 @@ def made(**changes: object) -> Run:
 
 
 def test_a_run_is_found_again_with_its_facts() -> None:
-    run = made().with_facts(ports={"node1": [1, 2]})
+    run = made(facts={"ports": {"node1": [1, 2]}})
     run.save()
     assert run_registry.load(run.run_id) == run
     assert run_registry.runs() == [run]
@@ -111,7 +111,7 @@ def test_processes_of_a_run_are_found_by_their_environment() -> None:
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, env=environment) as process:
         assert supervisor.marked((supervisor.RUN, "run-x")) == [process.pid]
         assert supervisor.marked((supervisor.RUN, "run")) == []
-        assert ProcessId.of(process.pid).end()
+        assert supervisor.end(lambda: supervisor.marked((supervisor.RUN, "run-x"))) == []
 
 
 def test_a_home_that_cannot_be_made_is_said_with_its_remedy(

@@ -6,6 +6,7 @@ What faults do to these links is shown by `test_fault_network`.
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -239,7 +240,9 @@ def test_nodes_whose_links_are_gone_are_an_error_and_not_a_partition(home: Path)
     with drivers.make(run, shape()) as driver:
         driver.prepare()
         driver.start("node1")
-        assert ProcessId.of(driver.links.hello()["pid"]).end()
+        proxy = ProcessId.of(driver.links.hello()["pid"])
+        os.kill(proxy.pid, signal.SIGKILL)
+        until(lambda: not proxy.alive, "the proxy to end")
         with pytest.raises(LabError, match="node1 runs, but the program that carries its links is gone"):
             driver.state("node1")
         with pytest.raises(LabError, match="does not answer"):

@@ -11,7 +11,7 @@ import abc
 import enum
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -209,11 +209,6 @@ class Driver(abc.ABC):
 
     @abc.abstractmethod
     def resume(self, name: str) -> None: ...
-
-    def restart(self, name: str, grace: float = 10.0) -> None:
-        """Stop the node with `stop`, and start it again on the same state."""
-        self.stop(name, grace)
-        self.start(name)
 
     @abc.abstractmethod
     def state(self, name: str) -> NodeState: ...
@@ -434,7 +429,7 @@ class Driver(abc.ABC):
     def note(self, **facts: Any) -> None:
         """Write facts into the run's record, where another command finds them."""
         with self._noting:
-            self.run = self.run.with_facts(**facts)
+            self.run = replace(self.run, facts={**self.run.facts, **facts})
             self.run.save()
 
     def node(self, name: str) -> NodeSpec:

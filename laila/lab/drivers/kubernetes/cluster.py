@@ -166,10 +166,10 @@ class Cluster:
         asked = self.ask("report its version", self.client.VersionApi(self.api).get_code)
         return str(asked.git_version)
 
-    def may(self, verb: str, group: str, resource: str, namespace: str = "") -> bool:
+    def may(self, verb: str, group: str, resource: str) -> bool:
         """Whether this user has a right."""
         name, _, sub = resource.partition("/")
-        what = {"verb": verb, "group": group, "resource": name, "subresource": sub, "namespace": namespace}
+        what = {"verb": verb, "group": group, "resource": name, "subresource": sub, "namespace": ""}
         review = {"spec": {"resourceAttributes": what}}
         asked = self.ask("report the user's rights", self.reviews.create_self_subject_access_review, review)
         return bool(asked.status.allowed)

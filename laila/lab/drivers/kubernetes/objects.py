@@ -282,11 +282,11 @@ def _container(topology: Topology, name: str, more: Mapping[str, str]) -> Object
     }
 
 
-def agent(name: str, image: str = AGENT_IMAGE) -> Object:
+def agent(name: str) -> Object:
     """A debug container for fault agents. It is in the pod's network and may change that network, but nothing else."""
     return {
         "name": name,
-        "image": image,
+        "image": AGENT_IMAGE,
         "imagePullPolicy": "IfNotPresent",
         "command": ["sleep", "infinity"],
         "securityContext": {
