@@ -63,7 +63,7 @@ class Folder:
 
     def save_logs(self, driver: Driver) -> None:
         """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""
-        for node in (*driver.topology.nodes, driver.topology.stranger):
+        for node in driver.topology.all_nodes:
             try:
                 text = driver.logs(node.name)
             except Exception as error:

@@ -111,6 +111,11 @@ class VolumeSpec:
         return self.kind in NETWORK_KINDS
 
     @property
+    def ordinary(self) -> bool:
+        """Whether it is writable and has no size limit."""
+        return not self.size_mib and not self.read_only_of
+
+    @property
     def disk(self) -> str:
         """The name of its disk. The dot keeps it apart from the nodes' disks, as node names have no dot."""
         return f"volume.{self.name}"
@@ -274,7 +279,7 @@ class Topology:
 
     def __post_init__(self) -> None:
         _check_name("topology", self.name)
-        names = [node.name for node in (*self.nodes, self.stranger)]
+        names = self.all_names
         least = 1 if self.foreign else 2
         if not least <= len(self.nodes) <= MAX_NODES:
             raise BadConfig(f"a topology has {least} to {MAX_NODES} nodes, not {len(self.nodes)}")
@@ -282,16 +287,16 @@ class Topology:
             raise BadConfig(f"two nodes of {self.name!r} have the same name: {', '.join(names)}")
         if not 0.5 <= self.dead_after <= 600:
             raise BadConfig(f"dead_after must be 0.5 to 600 seconds, not {self.dead_after}")
-        for node in (*self.nodes, self.stranger):
+        for node in self.all_nodes:
             if missing := [peer for peer in node.peers if peer not in names or peer == node.name]:
                 raise BadConfig(f"node {node.name!r} cannot dial {', '.join(missing)}")
-        self._check_volumes(names)
+        self._check_volumes()
 
-    def _check_volumes(self, names: list[str]) -> None:
+    def _check_volumes(self) -> None:
         if len({volume.name for volume in self.volumes}) != len(self.volumes):
             raise BadConfig(f"topology {self.name!r} names a volume twice")
         for volume in self.volumes:
-            known = self.names if volume.networked else names
+            known = self.names if volume.networked else self.all_names
             if missing := [node for node in volume.nodes if node not in known]:
                 raise BadConfig(f"volume {volume.name!r} cannot be mounted by {', '.join(missing)}")
             originals = [other.name for other in self.volumes if not other.read_only_of]
@@ -310,8 +315,17 @@ class Topology:
     def names(self) -> tuple[str, ...]:
         return tuple(node.name for node in self.nodes)
 
+    @property
+    def all_nodes(self) -> tuple[NodeSpec, ...]:
+        """The nodes and the stranger."""
+        return (*self.nodes, self.stranger)
+
+    @property
+    def all_names(self) -> tuple[str, ...]:
+        return tuple(node.name for node in self.all_nodes)
+
     def node(self, name: str) -> NodeSpec:
-        for node in (*self.nodes, self.stranger):
+        for node in self.all_nodes:
             if node.name == name:
                 return node
         raise BadConfig(f"topology {self.name!r} has no node {name!r}; it has {', '.join(self.names)}")
@@ -319,7 +333,7 @@ class Topology:
     @property
     def disk_volumes(self) -> tuple[VolumeSpec, ...]:
         """Volumes on their own disk, which loses power together with the nodes that mount it."""
-        plain = (v for v in self.volumes if not (v.networked or v.size_mib or v.read_only_of))
+        plain = (v for v in self.volumes if v.ordinary and not v.networked)
         return tuple(plain) if self.state_mib else ()
 
     def volumes_of(self, name: str) -> tuple[VolumeSpec, ...]:
@@ -336,13 +350,12 @@ class Topology:
     @property
     def images(self) -> tuple[str, ...]:
         """All images that the nodes need, each once."""
-        return tuple(dict.fromkeys(self.image_of(node.name) for node in (*self.nodes, self.stranger)))
+        return tuple(dict.fromkeys(map(self.image_of, self.all_names)))
 
     @property
     def common_volume(self) -> VolumeSpec | None:
         """The first volume without a size limit that every node mounts."""
-        plain = [v for v in self.volumes if not v.size_mib and not v.read_only_of]
-        return next((v for v in plain if all(v.mounted_by(name) for name in self.names)), None)
+        return next((v for v in self.volumes if v.ordinary and all(map(v.mounted_by, self.names))), None)
 
     def directed_links(self) -> tuple[tuple[str, str], ...]:
         """Every ordered pair of nodes: (the node that lists, the peer that is listed)."""

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.line_channel import LineChannel, Output, Program, run_to_end
@@ -431,6 +432,11 @@ class Driver(abc.ABC):
         with self._noting:
             self.run = replace(self.run, facts={**self.run.facts, **facts})
             self.run.save()
+
+    def _new_secrets(self, *more: str) -> dict[str, str]:
+        """The text of a new secret file for each secret of the topology and each of `more`, by name."""
+        names = {*more, *(node.secret for node in self.topology.all_nodes)}
+        return {name: new_secret() + "\n" for name in sorted(names)}
 
     def node(self, name: str) -> NodeSpec:
         return self.topology.node(name)

@@ -15,7 +15,6 @@ from typing import Any
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.compose_file as compose_file
 import laila.lab.drivers.disks as disks
-from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
 from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, node_environment
@@ -168,13 +167,12 @@ class ComposeProject(DockerDriver):
         """Make a file for each secret of the topology, and one for compose files. All users can read them, because
         nodes run as another user.
         """
-        every = (*self.topology.nodes, self.topology.stranger)
         folder = self.run.path / "secrets"
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         found = {}
-        for name in sorted({_FOR_THE_FILE, *(node.secret for node in every)}):
+        for name, text in self._new_secrets(_FOR_THE_FILE).items():
             found[name] = folder / name
-            found[name].write_text(new_secret() + "\n", encoding="ascii")
+            found[name].write_text(text, encoding="ascii")
             found[name].chmod(0o444)
         return found
 

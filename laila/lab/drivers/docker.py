@@ -27,7 +27,6 @@ import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.containers as containers
 import laila.lab.drivers.disks as disks
-from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import supervisor
 from laila.lab.drivers.base import (
@@ -99,15 +98,14 @@ class DockerDriver(Driver):
 
     def prepare(self) -> None:
         self._require_images()
-        every = (*self.topology.nodes, self.topology.stranger)
         name = self._name("network")
         self._asking(f"make network {name}", lambda: self._engine.networks.create(
             name, driver="bridge", internal=True, check_duplicate=True, labels=self._labels()
         ))  # fmt: skip
-        for secret in sorted({node.secret for node in every}):
-            text = (new_secret() + "\n").encode("ascii")
-            self._fill(self._make_volume(f"secret-{secret}"), tar_of("laila_secret", text, 0o400, NODE_UID))
-        self._prepare_state([node.name for node in every])
+        for secret, text in self._new_secrets().items():
+            packed = tar_of("laila_secret", text.encode("ascii"), 0o400, NODE_UID)
+            self._fill(self._make_volume(f"secret-{secret}"), packed)
+        self._prepare_state(self.topology.all_names)
         for spec in self.topology.volumes:
             self._prepare_volume(spec)
         if self.topology.clocks:

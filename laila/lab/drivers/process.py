@@ -18,7 +18,6 @@ import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.disks as disks
 import laila.lab.drivers.volume_mounts as mounts
-from laila.common.secret import new_secret
 from laila.errors import LabError
 from laila.lab import supervisor
 from laila.lab.drivers.base import (
@@ -64,10 +63,8 @@ class ProcessDriver(HostedDriver):
     # -- the run
 
     def prepare(self) -> None:
-        every, root = (*self.topology.nodes, self.topology.stranger), self._nodes.root
-        names = [node.name for node in every]
-        keys = {node.secret: new_secret() + "\n" for node in every}
-        self._nodes.make(programs(), names, keys)
+        names, root = list(self.topology.all_names), self._nodes.root
+        self._nodes.make(programs(), names, self._new_secrets())
         self._carrier, found = start_proxy(root / "links", names, self._inherited())
         self.note(carrier=str(ProcessId.of(self._carrier.pid)), ports=found["ports"], doors=found["doors"])
         if self.topology.state_mib:

@@ -18,7 +18,6 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar
 
-from laila.common.secret import new_secret
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab import run_registry, supervisor
 from laila.lab.drivers.base import (
@@ -110,14 +109,13 @@ class KubernetesDriver(SupervisedDriver):
         make, run, spec = self.cluster.create, self.run, self.topology.cluster
         self.note(context=self.cluster.context, kubeconfig=self.cluster.paths(), namespace=self.namespace)
         make(objects.namespace(run, run_registry.home_id(make=True)))
-        every = (*self.topology.nodes, self.topology.stranger)
-        for name in sorted({node.secret for node in every}):
-            make(objects.secret(run, name, new_secret() + "\n"))
+        for name, text in self._new_secrets().items():
+            make(objects.secret(run, name, text))
         make(objects.code(run, {name: text.encode() for name, text in programs().items()}))
         for shared in (objects.service_account, objects.service, objects.policy, objects.budget):
             make(shared(run))
         state_class = self._state_class()
-        for node in every if state_class else ():
+        for node in self.topology.all_nodes if state_class else ():
             make(objects.claim(run, f"state-{node.name}", "ReadWriteOnce", objects.STATE_SIZE, state_class))
         unlimited = {}
         for volume in self.topology.volumes:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import laila.lab.drivers.clock_shift as clock_shift
-from laila.common.secret import new_secret
 from laila.errors import LabError
 from laila.lab.drivers.base import DriverCapabilities, FaultCapability, NodeAddress, NodeState
 from laila.lab.drivers.ssh import connection
@@ -53,9 +52,8 @@ class SshDriver(HostedDriver):
 
     def prepare(self) -> None:
         self._hosts.everywhere(_version)  # check all hosts before anything is made on one
-        every = (*self.topology.nodes, self.topology.stranger)
-        self.note(places={node.name: self._hosts.of(node.name).root for node in every})
-        texts = {node.secret: new_secret() + "\n" for node in every}
+        self.note(places={name: self._hosts.of(name).root for name in self.topology.all_names})
+        texts = self._new_secrets()
         made = self._hosts.everywhere(lambda host: self._make(host, texts)).values()
         self.note(
             ports={name: pair for found in made for name, pair in found["ports"].items()},
@@ -142,7 +140,7 @@ class SshDriver(HostedDriver):
 
     def lacks(self, feature: str) -> str:
         for host in self._hosts:
-            names = self._hosts.names(host, stranger=False)
+            names = [name for name in self.topology.names if self._hosts.of(name) is host]
             if len(names) > 1:
                 both = " and ".join(names)
                 return f"{both} are on one machine, {host.where}: packets between them cannot be told apart"

@@ -236,7 +236,7 @@ class SshHosts:
             )
         self._topology = topology
         self._hosts: dict[HostSpec, SshHost] = {}
-        for name in self._every():
+        for name in topology.all_names:
             spec = self._key(name)
             self._hosts.setdefault(spec, SshHost(spec, run_id))
 
@@ -257,10 +257,9 @@ class SshHosts:
         """The address at which other nodes dial a node."""
         return self.spec(name).inner or self.spec(name).address
 
-    def names(self, host: SshHost, *, stranger: bool = True) -> list[str]:
-        """The names of the nodes on a host."""
-        every = self._every() if stranger else list(self._topology.names)
-        return [name for name in every if self.of(name) is host]
+    def names(self, host: SshHost) -> list[str]:
+        """The names of the nodes on a host, including the stranger."""
+        return [name for name in self._topology.all_names if self.of(name) is host]
 
     def tried(
         self, ask: Callable[[SshHost], T], hosts: Iterable[SshHost] | None = None
@@ -290,9 +289,6 @@ class SshHosts:
         for host in self:
             host.close()
 
-    def _every(self) -> list[str]:
-        return [*self._topology.names, self._topology.stranger.name]
-
     def _key(self, name: str) -> HostSpec:
         """The description of a node's host; it is equal for two nodes on one host."""
         return dataclasses.replace(self.spec(name), inner="")
@@ -313,7 +309,7 @@ class SshVolumes:
 
     def place(self, volume: VolumeSpec, root: str) -> str:
         """The directory of a volume on a host. `root` is this run's own directory there."""
-        if self._is_mounted(volume):
+        if volume.ordinary:
             return f"{volume.at.rstrip('/')}/laila-lab-{self._run}"
         return f"{root}/volumes/{volume.name}"
 
@@ -326,7 +322,7 @@ class SshVolumes:
 
     def outside(self, host: SshHost) -> list[str]:
         """The directories of this run on a host that are outside its own directory."""
-        found = [v for v in self._topology.volumes if self._is_mounted(v) and host in self._mounters(v)]
+        found = [v for v in self._topology.volumes if v.ordinary and host in self._mounters(v)]
         return [self.place(volume, "") for volume in found]
 
     def show_shared(self) -> None:
@@ -335,7 +331,7 @@ class SshVolumes:
         """
         for volume in self._topology.volumes:
             hosts = self._mounters(volume)
-            if len(hosts) > 1 and self._is_mounted(volume):
+            if len(hosts) > 1 and volume.ordinary:
                 self._show(volume, hosts)
 
     def _show(self, volume: VolumeSpec, hosts: list[SshHost]) -> None:
@@ -368,10 +364,6 @@ class SshVolumes:
             "original": original,
         }
 
-    def _is_mounted(self, volume: VolumeSpec) -> bool:
-        return not volume.size_mib and not volume.read_only_of
-
     def _mounters(self, volume: VolumeSpec) -> list[SshHost]:
-        every = (*self._topology.nodes, self._topology.stranger)
-        who = [node.name for node in every if volume in self._topology.volumes_of(node.name)]
-        return list(dict.fromkeys(self._hosts.of(name) for name in who))
+        names = [name for name in self._topology.all_names if volume in self._topology.volumes_of(name)]
+        return list(dict.fromkeys(self._hosts.of(name) for name in names))
