@@ -38,10 +38,13 @@ def library() -> Any:
 
 def where(spec: HostSpec) -> str:
     """The name of a host in messages: `root@10.0.0.5`, with the port when it is not 22."""
-    if spec.port == 22:
-        return f"{spec.user}@{spec.address}"
-    address = f"[{spec.address}]" if ":" in spec.address else spec.address
-    return f"{spec.user}@{address}:{spec.port}"
+    host = spec.address if spec.port == 22 else f"{bracketed(spec.address)}:{spec.port}"
+    return f"{spec.user}@{host}"
+
+
+def bracketed(address: str) -> str:
+    """An address as it stands before a port: one of IPv6 is in brackets."""
+    return f"[{address}]" if ":" in address else address
 
 
 def name_of(spec: HostSpec) -> str:

@@ -100,9 +100,8 @@ class SshDriver(HostedDriver):
     def remains(self) -> list[str]:
         if "places" not in self.run.facts:
             return []
-        return sorted(
-            _left(self._hosts.tried(lambda h: h.ask("remains", volumes=self._volumes.outside(h))), "found")
-        )
+        found = self._hosts.tried(lambda host: host.ask("remains", volumes=self._volumes.outside(host)))
+        return sorted(_left(found, "found"))
 
     def close(self) -> None:
         """Close the connections; nodes go on."""
@@ -112,10 +111,10 @@ class SshDriver(HostedDriver):
 
     def address(self, name: str) -> NodeAddress:
         """See Driver.address. The address for this machine; `door` returns the one for peers."""
-        return NodeAddress(_bracketed(self._hosts.spec(name).address), *self._ports(name))
+        return NodeAddress(connection.bracketed(self._hosts.spec(name).address), *self._ports(name))
 
     def door(self, name: str, seen_from: str = "") -> str:
-        return f"{_bracketed(self._hosts.dialed(name))}:{self._ports(name)[0]}"
+        return f"{connection.bracketed(self._hosts.dialed(name))}:{self._ports(name)[0]}"
 
     # -- for faults
 
@@ -256,7 +255,3 @@ def _left(told: dict[SshHost, Any], word: str) -> list[str]:
         else:
             found += [f"{one} on {host.where}" for one in answer[word]]
     return found
-
-
-def _bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host else host

@@ -294,6 +294,7 @@ class SshHosts:
         return dataclasses.replace(self.spec(name), inner="")
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
 class SshVolumes:
     """The volumes of one run: a directory for it on file systems that are mounted on the hosts already.
 
@@ -302,34 +303,31 @@ class SshVolumes:
     that root makes.
     """
 
-    def __init__(self, topology: Topology, hosts: SshHosts, run_id: str) -> None:
-        self._topology = topology
-        self._hosts = hosts
-        self._run = run_id
+    topology: Topology
+    hosts: SshHosts
+    run_id: str
 
     def place(self, volume: VolumeSpec, root: str) -> str:
         """The directory of a volume on a host. `root` is this run's own directory there."""
         if volume.ordinary:
-            return f"{volume.at.rstrip('/')}/laila-lab-{self._run}"
+            return f"{volume.at.rstrip('/')}/laila-lab-{self.run_id}"
         return f"{root}/volumes/{volume.name}"
 
     def to_make(self, host: SshHost) -> list[dict[str, Any]]:
         """The descriptions by which the supervisor makes the volumes of a host's nodes."""
-        found = [volume for volume in self._topology.volumes if host in self._mounters(volume)]
-        return [
-            self._words(volume, host.root) for volume in sorted(found, key=lambda v: bool(v.read_only_of))
-        ]
+        originals_first = sorted(self.topology.volumes, key=lambda volume: bool(volume.read_only_of))
+        return [self._words(one, host.root) for one in originals_first if host in self._mounters(one)]
 
     def outside(self, host: SshHost) -> list[str]:
         """The directories of this run on a host that are outside its own directory."""
-        found = [v for v in self._topology.volumes if v.ordinary and host in self._mounters(v)]
+        found = [v for v in self.topology.volumes if v.ordinary and host in self._mounters(v)]
         return [self.place(volume, "") for volume in found]
 
     def show_shared(self) -> None:
         """Check that all hosts which mount a volume have the same file system there. Raises LabError that names those
         which do not.
         """
-        for volume in self._topology.volumes:
+        for volume in self.topology.volumes:
             hosts = self._mounters(volume)
             if len(hosts) > 1 and volume.ordinary:
                 self._show(volume, hosts)
@@ -353,17 +351,10 @@ class SshVolumes:
     def _words(self, volume: VolumeSpec, root: str) -> dict[str, Any]:
         original = ""
         if volume.read_only_of:
-            known = {other.name: other for other in self._topology.volumes}
+            known = {other.name: other for other in self.topology.volumes}
             original = self.place(known[volume.read_only_of], root)
-        return {
-            "name": volume.name,
-            "at": volume.at,
-            "path": self.place(volume, root),
-            "size_mib": volume.size_mib,
-            "read_only_of": volume.read_only_of,
-            "original": original,
-        }
+        return {**dataclasses.asdict(volume), "path": self.place(volume, root), "original": original}
 
     def _mounters(self, volume: VolumeSpec) -> list[SshHost]:
-        names = [name for name in self._topology.all_names if volume in self._topology.volumes_of(name)]
-        return list(dict.fromkeys(self._hosts.of(name) for name in names))
+        names = [name for name in self.topology.all_names if volume in self.topology.volumes_of(name)]
+        return list(dict.fromkeys(self.hosts.of(name) for name in names))
