@@ -9,7 +9,7 @@ import abc
 import contextlib
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -36,7 +36,9 @@ class Program(abc.ABC):
     deaf_after: ClassVar[float] = 10.0
     """Seconds after which `send` gives up a program that does not read."""
 
-    def __init__(self) -> None:
+    def __init__(self, end: Callable[[], object] = lambda: None) -> None:
+        """`end` kills the program. The default does nothing: an engine cannot end a single program of a container."""
+        self._end = end
         self.sending = threading.Lock()
         self.unread: list[tuple[int, bytes]] = []
         """Output that `started` has read too early."""
@@ -67,16 +69,17 @@ class Program(abc.ABC):
     def code(self) -> int:
         """Its exit code after its end. Raises LabError with the reason when there is none."""
 
-    def end(self) -> None:  # noqa: B027  an engine cannot end a single program of a container
+    def end(self) -> None:
         """Kill it, with all that it started. Raises LabError."""
+        self._end()
 
     @abc.abstractmethod
     def cut(self) -> None:
         """Unblock the thread that reads."""
 
-    @abc.abstractmethod
     def close(self) -> None:
         """Free the connection to it, after `cut` or its end."""
+        self.cut()
 
 
 class LineChannel:

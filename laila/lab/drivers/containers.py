@@ -72,17 +72,11 @@ class ContainerProgram(Program):
         return stream, self._exactly(length)
 
     def _exactly(self, count: int) -> bytes:
-        parts, missing = [], count
-        while missing:
-            try:
-                part = self._reader.read1(missing)
-            except (OSError, ValueError):
-                part = b""  # closed by another thread: treated as the end
-            if not part:
-                break
-            parts.append(part)
-            missing -= len(part)
-        return b"".join(parts)
+        """The next bytes; fewer than `count` only at the end."""
+        try:
+            return bytes(self._reader.read(count))
+        except (OSError, ValueError):
+            return b""  # closed by another thread: treated as the end
 
     def wait(self, timeout: float) -> bool:
         """See Program.wait. The engine is asked, because it can know the exit code later than the outputs end."""

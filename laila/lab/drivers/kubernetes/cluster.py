@@ -248,14 +248,14 @@ class PodProgram(Program):
         stdin: bool = True,
     ) -> None:
         """`pod` is the namespace, the pod's name and the container's."""
-        super().__init__()
+        super().__init__(end)
         namespace, name, container = pod
         words = {"container": container, "stdin": str(stdin).lower(), "stdout": "true", "stderr": "true"}
         query = urlencode([*words.items(), *(("command", word) for word in argv)])
         base = cluster.configuration.host.replace("http", "ws", 1)
         url = f"{base}/api/v1/namespaces/{namespace}/pods/{name}/exec?{query}"
         self._socket = _connect(cluster, url, f"run {argv[0]!r} in {name}")
-        self._end, self._stdin = end, stdin
+        self._stdin = stdin
         self._status = b""
         self._ended = threading.Event()
 
@@ -296,9 +296,6 @@ class PodProgram(Program):
 
     def code(self) -> int:
         return exit_code(self._status)
-
-    def end(self) -> None:
-        self._end()
 
     def cut(self) -> None:
         with contextlib.suppress(Exception):

@@ -46,10 +46,9 @@ class SshProgram(Program):
     deaf_after: ClassVar[float] = 30.0
 
     def __init__(self, raw: Any, where: str, end: Callable[[], None]) -> None:
-        super().__init__()
+        super().__init__(end)
         self.raw = raw
         self._where = where
-        self._end = end
         self.raw.settimeout(self.deaf_after)
         self._news = threading.Event()
         """Set when output arrives, and at the end."""
@@ -90,13 +89,7 @@ class SshProgram(Program):
             raise LabError(f"the connection to {self._where} was lost")
         return int(self.raw.exit_status)
 
-    def end(self) -> None:
-        self._end()
-
     def cut(self) -> None:
-        self.raw.close()
-
-    def close(self) -> None:
         self.raw.close()
 
 
