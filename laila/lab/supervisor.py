@@ -118,6 +118,11 @@ def until(done: Callable[[], object], timeout: float, every: float = 0.01) -> bo
     return True
 
 
+def last_line(output: str, default: str) -> str:
+    """The last line of a program's output, which usually says why it failed."""
+    return (output.strip().splitlines() or [default])[-1]
+
+
 def end(find: Callable[[], list[int]], timeout: float = SIGNALLED) -> list[int]:
     """Send SIGKILL to the processes that `find` returns until there are none, also to those forked meanwhile. Returns
     the pids that are left.
@@ -390,7 +395,7 @@ class Host(Supervisor):
         words = [sys.executable, "-m", "laila.cli.main", "version"]
         done = subprocess.run(words, capture_output=True, text=True, timeout=60, cwd="/")
         if done.returncode:
-            why = (done.stderr.strip().splitlines() or ["it printed nothing"])[-1]
+            why = last_line(done.stderr, "it printed nothing")
             raise SupervisorError(f"{sys.executable} has no laila that works: {why}")
         return {"version": done.stdout.split()[1]}
 
@@ -508,9 +513,7 @@ class Host(Supervisor):
             words = [*way, sys.executable, "-BIS", str(program), "--try"]
             tried = subprocess.run(words, capture_output=True, text=True, timeout=60)
         if tried.returncode:
-            raise SupervisorError(
-                (tried.stderr.strip().splitlines() or ["the fault agent cannot be tried"])[-1]
-            )
+            raise SupervisorError(last_line(tried.stderr, "the fault agent cannot be tried"))
         return {**found, "lacks": json.loads(tried.stdout)}
 
     def op_resolve(self, host: str) -> dict[str, Any]:
@@ -550,7 +553,7 @@ def make_volume(spec: dict[str, Any]) -> str:
     for words in (["--bind", spec["original"], str(path)], ["-o", "remount,bind,ro", str(path)]):
         done = subprocess.run(["mount", *words], capture_output=True, text=True, timeout=20)
         if done.returncode:
-            return (done.stderr.strip().splitlines() or ["mount failed"])[-1]
+            return last_line(done.stderr, "mount failed")
     return ""
 
 

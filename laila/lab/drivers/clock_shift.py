@@ -23,6 +23,7 @@ from pathlib import Path
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.run_registry import Run
+from laila.lab.supervisor import last_line
 
 LIBRARY = "clockshift.so"
 VARIABLE = "LAILA_LAB_CLOCK"
@@ -97,7 +98,7 @@ def library() -> bytes:
         words = [str(_compiler()), *_FLAGS, "-o", str(target), str(source)]
         done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=60)
         if done.returncode:
-            last = (done.stderr.strip().splitlines() or ["it printed nothing"])[-1]
+            last = last_line(done.stderr, "it printed nothing")
             raise LabError(f"{words[0]} could not build the library that shifts clocks: {last}")
         return target.read_bytes()
 

@@ -61,15 +61,12 @@ def wait(container: Any, condition: str, timeout: float, what: str) -> None:
     """Wait until a container is in a condition. Raises LabError as `met` does, and after `timeout` seconds with the
     last output of the health check and of the container.
     """
-    deadline = time.monotonic() + timeout
-    while not met(container, condition, what):
-        if time.monotonic() > deadline:
-            state = container.attrs["State"]
-            how = " and ".join(word for word in (state["Status"], _health(container)) if word)
-            raise LabError(
-                f"waited {timeout:g} s for {what} to be ready: it is {how}{_checked(state)}{_said(container)}"
-            )
-        time.sleep(0.1)
+    if not supervisor.until(lambda: met(container, condition, what), timeout, every=0.1):
+        state = container.attrs["State"]
+        how = " and ".join(word for word in (state["Status"], _health(container)) if word)
+        raise LabError(
+            f"waited {timeout:g} s for {what} to be ready: it is {how}{_checked(state)}{_said(container)}"
+        )
 
 
 def _health(container: Any) -> str:

@@ -13,7 +13,6 @@ import io
 import socket
 import struct
 import tarfile
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -24,6 +23,7 @@ from laila.errors import LabError
 from laila.lab.drivers.base import Usage
 from laila.lab.drivers.engine import archive
 from laila.lab.line_channel import LineChannel, Program
+from laila.lab.supervisor import until
 from laila.lab.topology import Topology
 
 _HEADER = struct.Struct(">BxxxL")
@@ -80,12 +80,7 @@ class ContainerProgram(Program):
 
     def wait(self, timeout: float) -> bool:
         """See Program.wait. The engine is asked, because it can know the exit code later than the outputs end."""
-        deadline = time.monotonic() + timeout
-        while self._facts().get("ExitCode", 0) is None:
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(_TICK)
-        return True
+        return until(lambda: self._facts().get("ExitCode", 0) is not None, timeout, _TICK)
 
     def code(self) -> int:
         if (code := self._facts().get("ExitCode")) is None:

@@ -17,7 +17,6 @@ import fcntl
 import os
 import shutil
 import struct
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -27,7 +26,7 @@ import laila.lab.drivers.volume_mounts as mounts
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
-from laila.lab.supervisor import mounted, unmount
+from laila.lab.supervisor import mounted, unmount, until
 from laila.lab.topology import Topology
 
 EXT4, TMPFS, DIRECTORY = "ext4", "tmpfs", "directory"
@@ -128,18 +127,19 @@ class Disks:
         """Unmount, detach and delete all disks. Returns what could not be removed. A device that another process holds
         in its own mount namespace is detached with that namespace, and does not count.
         """
-        left, deadline = unmount(self.below), time.monotonic() + _WITHIN
-        while True:
+
+        def detached() -> bool:
             for device in self._attached().values():
                 self._unmount(device)
                 mounts.run("losetup", "--detach", device)  # a mounted device is detached with its last mount
-            if not self._devices() or time.monotonic() > deadline:
-                break
-            time.sleep(0.1)
-        left += self._devices()
-        if not left:
-            shutil.rmtree(self.below, ignore_errors=True)
-        return left + ([str(self.below)] if self.below.exists() and not left else [])
+            return not self._devices()
+
+        left = unmount(self.below)
+        until(detached, _WITHIN, every=0.1)
+        if left := left + self._devices():
+            return left
+        shutil.rmtree(self.below, ignore_errors=True)
+        return self.remains()
 
     def remains(self) -> list[str]:
         return self._devices() + ([str(self.below)] if self.below.exists() else [])

@@ -9,7 +9,6 @@ import base64
 import contextlib
 import secrets
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib.resources import files
@@ -30,7 +29,7 @@ from laila.lab.drivers.base import (
 )
 from laila.lab.line_channel import LineChannel, Program
 from laila.lab.polling import wait_until
-from laila.lab.supervisor import NODE, RUN, SIGNALLED, TOKEN
+from laila.lab.supervisor import NODE, RUN, SIGNALLED, TOKEN, last_line, until
 
 AGENT_LEASE = 10.0
 """Seconds after which a fault agent undoes its faults, unless its controller renews the lease."""
@@ -87,8 +86,9 @@ class SupervisorClient:
         client = RemoteClient(channel, self.where)
         hello = client.call("hello", timeout=_READY)
         if not hello.ok:
-            said = (channel.stderr().strip().splitlines() or [hello.message])[-1]
-            why = f"{self._python} on {self.where} cannot be used: {said}"
+            why = (
+                f"{self._python} on {self.where} cannot be used: {last_line(channel.stderr(), hello.message)}"
+            )
             try:
                 if self._program.wait(1.0):
                     self._program.code()
@@ -142,9 +142,7 @@ class SupervisedDriver(Driver):
             self.resume(name)
         self.need(name, NodeState.RUNNING, "stop")
         self._ask(name, "terminate")
-        deadline = time.monotonic() + grace
-        while self.state(name) is not NodeState.EXITED and time.monotonic() < deadline:
-            time.sleep(0.05)
+        until(lambda: self.state(name) is NodeState.EXITED, grace, every=0.05)
         self._end(name)
         code = self.ending(name).code
         if code is None:
