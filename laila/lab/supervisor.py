@@ -221,7 +221,7 @@ def remove_tree(path: Path) -> list[str]:
 
 class Supervisor:
     """The nodes below one directory, and the operations on them that all drivers use. The methods named `op_…` are the
-    operations; their arguments are the words of the request.
+    operations; their arguments are the words of the request. An operation that returns None has an empty result.
     """
 
     def __init__(self, root: Path, run: str = "") -> None:
@@ -287,7 +287,7 @@ class Supervisor:
     def op_state(self, node: str) -> dict[str, Any]:
         return {"state": self.state(node), "pid": self.pid(node)}
 
-    def op_start(self, node: str, environment: dict[str, str]) -> dict[str, Any]:
+    def op_start(self, node: str, environment: dict[str, str]) -> None:
         """Start a node by its keeper. In a pod the keeper runs already, and has the node's environment."""
         directory, state = self.node(node), self.state(node)
         if state not in ("absent", "exited"):
@@ -317,12 +317,10 @@ class Supervisor:
         until(lambda: self.pid(node) or written.exists(), 20.0)
         if complaint := read_json(written).get("error"):
             raise SupervisorError(f"cannot start {node}: {complaint}")
-        return {}
 
-    def op_terminate(self, node: str) -> dict[str, Any]:
+    def op_terminate(self, node: str) -> None:
         pid = self.pid(node)
         signal_all([] if pid is None else [pid], signal.SIGTERM)
-        return {}
 
     def op_kill(self, node: str) -> dict[str, Any]:
         """Kill the node first, then every program beside it."""
@@ -344,10 +342,9 @@ class Supervisor:
         (self.node(node) / "paused").touch()  # first, so that a later command can resume the node
         return {"still": until(still, SIGNALLED)}
 
-    def op_resume(self, node: str) -> dict[str, Any]:
+    def op_resume(self, node: str) -> None:
         signal_all(self.beside(node), signal.SIGCONT)
         (self.node(node) / "paused").unlink(missing_ok=True)
-        return {}
 
     def op_end(self, token: str, sudo: bool = False) -> dict[str, Any]:
         """End a program beside a node, or an agent, with all that it started."""
@@ -362,17 +359,15 @@ class Supervisor:
             with contextlib.suppress(OSError, subprocess.TimeoutExpired):
                 subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, timeout=60)
 
-    def op_write(self, node: str, path: str, data: str, first: bool) -> dict[str, Any]:
+    def op_write(self, node: str, path: str, data: str, first: bool) -> None:
         target = self.inside(node, path)
         target.parent.mkdir(parents=True, exist_ok=True)
         with target.open("wb" if first else "ab") as file:
             file.write(base64.b64decode(data))
-        return {}
 
-    def op_put(self, path: str, data: str, node: str = "") -> dict[str, Any]:
+    def op_put(self, path: str, data: str, node: str = "") -> None:
         """Replace a file of the run, or one beside a node's state. A program that has the old file open keeps it."""
         write_whole((self.node(node) if node else self.root) / path, base64.b64decode(data))
-        return {}
 
     def op_read(self, node: str, path: str, offset: int, limit: int) -> dict[str, Any]:
         return part(self.inside(node, path), offset, limit)
@@ -414,9 +409,8 @@ class Host(Supervisor):
             "hindrances": {name: why for name, why in hindrances.items() if why},
         }
 
-    def op_leave_mark(self, path: str, name: str) -> dict[str, Any]:
+    def op_leave_mark(self, path: str, name: str) -> None:
         (Path(path) / name).touch()
-        return {}
 
     def op_marks(self, path: str) -> dict[str, Any]:
         return {"names": sorted(found.name for found in Path(path).iterdir())}
@@ -584,7 +578,7 @@ def serve(nodes: Supervisor) -> None:
 def answer(nodes: Supervisor, request: dict[str, Any]) -> dict[str, Any]:
     number, op, _ = request.pop("id"), request.pop("op"), request.pop("timeout", 0)
     try:
-        return {"id": number, "ok": True, "result": getattr(nodes, f"op_{op}")(**request)}
+        return {"id": number, "ok": True, "result": getattr(nodes, f"op_{op}")(**request) or {}}
     except SupervisorError as error:
         why = str(error)
     except OSError as error:
