@@ -161,7 +161,7 @@ def _containers() -> Labels:
     from laila.lab.drivers import engine
 
     with closing(engine.connect(timeout=10)) as client:
-        return list(engine.labelled_runs(client)), {}
+        return engine.labelled_runs(client), {}
 
 
 def _namespaces() -> Labels:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping
+from contextlib import closing
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
@@ -130,11 +131,8 @@ def shape(containers: Mapping[str, Any]) -> tuple[Topology, dict[str, str]]:
         NodeSpec(name, peers=tuple(other for other in containers if other != name)) for name in containers
     )
     stranger = NodeSpec("stranger", secret="stranger")  # noqa: S106  a name
-    client = connect()
-    try:
+    with closing(connect()) as client:
         found = {name: _id(client, name, one) for name, one in containers.items()}
-    finally:
-        client.close()
     if twice := [name for name, one in found.items() if list(found.values()).count(one) > 1]:
         raise BadConfig(f"{' and '.join(twice)} are the same container")
     return Topology(NAME, nodes, stranger, theirs=True), found

@@ -276,7 +276,7 @@ class ComposeDriver(ComposeProject):
 
     def describe(self) -> dict[str, str]:
         origin = f"attached to {self.topology.attach}" if self.topology.attach else self._file
-        images = {str(container.attrs["Config"]["Image"]) for container in self._containers()}
+        images = {str(one.attrs["Config"]["Image"]) for kind, one in self._made() if kind == "container"}
         return {
             "nodes are": "services of a compose project",
             "project": self.project,

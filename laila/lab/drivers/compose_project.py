@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -227,11 +228,8 @@ def services_running(project: str) -> dict[str, bool]:
     """The services of a project in the engine, and whether each is a laila node. Raises BadConfig that lists the
     existing projects.
     """
-    client = connect()
-    try:
+    with closing(connect()) as client:
         every = client.containers.list(all=True, filters={"label": PROJECT_LABEL}, ignore_removed=True)
-    finally:
-        client.close()
     mine = [
         one
         for one in every

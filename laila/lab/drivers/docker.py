@@ -18,7 +18,8 @@ import io
 import platform
 import tarfile
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar
@@ -53,6 +54,7 @@ from laila.lab.drivers.engine import (
     archive,
     connect,
     elsewhere,
+    labelled,
     short,
     tar_of,
 )
@@ -70,6 +72,7 @@ CLOCKS_DIR = "/run/laila-clocks"
 PLACES = {"state": STATE_DIR, "secret": SECRET_FILE}
 NODE_UID = 10001
 _STATES = {"running": NodeState.RUNNING, "paused": NodeState.PAUSED, "created": NodeState.ABSENT}
+_REMOVAL = {"container": {"force": True, "v": True}, "network": {}, "volume": {"force": True}}
 
 
 def in_memory(size_mib: int) -> dict[str, str]:
@@ -181,19 +184,14 @@ class DockerDriver(Driver):
 
     def remove(self) -> list[str]:
         supervisor.end_agents(self.run.run_id)
-        for container in self._containers():
-            self._quietly(partial(container.remove, force=True, v=True))
-        for network in self._engine.networks.list(filters=self._mine()):
-            self._quietly(network.remove)
-        for volume in self._engine.volumes.list(filters=self._mine()):
-            self._quietly(partial(volume.remove, force=True))
+        for kind, one in self._made():
+            with suppress(self._errors.DockerException, OSError):  # `remains` lists everything that is left
+                one.remove(**_REMOVAL[kind])
         self.disks.remove()
         return self.remains()
 
     def remains(self) -> list[str]:
-        found = [f"container {container.name}" for container in self._containers()]
-        found += [f"network {network.name}" for network in self._engine.networks.list(filters=self._mine())]
-        found += [f"volume {volume.name}" for volume in self._engine.volumes.list(filters=self._mine())]
+        found = [f"{kind} {one.name}" for kind, one in self._made()]
         found += [f"fault agent {pid}" for pid in supervisor.agents_of(self.run.run_id)]
         return sorted(found + self.disks.remains())  # the engine lists in any order
 
@@ -435,11 +433,9 @@ class DockerDriver(Driver):
             **more,
         }
 
-    def _mine(self) -> dict[str, str]:
-        return {"label": f"{RUN_LABEL}={self.run.run_id}"}
-
-    def _containers(self) -> list[Any]:
-        return list(self._engine.containers.list(all=True, filters=self._mine(), ignore_removed=True))
+    def _made(self) -> Iterator[tuple[str, Any]]:
+        """This run's containers, networks and volumes, each with its kind."""
+        return labelled(self._engine, f"{RUN_LABEL}={self.run.run_id}")
 
     def _find(self, name: str) -> Any | None:
         try:
@@ -558,10 +554,3 @@ class DockerDriver(Driver):
                     raise LabError(f"the engine could not {doing}: {short(error)}") from error
                 time.sleep(0.2 * attempt)
         raise BadConfig(f"attempts must be 1 or more, not {attempts}")
-
-    def _quietly(self, ask: Callable[[], Any]) -> None:
-        """Remove something and ignore errors of the engine, because `remains` lists everything that is left."""
-        try:
-            ask()
-        except (self._errors.DockerException, OSError):
-            return

@@ -10,6 +10,8 @@ import socket
 import tarfile
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import closing
+from functools import partial
 from typing import Any
 
 from laila.errors import LabError
@@ -62,10 +64,8 @@ def hindrance(*images: str) -> str | None:
         client = connect(timeout=10)
     except LabError as error:
         return str(error)
-    try:
+    with closing(client):
         return next((absent(image) for image in images if not client.images.list(name=image)), None)
-    finally:
-        client.close()
 
 
 def elsewhere(client: Any) -> str:
@@ -74,9 +74,8 @@ def elsewhere(client: Any) -> str:
     if not host.startswith("unix://"):
         return f"the engine is on another machine ({host})"
     info = client.info()
-    if info.get("KernelVersion") != platform.release() or "Docker Desktop" in str(
-        info.get("OperatingSystem")
-    ):
+    desktop = "Docker Desktop" in str(info.get("OperatingSystem"))
+    if desktop or info.get("KernelVersion") != platform.release():
         return "the engine runs in a virtual machine of its own"
     walls = [str(option) for option in info.get("SecurityOptions") or ()]
     if any("name=rootless" in option or "name=userns" in option for option in walls):
@@ -99,19 +98,24 @@ def short(error: BaseException) -> str:
     return text[-1][:200] if text else type(error).__name__
 
 
-def labelled_runs(client: Any) -> Iterator[tuple[str, str, str]]:
-    """(run id, mode, controller) of all labelled containers, networks and volumes, for `laila lab gc`."""
-    seen = set()
-    listed = [
-        c.labels for c in client.containers.list(all=True, filters={"label": RUN_LABEL}, ignore_removed=True)
-    ]
-    listed += [n.attrs.get("Labels") or {} for n in client.networks.list(filters={"label": RUN_LABEL})]
-    listed += [v.attrs.get("Labels") or {} for v in client.volumes.list(filters={"label": RUN_LABEL})]
-    for labels in listed:
-        found = (labels[RUN_LABEL], labels.get(MODE_LABEL, ""), labels.get(CONTROLLER_LABEL, ""))
-        if found not in seen:
-            seen.add(found)
-            yield found
+def labelled(client: Any, label: str) -> Iterator[tuple[str, Any]]:
+    """Each container, network and volume that has a label (NAME or NAME=VALUE), with its kind. They come in the order
+    in which they can be removed.
+    """
+    containers = partial(client.containers.list, all=True, ignore_removed=True)
+    lists = {"container": containers, "network": client.networks.list, "volume": client.volumes.list}
+    for kind, listed in lists.items():
+        for one in listed(filters={"label": label}):
+            yield kind, one
+
+
+def labelled_runs(client: Any) -> list[tuple[str, str, str]]:
+    """(run id, mode, controller) of all labelled containers, networks and volumes, each once, for `laila lab gc`."""
+    found = []
+    for kind, one in labelled(client, RUN_LABEL):
+        labels = one.labels if kind == "container" else one.attrs["Labels"]
+        found.append((labels[RUN_LABEL], labels.get(MODE_LABEL, ""), labels.get(CONTROLLER_LABEL, "")))
+    return list(dict.fromkeys(found))
 
 
 def tar_of(name: str, data: bytes, mode: int, uid: int) -> bytes:
