@@ -239,10 +239,8 @@ class Driver(abc.ABC):
     def reach(self, name: str, port: int) -> str:
         """The `host:port` at which this machine reaches a port of the node."""
         address = self.address(name)
-        own = {
-            PEER_PORT: address.port,
-            STATUS_PORT: address.status_port,
-        }  # the process driver chooses other ports
+        # The process driver chooses other ports.
+        own = {PEER_PORT: address.port, STATUS_PORT: address.status_port}
         return f"{address.host}:{own.get(port, port)}"
 
     # -- for faults
@@ -392,15 +390,8 @@ class Driver(abc.ABC):
     def client_argv(self, name: str, wait: float, connect: str = "") -> list[str]:
         """The command of laila's client program beside a node. `connect` replaces the node's own address."""
         inside = self.inside(name)
-        where = [
-            "--connect",
-            connect or inside.peer,
-            "--secret-file",
-            inside.secret_file,
-            "--status",
-            inside.status,
-        ]
-        return ["laila", "lab", "client", *where, "--wait", f"{wait:g}"]
+        node = ["--connect", connect or inside.peer, "--secret-file", inside.secret_file]
+        return ["laila", "lab", "client", *node, "--status", inside.status, "--wait", f"{wait:g}"]
 
     @abc.abstractmethod
     def write(self, name: str, path: str, data: bytes) -> None:

@@ -222,29 +222,29 @@ class ComposeDriver(ComposeProject):
 
     def address(self, name: str) -> NodeAddress:
         """See Driver.address. A node that is not laila's has the port of the topology's client, and no status page."""
-        self.node(name)
         port, status = self._ports(name)
-        host, _, reached = self.reach(name, port).rpartition(":")
-        return NodeAddress(
-            host, int(reached), int(self.reach(name, status).rpartition(":")[2]) if status else 0
-        )
+        host, reached = self._reached_at(name, port)
+        return NodeAddress(host, reached, self._reached_at(name, status)[1] if status else 0)
 
     def reach(self, name: str, port: int) -> str:
+        host, reached = self._reached_at(name, port)
+        return f"{host}:{reached}"
+
+    def _reached_at(self, name: str, port: int) -> tuple[str, int]:
         """The container's own address where the engine runs on this machine, else the port that the container publishes
         here. Raises LabError when it does not publish the port.
         """
-        container = self._container(name)
+        settings = self._container(name).attrs["NetworkSettings"]
         if not self._elsewhere or not port:
-            networks = container.attrs["NetworkSettings"]["Networks"]
-            addresses = [one["IPAddress"] for _, one in sorted(networks.items()) if one.get("IPAddress")]
-            return f"{(*addresses, name)[0]}:{port}"
-        published = (container.attrs["NetworkSettings"].get("Ports") or {}).get(f"{port}/tcp")
+            addresses = (one.get("IPAddress") for _, one in sorted(settings["Networks"].items()))
+            return next(filter(None, addresses), name), port
+        published = (settings.get("Ports") or {}).get(f"{port}/tcp")
         if not published:
             raise LabError(
                 f"port {port} of {name} is not reached from this machine, because {self._elsewhere}: it must be "
                 "published, on a network that is not internal"
             )
-        return f"{LOOPBACK}:{published[0]['HostPort']}"
+        return LOOPBACK, int(published[0]["HostPort"])
 
     def inside(self, name: str) -> Inside:
         self.node(name)
@@ -255,7 +255,6 @@ class ComposeDriver(ComposeProject):
         return Inside(f"{LOOPBACK}:{peer}", f"{LOOPBACK}:{status}", secret)
 
     def door(self, name: str, seen_from: str = "") -> str:
-        self.node(name)
         return self._settings(name).get("LAILA_ADVERTISE") or f"{self._service(name)}:{self._ports(name)[0]}"
 
     def state_path(self, name: str) -> str:

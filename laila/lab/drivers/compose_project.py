@@ -74,7 +74,10 @@ class ComposeProject(DockerDriver):
             compose_file.run(words, timeout=compose_file.MAKING, environment=mark)
         except LabError as error:
             raise LabError(f"compose could not make the project {self.project}: {error}") from error
-        self._fill_volumes()
+        if clock_shift.made(self.run):  # a volume can be filled only when a container mounts it
+            container = self._container(self.topology.names[0])
+            library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
+            self._asking("fill the volume of clocks", lambda: container.put_archive(CLOCKS_DIR, library))
 
     # -- the file
 
@@ -123,16 +126,13 @@ class ComposeProject(DockerDriver):
         """Put the volume of each node's state on its own disk, if the topology asks for disks."""
         if not self.topology.state_mib:
             return
-        places = {
-            name: STATE_DIR if not self.topology.foreign else self.node(name).state for name in names.values()
-        }
-        volumes = {
-            name: compose_file.volume_at(table, service, places[name]) for service, name in names.items()
-        }
+        volumes = {}
+        for service, name in names.items():
+            place = self.node(name).state if self.topology.foreign else STATE_DIR
+            volumes[name] = compose_file.volume_at(table, service, place)
         whose = (0, 0, 0o777) if self.topology.foreign else (NODE_UID, 0, 0o770)
-        services = {name: service for service, name in names.items()}
         for spec in self.topology.disk_volumes:
-            mounting = next(services[name] for name in self.topology.names if spec.mounted_by(name))
+            mounting = next(self._service(name) for name in self.topology.names if spec.mounted_by(name))
             if source := compose_file.source_at(table, mounting, spec.at):
                 volumes[spec.disk] = source
         why = self._elsewhere or disks.hindrance() or self.disks.make(list(volumes), *whose)
@@ -156,13 +156,6 @@ class ComposeProject(DockerDriver):
                 settings = {**settings, _PRELOAD: f"{settings[_PRELOAD]}:{before}"}
             changed["environment"] |= settings
             compose_file.mount(table, changed, _CLOCKS, CLOCKS_DIR)
-
-    def _fill_volumes(self) -> None:
-        """Fill the volumes that can be filled only when a container mounts them."""
-        if clock_shift.made(self.run):
-            container = self._container(self.topology.names[0])
-            library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
-            self._asking("fill the volume of clocks", lambda: container.put_archive(CLOCKS_DIR, library))
 
     def _make_keys(self) -> dict[str, Path]:
         """Make a file for each secret of the topology, and one for compose files. All users can read them, because
@@ -201,7 +194,6 @@ class ComposeProject(DockerDriver):
         return self._look_up(self._service(name))
 
     def _container(self, name: str) -> Any:
-        self.node(name)
         if (container := self._find(name)) is None:
             raise LabError(f"{name} is not there: the project {self.project} has no container of it")
         return container

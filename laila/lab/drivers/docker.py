@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
@@ -64,6 +64,7 @@ from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
 from laila.lab.topology import VOLUME_KINDS, Topology, VolumeSpec
 
+T = TypeVar("T")
 STATE_DIR = "/var/lib/laila"
 SECRETS_DIR = "/run/secrets"
 SECRET_FILE = f"{SECRETS_DIR}/laila_secret"
@@ -164,17 +165,15 @@ class DockerDriver(Driver):
         self._asking("hold the nodes' state", keeper.start)
 
     def _prepare_volume(self, spec: VolumeSpec) -> None:
+        what = f"volume-{spec.name}"
         if spec.read_only_of:
-            self._make_volume(
-                f"volume-{spec.name}"
-            )  # a mount point, for nodes that mount the volume themselves
-        elif not spec.networked:
-            if spec.size_mib:  # in memory: no engine can limit a volume on its disk
-                self._make_volume(f"volume-{spec.name}", in_memory(spec.size_mib))
-            elif spec in self.topology.disk_volumes and not disks.missing(self.run, self.topology):
-                self._make_volume(f"volume-{spec.name}", self._on_disk(spec.disk))
-            else:
-                self._own(self._make_volume(f"volume-{spec.name}"))
+            self._make_volume(what)  # a mount point, for nodes that mount the volume themselves
+        elif spec.size_mib:  # in memory: no engine can limit a volume on its disk
+            self._make_volume(what, in_memory(spec.size_mib))
+        elif spec in self.topology.disk_volumes and not disks.missing(self.run, self.topology):
+            self._make_volume(what, self._on_disk(spec.disk))
+        elif not spec.networked:  # the node's user, who is not root, must own it
+            self._fill(self._make_volume(what), tar_of(".", b"", 0o755, NODE_UID))
         else:
             for name in self.topology.names:
                 if spec.mounted_by(name):
@@ -240,7 +239,6 @@ class DockerDriver(Driver):
             self._as_root(name, containers.LET_GO)
 
     def state(self, name: str) -> NodeState:
-        self.node(name)
         container = self._find(name)
         return NodeState.ABSENT if container is None else _STATES.get(container.status, NodeState.EXITED)
 
@@ -249,12 +247,10 @@ class DockerDriver(Driver):
         return "" if container is None else str(container.attrs["State"]["StartedAt"])
 
     def logs(self, name: str) -> bytes:
-        self.node(name)
         container = self._find(name)
         return b"" if container is None else bytes(container.logs(stdout=True, stderr=True))
 
     def address(self, name: str) -> NodeAddress:
-        self.node(name)
         networks = self._container(name).attrs["NetworkSettings"]["Networks"]
         ip = networks.get(self._name("network"), {}).get("IPAddress", "")
         return NodeAddress(ip or name, PEER_PORT, STATUS_PORT)
@@ -294,22 +290,16 @@ class DockerDriver(Driver):
     def agent(self, name: str) -> LineChannel:
         self.need(name, ALIVE, "start a fault agent for")
         container = self._container(name)
-        channel: LineChannel = self._asking(
-            f"start a fault agent for {name}", lambda: self.agents.open(name, container)
-        )
-        return channel
+        return self._asking(f"start a fault agent for {name}", lambda: self.agents.open(name, container))
 
     def _missing_disks(self) -> str:
-        known = not self.topology.state_mib or disks.FACT in self.run.facts
-        return ("" if known else self._elsewhere) or disks.missing(self.run, self.topology)
+        if disks.awaited(self.run, self.topology) and self._elsewhere:
+            return self._elsewhere
+        return disks.missing(self.run, self.topology)
 
     def _on_its_disk(self, name: str) -> bool:
         """Whether the node's state is on its disk. True also when there are no disks or the node does not run."""
-        if (
-            not self.topology.state_mib
-            or self.lever(FaultCapability.DISK)
-            or self.state(name) is not NodeState.RUNNING
-        ):
+        if self.lever(FaultCapability.DISK) or self.state(name) is not NodeState.RUNNING:
             return True
         return self.disks.holds(name, self.outside(name))
 
@@ -347,8 +337,7 @@ class DockerDriver(Driver):
     def usage(self, name: str) -> Usage:
         self.need(name, NodeState.RUNNING, "read the usage of")
         ask = partial(containers.usage_of, self._engine.api, self._container(name).id)
-        found: Usage = self._asking(f"read the usage of {name}", ask)
-        return found
+        return self._asking(f"read the usage of {name}", ask)
 
     def limit(
         self, name: str, *, memory: int | None = None, swap: int | None = None, pids: int | None = None
@@ -380,8 +369,7 @@ class DockerDriver(Driver):
         user = "" if self.topology.network_volume_of(name) is None else f"{NODE_UID}:0"
         words = {"stdin": stdin, "user": user, **more}
         start = partial(containers.ContainerProgram, self._engine.api, self._container(name).id, argv)
-        program: Program = self._asking(f"run {argv[0]!r} beside {name}", lambda: start(**words))
-        return program
+        return self._asking(f"run {argv[0]!r} beside {name}", lambda: start(**words))
 
     def write(self, name: str, path: str, data: bytes) -> None:
         """See Driver.write. An existing file keeps its owner and mode. In a laila node a new one is the node's own."""
@@ -439,12 +427,11 @@ class DockerDriver(Driver):
 
     def _find(self, name: str) -> Any | None:
         try:
-            return self._engine.containers.get(self._name(name))
+            return self._engine.containers.get(self._name(self.node(name).name))
         except self._errors.NotFound:
             return None
 
     def _container(self, name: str) -> Any:
-        self.node(name)
         if (container := self._find(name)) is None:
             raise LabError(f"{name} was never started")
         return container
@@ -521,10 +508,6 @@ class DockerDriver(Driver):
         self._engine.volumes.create(name, driver_opts=options, labels=self._labels())
         return name
 
-    def _own(self, volume: str) -> None:
-        """Give a fresh volume to the node's user, who is not root."""
-        self._fill(volume, tar_of(".", b"", 0o755, NODE_UID))
-
     def _fill(self, volume: str, archive: bytes) -> None:
         """Unpack an archive into a volume, by a container that is never started."""
         carrier = self._asking(f"fill volume {volume}", lambda: self._engine.containers.create(
@@ -537,12 +520,11 @@ class DockerDriver(Driver):
             carrier.remove(force=True)
 
     def _state_path(self, name: str, path: str) -> str:
-        self.node(name)
         if path.startswith("/") or ".." in path.split("/"):
             raise LabError(f"{path!r} is not inside the state directory of {name}")
         return f"{self.state_path(name)}/{path}"
 
-    def _asking(self, doing: str, ask: Callable[[], Any], *, attempts: int = 1) -> Any:
+    def _asking(self, doing: str, ask: Callable[[], T], *, attempts: int = 1) -> T:
         """Send a request to the engine. Its errors become a LabError that says what the engine could not do."""
         for attempt in range(1, attempts + 1):
             try:
