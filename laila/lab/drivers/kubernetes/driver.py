@@ -15,7 +15,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Any, ClassVar
 
 from laila.errors import DeadlineExceeded, LabError
@@ -33,7 +32,7 @@ from laila.lab.drivers.base import (
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
 from laila.lab.drivers.kubernetes.objects import CODE_DIR, CONTAINER
-from laila.lab.drivers.kubernetes.placing import PodPlacement, pod_log
+from laila.lab.drivers.kubernetes.placing import PodPlacement
 from laila.lab.drivers.supervised import (
     AGENT_LEASE,
     SupervisedDriver,
@@ -83,9 +82,8 @@ class KubernetesDriver(SupervisedDriver):
 
     def close(self) -> None:
         """Close the connections. The nodes go on."""
-        for link in self._links.values():
-            link.close()
-        self._links.clear()
+        for name in list(self._links):
+            self._unlink(name)
         self.cluster.close()
 
     # -- the run
@@ -93,8 +91,7 @@ class KubernetesDriver(SupervisedDriver):
     @classmethod
     def check(cls, topology: Topology) -> None:
         spec = topology.cluster
-        cluster = Cluster(spec.context, spec.kubeconfig)
-        try:
+        with contextlib.closing(Cluster(spec.context, spec.kubeconfig)) as cluster:
             if why := cluster.hindrance():
                 raise LabError(f"the kubernetes driver cannot work here: {why}")
             if topology.volumes and not spec.shared_class:
@@ -102,8 +99,6 @@ class KubernetesDriver(SupervisedDriver):
                     "the nodes share a volume, and no cluster says which of its storage classes can do that: name one "
                     "with ReadWriteMany by --shared-class (`kubectl get storageclass` lists them all)"
                 )
-        finally:
-            cluster.close()
 
     def prepare(self) -> None:
         make, run, spec = self.cluster.create, self.run, self.topology.cluster
@@ -128,9 +123,8 @@ class KubernetesDriver(SupervisedDriver):
         self.note(claimed=bool(state_class), hindrances=unlimited)
 
     def remove(self) -> list[str]:
-        for link in self._links.values():
-            link.close()
-        self._links.clear()
+        for name in list(self._links):
+            self._unlink(name)
         self.placement.uncordon()
         if self._found_namespace() is None:
             return self.remains()
@@ -203,9 +197,6 @@ class KubernetesDriver(SupervisedDriver):
                 return NodeState(self._ask(name, "state")["state"])
             except SupervisorGone:
                 linked = False  # a connection can end while its pod goes on
-        return self._without_pod(name)
-
-    def _without_pod(self, name: str) -> NodeState:
         find = self.cluster.apps.read_namespaced_stateful_set
         there = self.cluster.find(f"find {name}", find, name, self.namespace)
         return NodeState.ABSENT if there is None else NodeState.EXITED
@@ -213,18 +204,10 @@ class KubernetesDriver(SupervisedDriver):
     def logs(self, name: str) -> bytes:
         """See Driver.logs. Includes the logs of pods that this run has replaced."""
         self.node(name)
-        if "namespace" not in self.run.facts:
-            return b""
-        saved = self._saved_log(name)
-        before = saved.read_bytes() if saved.exists() else b""
-        return before + pod_log(self.cluster, self.namespace, name)
-
-    def _saved_log(self, name: str) -> Path:
-        return self.run.path / f"{name}.log"
+        return self.placement.logs(name) if "namespace" in self.run.facts else b""
 
     def address(self, name: str) -> NodeAddress:
         """See Driver.address. The address is in the cluster's own network, which this machine may not reach."""
-        self.node(name)
         return NodeAddress(self.ips(name)[0], PEER_PORT, STATUS_PORT)
 
     def door(self, name: str, seen_from: str = "") -> str:
@@ -246,7 +229,7 @@ class KubernetesDriver(SupervisedDriver):
 
     @cached_property
     def placement(self) -> PodPlacement:
-        return PodPlacement(self.cluster, self.run.run_id, self._claimed, self._saved_log, self._unlink)
+        return PodPlacement(self.cluster, self.run, self.namespace, self._claimed, self._unlink)
 
     def _claimed(self) -> bool:
         """Whether the nodes' states are on claims, which outlive pods; before `prepare`, whether they will be."""
@@ -366,9 +349,7 @@ class KubernetesDriver(SupervisedDriver):
             link.close()
 
     def _pod(self, name: str) -> Any | None:
-        self.node(name)
-        read = self.cluster.core.read_namespaced_pod
-        return self.cluster.find(f"find the pod of {name}", read, objects.pod_name(name), self.namespace)
+        return self.placement.read_pod(self.node(name).name)
 
     def _living(self, name: str) -> Any:
         """The pod of a node. Raises LabError when there is none."""

@@ -12,6 +12,7 @@ from typing import Any
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster
+from laila.lab.run_registry import Run
 
 GOES = 60.0
 """Seconds that a pod may take to end: twice its grace period."""
@@ -33,33 +34,25 @@ class Pod:
         return f"{self.uid[:8]} on {self.machine or 'no machine'}"
 
 
+@dataclass(frozen=True, slots=True)
 class PodPlacement:
     """The scheduler's operations on one run's nodes: it places them on machines and can replace their pods. A replaced
     pod has a new id, and perhaps another machine; the node's state stays. A method that replaces a pod returns when the
     old pod is gone; `Driver.start` waits for the new one.
 
     `claimed` says whether the nodes' states outlive their pods. `replaced` is called with a node whose old pod is gone.
-    The old pod's log is added to the file that `log` names.
+    The old pod's log is added to a file in the run's directory.
     """
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        run_id: str,
-        claimed: Callable[[], bool],
-        log: Callable[[str], Path],
-        replaced: Callable[[str], None],
-    ) -> None:
-        self.cluster = cluster
-        self.run_id = run_id
-        self.namespace = objects.namespace_name(run_id)
-        self._claimed = claimed
-        self._log = log
-        self._replaced = replaced
+    cluster: Cluster
+    run: Run
+    namespace: str
+    claimed: Callable[[], bool]
+    replaced: Callable[[str], None]
 
     def hindrance(self) -> str:
         """Why pods cannot be replaced here, and what to do about it; empty when they can."""
-        if not self._claimed():
+        if not self.claimed():
             return (
                 "the nodes' data would be lost with their pods, because the cluster has no default storage class: "
                 "name one by --storage-class"
@@ -72,10 +65,11 @@ class PodPlacement:
 
     def pod(self, name: str) -> Pod | None:
         """The pod of a node; None while it has none."""
-        found = self._found(name)
+        found = self.read_pod(name)
         return None if found is None else Pod(str(found.metadata.uid), str(found.spec.node_name or ""))
 
-    def _found(self, name: str) -> Any | None:
+    def read_pod(self, name: str) -> Any | None:
+        """The API's object of a node's pod; None while it has none."""
         read = self.cluster.core.read_namespaced_pod
         return self.cluster.find(f"find the pod of {name}", read, objects.pod_name(name), self.namespace)
 
@@ -118,30 +112,46 @@ class PodPlacement:
         before = self.pod(name)
         if before is None:
             raise LabError(f"{name} has no pod that could be replaced")
-        words = self._words(name)
+        words = self._pod_log(name)
         act()
         deadline = time.monotonic() + GOES
         try:
             while self._is(name, before):
                 with contextlib.suppress(LabError):  # it may have gone meanwhile
-                    words = self._words(name, before) or words
+                    said = self._pod_log(name)
+                    if self._is(name, before):  # else it is the log of the new pod
+                        words = said or words
                 if time.monotonic() > deadline:
                     raise DeadlineExceeded(f"waited {GOES:g} s for the pod of {name} to go: {before}")
                 time.sleep(0.2)
         finally:
             if not self._is(name, before):
-                with self._log(name).open("ab") as log:
+                with self._saved_log(name).open("ab") as log:
                     log.write(words)
-                self._replaced(name)
+                self.replaced(name)
 
     def _is(self, name: str, before: Pod) -> bool:
         now = self.pod(name)
         return now is not None and now.uid == before.uid
 
-    def _words(self, name: str, of: Pod | None = None) -> bytes:
-        """The log of the node's pod; empty when that pod is not `of`."""
-        said = pod_log(self.cluster, self.namespace, name)
-        return said if of is None or self._is(name, of) else b""
+    def logs(self, name: str) -> bytes:
+        """The logs of the node's pods that this run has replaced, and that of its present pod."""
+        saved = self._saved_log(name)
+        return (saved.read_bytes() if saved.exists() else b"") + self._pod_log(name)
+
+    def _saved_log(self, name: str) -> Path:
+        return self.run.path / f"{name}.log"
+
+    def _pod_log(self, name: str) -> bytes:
+        """The whole log of a node's pod; empty when there is no pod."""
+
+        def whole(*words: str, **more: Any) -> bytes:
+            """Read the log to its end here, so that a broken connection is reported like every other error."""
+            answer = self.cluster.core.read_namespaced_pod_log(*words, _preload_content=False, **more)
+            return bytes(answer.data)
+
+        where = (objects.pod_name(name), self.namespace)
+        return self.cluster.find(f"give the log of {name}", whole, *where, container=objects.CONTAINER) or b""
 
     # -- machines
 
@@ -175,22 +185,10 @@ class PodPlacement:
                 self._close(machine, False)
 
     def _ours(self, machine: Any) -> bool:
-        return bool((machine.metadata.annotations or {}).get(objects.CORDON) == self.run_id)
+        return bool((machine.metadata.annotations or {}).get(objects.CORDON) == self.run.run_id)
 
     def _close(self, machine: str, closed: bool, **only: str) -> None:
-        mark = {objects.CORDON: self.run_id if closed else None}
+        mark = {objects.CORDON: self.run.run_id if closed else None}
         body = {"metadata": {"annotations": mark, **only}, "spec": {"unschedulable": closed}}
         doing = f"{'' if closed else 'un'}cordon {machine}"
         self.cluster.ask(doing, self.cluster.core.patch_node, machine, body)
-
-
-def pod_log(cluster: Cluster, namespace: str, name: str) -> bytes:
-    """The whole log of a node's pod; empty when there is no pod."""
-
-    def whole(*words: str, **more: Any) -> bytes:
-        """Read the log to its end here, so that a broken connection is reported like every other error."""
-        answer = cluster.core.read_namespaced_pod_log(*words, _preload_content=False, **more)
-        return bytes(answer.data)
-
-    where = (objects.pod_name(name), namespace)
-    return cluster.find(f"give the log of {name}", whole, *where, container=objects.CONTAINER) or b""
