@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -31,14 +31,9 @@ def find(run_id: str | None) -> run_registry.Run:
     )
 
 
-@contextmanager
-def attached(run: run_registry.Run) -> Iterator[Driver]:
-    """The driver of a run that another command started."""
-    driver = drivers.make(run, topology_file.from_dict(dict(run.topology)))
-    try:
-        yield driver
-    finally:
-        driver.close()
+def attached(run: run_registry.Run) -> closing[Driver]:
+    """The driver of a run that another command started, for a `with` block."""
+    return closing(drivers.make(run, topology_file.from_dict(dict(run.topology))))
 
 
 def down(run: run_registry.Run) -> None:
@@ -53,18 +48,13 @@ def view(driver: Driver) -> list[dict[str, Any]]:
     """The state of every node, as `laila lab status` shows it, with the peers that the node itself lists."""
     found = []
     for name in driver.topology.names:
-        node: dict[str, Any] = {
-            "name": name,
-            "state": driver.state(name).value,
-            "address": "",
-            "page": "",
-            "peers": (),
-        }
-        if node["state"] != NodeState.ABSENT.value:
+        state = driver.state(name)
+        node: dict[str, Any] = {"name": name, "state": state.value, "address": "", "page": "", "peers": ()}
+        if state is not NodeState.ABSENT:
             address = driver.address(name)
             node["address"] = str(address) if address.port else address.host
             node["page"] = address.status_url if address.status_port else ""
-            node["peers"] = _peers(driver, name) if node["state"] == NodeState.RUNNING.value else ()
+            node["peers"] = _peers(driver, name) if state is NodeState.RUNNING else ()
         found.append(node)
     return found
 
@@ -102,7 +92,11 @@ def collect(*, everything: bool = False) -> list[Collected]:
         gone = run.abandoned or (everything and not (run.state == "working" and run.controller.alive))
         if gone or run.state == "standing":
             done += _collected(run, gone)
-    return done + _collect_unregistered(everything)
+    known = {run.run_id for run in run_registry.runs()}
+    for run in labelled():
+        if run.run_id not in known and run.abandoned and (run.mode == "check" or everything):
+            done += _collected(run)
+    return done
 
 
 def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
@@ -127,16 +121,6 @@ def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
     except Exception as error:  # a damaged record, or one of another version
         left = [f"the run recorded in {run.path} cannot be undone: {type(error).__name__}: {error}"]
     return [Collected(run.run_id, run.driver, tuple(left), healed)]
-
-
-def _collect_unregistered(everything: bool) -> list[Collected]:
-    known = {run.run_id for run in run_registry.runs()}
-    done = []
-    for run in labelled():
-        gone = run.controller.here and not run.controller.alive
-        if run.run_id not in known and gone and (run.mode == "check" or everything):
-            done += _collected(run)
-    return done
 
 
 def labelled() -> Iterator[run_registry.Run]:
