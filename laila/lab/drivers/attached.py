@@ -48,7 +48,7 @@ class AttachedDriver(ComposeDriver):
         """
         for name in self.topology.names:
             self._fit(name, self._container(name).attrs)
-        self._require_ways()
+        self._require_shared_networks()
         self.note(found={name: self.state(name).value for name in self.topology.names})
 
     def start(self, name: str) -> None:
@@ -95,7 +95,7 @@ class AttachedDriver(ComposeDriver):
                 "network with the others"
             )
 
-    def _require_ways(self) -> None:
+    def _require_shared_networks(self) -> None:
         """Raises LabError unless each node shares a network with another node."""
         names = self.topology.names
         on = {name: set(self._container(name).attrs["NetworkSettings"]["Networks"]) for name in names}

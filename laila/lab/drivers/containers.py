@@ -107,7 +107,7 @@ class ContainerProgram(Program):
 
 # -- files
 
-_POUR = 'mkdir -p "$1" && head -c "$3" >"$1/$2"'
+_WRITE = 'mkdir -p "$1" && head -c "$3" >"$1/$2"'
 """The shell command that writes its input to a file. It reads the exact size of the file, so that it ends by itself."""
 
 
@@ -122,7 +122,7 @@ def carry(engine: Any, container: Any, directory: str, files: Mapping[str, bytes
         container.put_archive("/", archive(entries))
         return
     for name, data in files.items():
-        _pour(engine, container, directory, name, data)
+        _write_by_shell(engine, container, directory, name, data)
 
 
 def entry(container: Any, path: str) -> tarfile.TarInfo:
@@ -149,9 +149,9 @@ def _hidden(container: Any, directory: str) -> bool:
     return bool(settings.get("ReadonlyRootfs")) or any(f"{directory}/".startswith(place) for place in above)
 
 
-def _pour(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
+def _write_by_shell(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
     """Write a file by a shell in the container."""
-    argv = ["sh", "-c", _POUR, "sh", directory, name, str(len(data))]
+    argv = ["sh", "-c", _WRITE, "sh", directory, name, str(len(data))]
     channel = LineChannel(ContainerProgram(engine.api, container.id, argv))
     said = b""
     try:

@@ -467,7 +467,7 @@ class DockerDriver(Driver):
             networking_config={
                 network: self._types.EndpointConfig(self._engine.api._version, aliases=[name])
             },
-            **self._walls(name),
+            **self._security(name),
             mem_limit=f"{limits.memory_mib}m",
             nano_cpus=round(limits.cpus * 1e9),
             pids_limit=limits.pids,
@@ -475,17 +475,17 @@ class DockerDriver(Driver):
             healthcheck={"test": ["NONE"]},
         )
 
-    def _walls(self, name: str) -> dict[str, Any]:
+    def _security(self, name: str) -> dict[str, Any]:
         """The security options of a container: no rights, except to mount by FUSE when the node has a network
         volume.
         """
         tmpfs = {"/tmp": "size=64m,mode=1777"}  # noqa: S108  a tmpfs of the container's own
-        walls: dict[str, Any] = {"read_only": True, "tmpfs": tmpfs, "security_opt": ["no-new-privileges"]}
+        options: dict[str, Any] = {"read_only": True, "tmpfs": tmpfs, "security_opt": ["no-new-privileges"]}
         if self.topology.network_volume_of(name) is None:
-            return {**walls, "cap_drop": ["ALL"]}
+            return {**options, "cap_drop": ["ALL"]}
         tmpfs |= {"/run": "size=16m,mode=0755", "/var/log": "size=64m,mode=0755"}
-        walls["security_opt"].append("apparmor=unconfined")  # AppArmor's default profile forbids mount
-        return {**walls, "cap_add": ["SYS_ADMIN"], "devices": ["/dev/fuse"]}
+        options["security_opt"].append("apparmor=unconfined")  # AppArmor's default profile forbids mount
+        return {**options, "cap_add": ["SYS_ADMIN"], "devices": ["/dev/fuse"]}
 
     def _as_root(self, name: str, argv: Sequence[str]) -> int:
         """Run a program in a running container as root, and return its exit code."""
@@ -510,14 +510,14 @@ class DockerDriver(Driver):
 
     def _fill(self, volume: str, archive: bytes) -> None:
         """Unpack an archive into a volume, by a container that is never started."""
-        carrier = self._asking(f"fill volume {volume}", lambda: self._engine.containers.create(
+        filler = self._asking(f"fill volume {volume}", lambda: self._engine.containers.create(
             self.topology.image, labels=self._labels(), volumes={volume: {"bind": "/mnt/fill", "mode": "rw"}},
             network_mode="none",
         ))  # fmt: skip
         try:
-            self._asking(f"fill volume {volume}", lambda: carrier.put_archive("/mnt/fill", archive))
+            self._asking(f"fill volume {volume}", lambda: filler.put_archive("/mnt/fill", archive))
         finally:
-            carrier.remove(force=True)
+            filler.remove(force=True)
 
     def _state_path(self, name: str, path: str) -> str:
         if path.startswith("/") or ".." in path.split("/"):

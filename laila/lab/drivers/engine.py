@@ -28,20 +28,20 @@ def connect(timeout: int = 60) -> Any:
         docker = importlib.import_module("docker")
     except ImportError as error:
         raise LabError("the docker driver needs the Docker SDK: pip install 'laila-kit[lab]'") from error
-    _knock()
+    _try_socket()
     try:
         client = docker.from_env(timeout=timeout)
     except docker.errors.DockerException as error:
-        raise _nobody(short(error)) from error
+        raise _no_engine(short(error)) from error
     try:
         client.ping()
     except Exception as error:  # the SDK lets errors of requests and urllib3 through here
         client.close()
-        raise _nobody(short(error)) from error
+        raise _no_engine(short(error)) from error
     return client
 
 
-def _knock() -> None:
+def _try_socket() -> None:
     """Try the engine's local socket before the SDK does, because the SDK leaves sockets open when no engine answers."""
     host = os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
     if not host.startswith("unix://"):
@@ -51,10 +51,10 @@ def _knock() -> None:
         try:
             probe.connect(host.removeprefix("unix://"))
         except OSError as error:
-            raise _nobody(f"{host}: {error.strerror or error}") from error
+            raise _no_engine(f"{host}: {error.strerror or error}") from error
 
 
-def _nobody(reason: str) -> LabError:
+def _no_engine(reason: str) -> LabError:
     return LabError(f"no container engine answers ({reason}); start one, or use --driver process")
 
 
@@ -77,8 +77,8 @@ def elsewhere(client: Any) -> str:
     desktop = "Docker Desktop" in str(info.get("OperatingSystem"))
     if desktop or info.get("KernelVersion") != platform.release():
         return "the engine runs in a virtual machine of its own"
-    walls = [str(option) for option in info.get("SecurityOptions") or ()]
-    if any("name=rootless" in option or "name=userns" in option for option in walls):
+    security = [str(option) for option in info.get("SecurityOptions") or ()]
+    if any("name=rootless" in option or "name=userns" in option for option in security):
         return "the engine has users of its own (rootless, or userns-remap)"
     return ""
 

@@ -129,7 +129,7 @@ class ContainerAgents:
         container.reload()
         pid = int(container.attrs["State"]["Pid"])
         not_here = self.not_here() or (
-            "" if _is(pid, container.id) else f"process {pid} does not belong to {node} here"
+            "" if _belongs_to(pid, container.id) else f"process {pid} does not belong to {node} here"
         )
         if not not_here and (self._choice == "host" or not trial().get("drop")):
             return start_here(pid, self._run_id)
@@ -145,7 +145,7 @@ class ContainerAgents:
         found = self._engine.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
         for old in found:
             if old.labels.get(AGENT_LABEL) == started and old.status == "running":
-                return self._converse(old)
+                return self._start_in(old)
             old.remove(force=True)
         if not self._engine.images.list(name=IMAGE):
             raise LabError(f"no fault agent for {node}: {absent(IMAGE)}")
@@ -162,13 +162,13 @@ class ContainerAgents:
         )
         made.put_archive("/", tar_of(AGENT.name, AGENT.read_bytes(), 0o444, 0))
         made.start()
-        return self._converse(made)
+        return self._start_in(made)
 
-    def _converse(self, side: Any) -> LineChannel:
+    def _start_in(self, side: Any) -> LineChannel:
         return LineChannel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
 
 
-def _is(pid: int, container: str) -> bool:
+def _belongs_to(pid: int, container: str) -> bool:
     """Whether the process with that pid on this machine belongs to the container. Another process here can have the
     same number.
     """

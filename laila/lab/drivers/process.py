@@ -57,7 +57,7 @@ class ProcessDriver(HostedDriver):
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
         self._nodes = supervisor.Supervisor(run.path / "machine", run.run_id)
-        self._carrier: subprocess.Popen[bytes] | None = None
+        self._proxy: subprocess.Popen[bytes] | None = None
         self._links: ProxyControlClient | None = None
 
     # -- the run
@@ -65,8 +65,8 @@ class ProcessDriver(HostedDriver):
     def prepare(self) -> None:
         names, root = list(self.topology.all_names), self._nodes.root
         self._nodes.make(programs(), names, self._new_secrets())
-        self._carrier, found = start_proxy(root / "links", names, self._inherited())
-        self.note(carrier=str(ProcessId.of(self._carrier.pid)), ports=found["ports"], doors=found["doors"])
+        self._proxy, found = start_proxy(root / "links", names, self._inherited())
+        self.note(carrier=str(ProcessId.of(self._proxy.pid)), ports=found["ports"], doors=found["doors"])
         if self.topology.state_mib:
             for place in (shared := self._volume_disks()).values():
                 place.mkdir(mode=0o700)
@@ -78,16 +78,16 @@ class ProcessDriver(HostedDriver):
 
     def remove(self) -> list[str]:
         left = [f"process {pid}" for pid in self._nodes.end_all()]
-        if self._carrier is not None and not left:
-            self._carrier.wait()
+        if self._proxy is not None and not left:
+            self._proxy.wait()
         self.close()
         left += supervisor.unmount(self._nodes.root) + self.disks.remove()
         left += [why for group in cgroups.of_run(self._group("").name) for why in group.remove()]
         return left or supervisor.remove_tree(self._nodes.root)
 
     def close(self) -> None:
-        if self._carrier is not None and self._carrier.poll() is None:
-            self._carrier.returncode = 0  # it goes on, and this object no longer waits for it
+        if self._proxy is not None and self._proxy.poll() is None:
+            self._proxy.returncode = 0  # it goes on, and this object no longer waits for it
         if self._links is not None:
             self._links.close()
             self._links = None

@@ -30,7 +30,7 @@ OLDEST_PYTHON = (3, 11)
 SEES_WITHIN = 10.0
 """Seconds in which one host must see what another one wrote on a shared volume."""
 _AT_ONCE = 16
-_FORGIVES = 3.0
+_RETRY_AFTER = 3.0
 """Seconds for which an unreachable host is not tried again, because many callers may ask at once."""
 _BOOT = "import sys;n=int(sys.argv.pop(1));exec(compile(sys.stdin.buffer.read(n),'supervisor','exec'))"
 _PYTHON = "-BIS"
@@ -197,7 +197,7 @@ class SshHost:
                 client.close()
             if fresh or not self._clients:
                 at, why = self._failed
-                if time.monotonic() - at < _FORGIVES:
+                if time.monotonic() - at < _RETRY_AFTER:
                     raise LabError(why)
                 try:
                     self._clients.append(connection.connect(self.spec))
