@@ -22,7 +22,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, persistent_labs, run_registry, supervisor, topology, topology_file
 from laila.lab.checks import trials
 from laila.lab.checks.trials import TrialOptions
-from laila.lab.drivers.base import FaultCapability
+from laila.lab.drivers.base import FaultCapability, node_environment
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, exit_code, short
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
@@ -88,7 +88,7 @@ def test_the_service_names_pods_that_are_not_ready() -> None:
 
 
 def test_a_node_dials_its_peers_by_names_that_stay() -> None:
-    environment = objects.environment(replicated(), "node1")
+    environment = node_environment(replicated(), "node1", objects.door, objects.PLACES)
     assert environment["LAILA_ADVERTISE"] == "node1-0.nodes:7400"
     assert environment["LAILA_PEERS"] == "node2-0.nodes:7400,node3-0.nodes:7400"
     assert environment["LAILA_SECRET_FILE"] == objects.SECRET_FILE

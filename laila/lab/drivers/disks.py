@@ -136,7 +136,8 @@ class Disks:
 
         left = unmount(self.below)
         until(detached, _WITHIN, every=0.1)
-        if left := left + self._devices():
+        left += self._devices()
+        if left:
             return left
         shutil.rmtree(self.below, ignore_errors=True)
         return self.remains()

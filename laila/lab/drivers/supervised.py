@@ -86,9 +86,8 @@ class SupervisorClient:
         client = RemoteClient(channel, self.where)
         hello = client.call("hello", timeout=_READY)
         if not hello.ok:
-            why = (
-                f"{self._python} on {self.where} cannot be used: {last_line(channel.stderr(), hello.message)}"
-            )
+            said = last_line(channel.stderr(), hello.message)
+            why = f"{self._python} on {self.where} cannot be used: {said}"
             try:
                 if self._program.wait(1.0):
                     self._program.code()

@@ -159,10 +159,6 @@ def door(name: str) -> str:
     return f"{pod_name(name)}.{SERVICE}:{PEER_PORT}"
 
 
-def environment(topology: Topology, name: str) -> dict[str, str]:
-    return node_environment(topology, name, door, PLACES)
-
-
 def stateful_set(
     run: Run, topology: Topology, name: str, *, claimed: bool, more: Mapping[str, str]
 ) -> Object:
@@ -239,7 +235,7 @@ def _apart() -> Object:
 
 def _container(topology: Topology, name: str, more: Mapping[str, str]) -> Object:
     limits = topology.resources
-    settings = {**environment(topology, name), supervisor.PLACE: PLACE, **more}
+    settings = {**node_environment(topology, name, door, PLACES), supervisor.PLACE: PLACE, **more}
     mounts: list[Object] = [
         {"name": "state", "mountPath": STATE_DIR},
         {"name": "secret", "mountPath": SECRETS_DIR, "readOnly": True},
