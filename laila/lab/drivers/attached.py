@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping
+from contextlib import closing
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
@@ -47,7 +48,7 @@ class AttachedDriver(ComposeDriver):
         """
         for name in self.topology.names:
             self._fit(name, self._container(name).attrs)
-        self._require_ways()
+        self._require_shared_networks()
         self.note(found={name: self.state(name).value for name in self.topology.names})
 
     def start(self, name: str) -> None:
@@ -94,7 +95,7 @@ class AttachedDriver(ComposeDriver):
                 "network with the others"
             )
 
-    def _require_ways(self) -> None:
+    def _require_shared_networks(self) -> None:
         """Raises LabError unless each node shares a network with another node."""
         names = self.topology.names
         on = {name: set(self._container(name).attrs["NetworkSettings"]["Networks"]) for name in names}
@@ -130,11 +131,8 @@ def shape(containers: Mapping[str, Any]) -> tuple[Topology, dict[str, str]]:
         NodeSpec(name, peers=tuple(other for other in containers if other != name)) for name in containers
     )
     stranger = NodeSpec("stranger", secret="stranger")  # noqa: S106  a name
-    client = connect()
-    try:
+    with closing(connect()) as client:
         found = {name: _id(client, name, one) for name, one in containers.items()}
-    finally:
-        client.close()
     if twice := [name for name, one in found.items() if list(found.values()).count(one) > 1]:
         raise BadConfig(f"{' and '.join(twice)} are the same container")
     return Topology(NAME, nodes, stranger, theirs=True), found

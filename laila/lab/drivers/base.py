@@ -11,10 +11,11 @@ import abc
 import enum
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.line_channel import LineChannel, Output, Program, run_to_end
@@ -210,11 +211,6 @@ class Driver(abc.ABC):
     @abc.abstractmethod
     def resume(self, name: str) -> None: ...
 
-    def restart(self, name: str, grace: float = 10.0) -> None:
-        """Stop the node with `stop`, and start it again on the same state."""
-        self.stop(name, grace)
-        self.start(name)
-
     @abc.abstractmethod
     def state(self, name: str) -> NodeState: ...
 
@@ -243,10 +239,8 @@ class Driver(abc.ABC):
     def reach(self, name: str, port: int) -> str:
         """The `host:port` at which this machine reaches a port of the node."""
         address = self.address(name)
-        own = {
-            PEER_PORT: address.port,
-            STATUS_PORT: address.status_port,
-        }  # the process driver chooses other ports
+        # The process driver chooses other ports.
+        own = {PEER_PORT: address.port, STATUS_PORT: address.status_port}
         return f"{address.host}:{own.get(port, port)}"
 
     # -- for faults
@@ -396,15 +390,8 @@ class Driver(abc.ABC):
     def client_argv(self, name: str, wait: float, connect: str = "") -> list[str]:
         """The command of laila's client program beside a node. `connect` replaces the node's own address."""
         inside = self.inside(name)
-        where = [
-            "--connect",
-            connect or inside.peer,
-            "--secret-file",
-            inside.secret_file,
-            "--status",
-            inside.status,
-        ]
-        return ["laila", "lab", "client", *where, "--wait", f"{wait:g}"]
+        node = ["--connect", connect or inside.peer, "--secret-file", inside.secret_file]
+        return ["laila", "lab", "client", *node, "--status", inside.status, "--wait", f"{wait:g}"]
 
     @abc.abstractmethod
     def write(self, name: str, path: str, data: bytes) -> None:
@@ -434,8 +421,13 @@ class Driver(abc.ABC):
     def note(self, **facts: Any) -> None:
         """Write facts into the run's record, where another command finds them."""
         with self._noting:
-            self.run = self.run.with_facts(**facts)
+            self.run = replace(self.run, facts={**self.run.facts, **facts})
             self.run.save()
+
+    def _new_secrets(self, *more: str) -> dict[str, str]:
+        """The text of a new secret file for each secret of the topology and each of `more`, by name."""
+        names = {*more, *(node.secret for node in self.topology.all_nodes)}
+        return {name: new_secret() + "\n" for name in sorted(names)}
 
     def node(self, name: str) -> NodeSpec:
         return self.topology.node(name)

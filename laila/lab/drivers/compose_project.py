@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,6 @@ from typing import Any
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.compose_file as compose_file
 import laila.lab.drivers.disks as disks
-from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
 from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, node_environment
@@ -74,7 +74,10 @@ class ComposeProject(DockerDriver):
             compose_file.run(words, timeout=compose_file.MAKING, environment=mark)
         except LabError as error:
             raise LabError(f"compose could not make the project {self.project}: {error}") from error
-        self._fill_volumes()
+        if clock_shift.made(self.run):  # a volume can be filled only when a container mounts it
+            container = self._container(self.topology.names[0])
+            library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
+            self._asking("fill the volume of clocks", lambda: container.put_archive(CLOCKS_DIR, library))
 
     # -- the file
 
@@ -123,16 +126,13 @@ class ComposeProject(DockerDriver):
         """Put the volume of each node's state on its own disk, if the topology asks for disks."""
         if not self.topology.state_mib:
             return
-        places = {
-            name: STATE_DIR if not self.topology.foreign else self.node(name).state for name in names.values()
-        }
-        volumes = {
-            name: compose_file.volume_at(table, service, places[name]) for service, name in names.items()
-        }
+        volumes = {}
+        for service, name in names.items():
+            place = self.node(name).state if self.topology.foreign else STATE_DIR
+            volumes[name] = compose_file.volume_at(table, service, place)
         whose = (0, 0, 0o777) if self.topology.foreign else (NODE_UID, 0, 0o770)
-        services = {name: service for service, name in names.items()}
         for spec in self.topology.disk_volumes:
-            mounting = next(services[name] for name in self.topology.names if spec.mounted_by(name))
+            mounting = next(self._service(name) for name in self.topology.names if spec.mounted_by(name))
             if source := compose_file.source_at(table, mounting, spec.at):
                 volumes[spec.disk] = source
         why = self._elsewhere or disks.hindrance() or self.disks.make(list(volumes), *whose)
@@ -157,24 +157,16 @@ class ComposeProject(DockerDriver):
             changed["environment"] |= settings
             compose_file.mount(table, changed, _CLOCKS, CLOCKS_DIR)
 
-    def _fill_volumes(self) -> None:
-        """Fill the volumes that can be filled only when a container mounts them."""
-        if clock_shift.made(self.run):
-            container = self._container(self.topology.names[0])
-            library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
-            self._asking("fill the volume of clocks", lambda: container.put_archive(CLOCKS_DIR, library))
-
     def _make_keys(self) -> dict[str, Path]:
         """Make a file for each secret of the topology, and one for compose files. All users can read them, because
         nodes run as another user.
         """
-        every = (*self.topology.nodes, self.topology.stranger)
         folder = self.run.path / "secrets"
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         found = {}
-        for name in sorted({_FOR_THE_FILE, *(node.secret for node in every)}):
+        for name, text in self._new_secrets(_FOR_THE_FILE).items():
             found[name] = folder / name
-            found[name].write_text(new_secret() + "\n", encoding="ascii")
+            found[name].write_text(text, encoding="ascii")
             found[name].chmod(0o444)
         return found
 
@@ -202,7 +194,6 @@ class ComposeProject(DockerDriver):
         return self._look_up(self._service(name))
 
     def _container(self, name: str) -> Any:
-        self.node(name)
         if (container := self._find(name)) is None:
             raise LabError(f"{name} is not there: the project {self.project} has no container of it")
         return container
@@ -229,11 +220,8 @@ def services_running(project: str) -> dict[str, bool]:
     """The services of a project in the engine, and whether each is a laila node. Raises BadConfig that lists the
     existing projects.
     """
-    client = connect()
-    try:
+    with closing(connect()) as client:
         every = client.containers.list(all=True, filters={"label": PROJECT_LABEL}, ignore_removed=True)
-    finally:
-        client.close()
     mine = [
         one
         for one in every

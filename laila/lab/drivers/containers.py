@@ -13,7 +13,6 @@ import io
 import socket
 import struct
 import tarfile
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -24,6 +23,7 @@ from laila.errors import LabError
 from laila.lab.drivers.base import Usage
 from laila.lab.drivers.engine import archive
 from laila.lab.line_channel import LineChannel, Program
+from laila.lab.supervisor import until
 from laila.lab.topology import Topology
 
 _HEADER = struct.Struct(">BxxxL")
@@ -72,26 +72,15 @@ class ContainerProgram(Program):
         return stream, self._exactly(length)
 
     def _exactly(self, count: int) -> bytes:
-        parts, missing = [], count
-        while missing:
-            try:
-                part = self._reader.read1(missing)
-            except (OSError, ValueError):
-                part = b""  # closed by another thread: treated as the end
-            if not part:
-                break
-            parts.append(part)
-            missing -= len(part)
-        return b"".join(parts)
+        """The next bytes; fewer than `count` only at the end."""
+        try:
+            return bytes(self._reader.read(count))
+        except (OSError, ValueError):
+            return b""  # closed by another thread: treated as the end
 
     def wait(self, timeout: float) -> bool:
         """See Program.wait. The engine is asked, because it can know the exit code later than the outputs end."""
-        deadline = time.monotonic() + timeout
-        while self._facts().get("ExitCode", 0) is None:
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(_TICK)
-        return True
+        return until(lambda: self._facts().get("ExitCode", 0) is not None, timeout, _TICK)
 
     def code(self) -> int:
         if (code := self._facts().get("ExitCode")) is None:
@@ -118,7 +107,7 @@ class ContainerProgram(Program):
 
 # -- files
 
-_POUR = 'mkdir -p "$1" && head -c "$3" >"$1/$2"'
+_WRITE = 'mkdir -p "$1" && head -c "$3" >"$1/$2"'
 """The shell command that writes its input to a file. It reads the exact size of the file, so that it ends by itself."""
 
 
@@ -133,7 +122,7 @@ def carry(engine: Any, container: Any, directory: str, files: Mapping[str, bytes
         container.put_archive("/", archive(entries))
         return
     for name, data in files.items():
-        _pour(engine, container, directory, name, data)
+        _write_by_shell(engine, container, directory, name, data)
 
 
 def entry(container: Any, path: str) -> tarfile.TarInfo:
@@ -160,9 +149,9 @@ def _hidden(container: Any, directory: str) -> bool:
     return bool(settings.get("ReadonlyRootfs")) or any(f"{directory}/".startswith(place) for place in above)
 
 
-def _pour(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
+def _write_by_shell(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
     """Write a file by a shell in the container."""
-    argv = ["sh", "-c", _POUR, "sh", directory, name, str(len(data))]
+    argv = ["sh", "-c", _WRITE, "sh", directory, name, str(len(data))]
     channel = LineChannel(ContainerProgram(engine.api, container.id, argv))
     said = b""
     try:

@@ -18,16 +18,16 @@ import io
 import platform
 import tarfile
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.containers as containers
 import laila.lab.drivers.disks as disks
-from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import supervisor
 from laila.lab.drivers.base import (
@@ -54,6 +54,7 @@ from laila.lab.drivers.engine import (
     archive,
     connect,
     elsewhere,
+    labelled,
     short,
     tar_of,
 )
@@ -63,6 +64,7 @@ from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
 from laila.lab.topology import VOLUME_KINDS, Topology, VolumeSpec
 
+T = TypeVar("T")
 STATE_DIR = "/var/lib/laila"
 SECRETS_DIR = "/run/secrets"
 SECRET_FILE = f"{SECRETS_DIR}/laila_secret"
@@ -71,6 +73,7 @@ CLOCKS_DIR = "/run/laila-clocks"
 PLACES = {"state": STATE_DIR, "secret": SECRET_FILE}
 NODE_UID = 10001
 _STATES = {"running": NodeState.RUNNING, "paused": NodeState.PAUSED, "created": NodeState.ABSENT}
+_REMOVAL = {"container": {"force": True, "v": True}, "network": {}, "volume": {"force": True}}
 
 
 def in_memory(size_mib: int) -> dict[str, str]:
@@ -99,15 +102,14 @@ class DockerDriver(Driver):
 
     def prepare(self) -> None:
         self._require_images()
-        every = (*self.topology.nodes, self.topology.stranger)
         name = self._name("network")
         self._asking(f"make network {name}", lambda: self._engine.networks.create(
             name, driver="bridge", internal=True, check_duplicate=True, labels=self._labels()
         ))  # fmt: skip
-        for secret in sorted({node.secret for node in every}):
-            text = (new_secret() + "\n").encode("ascii")
-            self._fill(self._make_volume(f"secret-{secret}"), tar_of("laila_secret", text, 0o400, NODE_UID))
-        self._prepare_state([node.name for node in every])
+        for secret, text in self._new_secrets().items():
+            packed = tar_of("laila_secret", text.encode("ascii"), 0o400, NODE_UID)
+            self._fill(self._make_volume(f"secret-{secret}"), packed)
+        self._prepare_state(self.topology.all_names)
         for spec in self.topology.volumes:
             self._prepare_volume(spec)
         if self.topology.clocks:
@@ -163,17 +165,15 @@ class DockerDriver(Driver):
         self._asking("hold the nodes' state", keeper.start)
 
     def _prepare_volume(self, spec: VolumeSpec) -> None:
+        what = f"volume-{spec.name}"
         if spec.read_only_of:
-            self._make_volume(
-                f"volume-{spec.name}"
-            )  # a mount point, for nodes that mount the volume themselves
-        elif not spec.networked:
-            if spec.size_mib:  # in memory: no engine can limit a volume on its disk
-                self._make_volume(f"volume-{spec.name}", in_memory(spec.size_mib))
-            elif spec in self.topology.disk_volumes and not disks.missing(self.run, self.topology):
-                self._make_volume(f"volume-{spec.name}", self._on_disk(spec.disk))
-            else:
-                self._own(self._make_volume(f"volume-{spec.name}"))
+            self._make_volume(what)  # a mount point, for nodes that mount the volume themselves
+        elif spec.size_mib:  # in memory: no engine can limit a volume on its disk
+            self._make_volume(what, in_memory(spec.size_mib))
+        elif spec in self.topology.disk_volumes and not disks.missing(self.run, self.topology):
+            self._make_volume(what, self._on_disk(spec.disk))
+        elif not spec.networked:  # the node's user, who is not root, must own it
+            self._fill(self._make_volume(what), tar_of(".", b"", 0o755, NODE_UID))
         else:
             for name in self.topology.names:
                 if spec.mounted_by(name):
@@ -183,19 +183,14 @@ class DockerDriver(Driver):
 
     def remove(self) -> list[str]:
         supervisor.end_agents(self.run.run_id)
-        for container in self._containers():
-            self._quietly(partial(container.remove, force=True, v=True))
-        for network in self._engine.networks.list(filters=self._mine()):
-            self._quietly(network.remove)
-        for volume in self._engine.volumes.list(filters=self._mine()):
-            self._quietly(partial(volume.remove, force=True))
+        for kind, one in self._made():
+            with suppress(self._errors.DockerException, OSError):  # `remains` lists everything that is left
+                one.remove(**_REMOVAL[kind])
         self.disks.remove()
         return self.remains()
 
     def remains(self) -> list[str]:
-        found = [f"container {container.name}" for container in self._containers()]
-        found += [f"network {network.name}" for network in self._engine.networks.list(filters=self._mine())]
-        found += [f"volume {volume.name}" for volume in self._engine.volumes.list(filters=self._mine())]
+        found = [f"{kind} {one.name}" for kind, one in self._made()]
         found += [f"fault agent {pid}" for pid in supervisor.agents_of(self.run.run_id)]
         return sorted(found + self.disks.remains())  # the engine lists in any order
 
@@ -244,7 +239,6 @@ class DockerDriver(Driver):
             self._as_root(name, containers.LET_GO)
 
     def state(self, name: str) -> NodeState:
-        self.node(name)
         container = self._find(name)
         return NodeState.ABSENT if container is None else _STATES.get(container.status, NodeState.EXITED)
 
@@ -253,12 +247,10 @@ class DockerDriver(Driver):
         return "" if container is None else str(container.attrs["State"]["StartedAt"])
 
     def logs(self, name: str) -> bytes:
-        self.node(name)
         container = self._find(name)
         return b"" if container is None else bytes(container.logs(stdout=True, stderr=True))
 
     def address(self, name: str) -> NodeAddress:
-        self.node(name)
         networks = self._container(name).attrs["NetworkSettings"]["Networks"]
         ip = networks.get(self._name("network"), {}).get("IPAddress", "")
         return NodeAddress(ip or name, PEER_PORT, STATUS_PORT)
@@ -298,22 +290,16 @@ class DockerDriver(Driver):
     def agent(self, name: str) -> LineChannel:
         self.need(name, ALIVE, "start a fault agent for")
         container = self._container(name)
-        channel: LineChannel = self._asking(
-            f"start a fault agent for {name}", lambda: self.agents.open(name, container)
-        )
-        return channel
+        return self._asking(f"start a fault agent for {name}", lambda: self.agents.open(name, container))
 
     def _missing_disks(self) -> str:
-        known = not self.topology.state_mib or disks.FACT in self.run.facts
-        return ("" if known else self._elsewhere) or disks.missing(self.run, self.topology)
+        if disks.awaited(self.run, self.topology) and self._elsewhere:
+            return self._elsewhere
+        return disks.missing(self.run, self.topology)
 
     def _on_its_disk(self, name: str) -> bool:
         """Whether the node's state is on its disk. True also when there are no disks or the node does not run."""
-        if (
-            not self.topology.state_mib
-            or self.lever(FaultCapability.DISK)
-            or self.state(name) is not NodeState.RUNNING
-        ):
+        if self.lever(FaultCapability.DISK) or self.state(name) is not NodeState.RUNNING:
             return True
         return self.disks.holds(name, self.outside(name))
 
@@ -351,8 +337,7 @@ class DockerDriver(Driver):
     def usage(self, name: str) -> Usage:
         self.need(name, NodeState.RUNNING, "read the usage of")
         ask = partial(containers.usage_of, self._engine.api, self._container(name).id)
-        found: Usage = self._asking(f"read the usage of {name}", ask)
-        return found
+        return self._asking(f"read the usage of {name}", ask)
 
     def limit(
         self, name: str, *, memory: int | None = None, swap: int | None = None, pids: int | None = None
@@ -384,8 +369,7 @@ class DockerDriver(Driver):
         user = "" if self.topology.network_volume_of(name) is None else f"{NODE_UID}:0"
         words = {"stdin": stdin, "user": user, **more}
         start = partial(containers.ContainerProgram, self._engine.api, self._container(name).id, argv)
-        program: Program = self._asking(f"run {argv[0]!r} beside {name}", lambda: start(**words))
-        return program
+        return self._asking(f"run {argv[0]!r} beside {name}", lambda: start(**words))
 
     def write(self, name: str, path: str, data: bytes) -> None:
         """See Driver.write. An existing file keeps its owner and mode. In a laila node a new one is the node's own."""
@@ -437,20 +421,17 @@ class DockerDriver(Driver):
             **more,
         }
 
-    def _mine(self) -> dict[str, str]:
-        return {"label": f"{RUN_LABEL}={self.run.run_id}"}
-
-    def _containers(self) -> list[Any]:
-        return list(self._engine.containers.list(all=True, filters=self._mine(), ignore_removed=True))
+    def _made(self) -> Iterator[tuple[str, Any]]:
+        """This run's containers, networks and volumes, each with its kind."""
+        return labelled(self._engine, f"{RUN_LABEL}={self.run.run_id}")
 
     def _find(self, name: str) -> Any | None:
         try:
-            return self._engine.containers.get(self._name(name))
+            return self._engine.containers.get(self._name(self.node(name).name))
         except self._errors.NotFound:
             return None
 
     def _container(self, name: str) -> Any:
-        self.node(name)
         if (container := self._find(name)) is None:
             raise LabError(f"{name} was never started")
         return container
@@ -486,7 +467,7 @@ class DockerDriver(Driver):
             networking_config={
                 network: self._types.EndpointConfig(self._engine.api._version, aliases=[name])
             },
-            **self._walls(name),
+            **self._security(name),
             mem_limit=f"{limits.memory_mib}m",
             nano_cpus=round(limits.cpus * 1e9),
             pids_limit=limits.pids,
@@ -494,17 +475,17 @@ class DockerDriver(Driver):
             healthcheck={"test": ["NONE"]},
         )
 
-    def _walls(self, name: str) -> dict[str, Any]:
+    def _security(self, name: str) -> dict[str, Any]:
         """The security options of a container: no rights, except to mount by FUSE when the node has a network
         volume.
         """
         tmpfs = {"/tmp": "size=64m,mode=1777"}  # noqa: S108  a tmpfs of the container's own
-        walls: dict[str, Any] = {"read_only": True, "tmpfs": tmpfs, "security_opt": ["no-new-privileges"]}
+        options: dict[str, Any] = {"read_only": True, "tmpfs": tmpfs, "security_opt": ["no-new-privileges"]}
         if self.topology.network_volume_of(name) is None:
-            return {**walls, "cap_drop": ["ALL"]}
+            return {**options, "cap_drop": ["ALL"]}
         tmpfs |= {"/run": "size=16m,mode=0755", "/var/log": "size=64m,mode=0755"}
-        walls["security_opt"].append("apparmor=unconfined")  # AppArmor's default profile forbids mount
-        return {**walls, "cap_add": ["SYS_ADMIN"], "devices": ["/dev/fuse"]}
+        options["security_opt"].append("apparmor=unconfined")  # AppArmor's default profile forbids mount
+        return {**options, "cap_add": ["SYS_ADMIN"], "devices": ["/dev/fuse"]}
 
     def _as_root(self, name: str, argv: Sequence[str]) -> int:
         """Run a program in a running container as root, and return its exit code."""
@@ -527,28 +508,23 @@ class DockerDriver(Driver):
         self._engine.volumes.create(name, driver_opts=options, labels=self._labels())
         return name
 
-    def _own(self, volume: str) -> None:
-        """Give a fresh volume to the node's user, who is not root."""
-        self._fill(volume, tar_of(".", b"", 0o755, NODE_UID))
-
     def _fill(self, volume: str, archive: bytes) -> None:
         """Unpack an archive into a volume, by a container that is never started."""
-        carrier = self._asking(f"fill volume {volume}", lambda: self._engine.containers.create(
+        filler = self._asking(f"fill volume {volume}", lambda: self._engine.containers.create(
             self.topology.image, labels=self._labels(), volumes={volume: {"bind": "/mnt/fill", "mode": "rw"}},
             network_mode="none",
         ))  # fmt: skip
         try:
-            self._asking(f"fill volume {volume}", lambda: carrier.put_archive("/mnt/fill", archive))
+            self._asking(f"fill volume {volume}", lambda: filler.put_archive("/mnt/fill", archive))
         finally:
-            carrier.remove(force=True)
+            filler.remove(force=True)
 
     def _state_path(self, name: str, path: str) -> str:
-        self.node(name)
         if path.startswith("/") or ".." in path.split("/"):
             raise LabError(f"{path!r} is not inside the state directory of {name}")
         return f"{self.state_path(name)}/{path}"
 
-    def _asking(self, doing: str, ask: Callable[[], Any], *, attempts: int = 1) -> Any:
+    def _asking(self, doing: str, ask: Callable[[], T], *, attempts: int = 1) -> T:
         """Send a request to the engine. Its errors become a LabError that says what the engine could not do."""
         for attempt in range(1, attempts + 1):
             try:
@@ -560,10 +536,3 @@ class DockerDriver(Driver):
                     raise LabError(f"the engine could not {doing}: {short(error)}") from error
                 time.sleep(0.2 * attempt)
         raise BadConfig(f"attempts must be 1 or more, not {attempts}")
-
-    def _quietly(self, ask: Callable[[], Any]) -> None:
-        """Remove something and ignore errors of the engine, because `remains` lists everything that is left."""
-        try:
-            ask()
-        except (self._errors.DockerException, OSError):
-            return

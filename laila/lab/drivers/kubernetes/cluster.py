@@ -166,10 +166,10 @@ class Cluster:
         asked = self.ask("report its version", self.client.VersionApi(self.api).get_code)
         return str(asked.git_version)
 
-    def may(self, verb: str, group: str, resource: str, namespace: str = "") -> bool:
+    def may(self, verb: str, group: str, resource: str) -> bool:
         """Whether this user has a right."""
         name, _, sub = resource.partition("/")
-        what = {"verb": verb, "group": group, "resource": name, "subresource": sub, "namespace": namespace}
+        what = {"verb": verb, "group": group, "resource": name, "subresource": sub, "namespace": ""}
         review = {"spec": {"resourceAttributes": what}}
         asked = self.ask("report the user's rights", self.reviews.create_self_subject_access_review, review)
         return bool(asked.status.allowed)
@@ -248,14 +248,14 @@ class PodProgram(Program):
         stdin: bool = True,
     ) -> None:
         """`pod` is the namespace, the pod's name and the container's."""
-        super().__init__()
+        super().__init__(end)
         namespace, name, container = pod
         words = {"container": container, "stdin": str(stdin).lower(), "stdout": "true", "stderr": "true"}
         query = urlencode([*words.items(), *(("command", word) for word in argv)])
         base = cluster.configuration.host.replace("http", "ws", 1)
         url = f"{base}/api/v1/namespaces/{namespace}/pods/{name}/exec?{query}"
         self._socket = _connect(cluster, url, f"run {argv[0]!r} in {name}")
-        self._end, self._stdin = end, stdin
+        self._stdin = stdin
         self._status = b""
         self._ended = threading.Event()
 
@@ -296,9 +296,6 @@ class PodProgram(Program):
 
     def code(self) -> int:
         return exit_code(self._status)
-
-    def end(self) -> None:
-        self._end()
 
     def cut(self) -> None:
         with contextlib.suppress(Exception):

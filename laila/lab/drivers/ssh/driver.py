@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import laila.lab.drivers.clock_shift as clock_shift
-from laila.common.secret import new_secret
 from laila.errors import LabError
 from laila.lab.drivers.base import DriverCapabilities, FaultCapability, NodeAddress, NodeState
 from laila.lab.drivers.ssh import connection
@@ -53,9 +52,8 @@ class SshDriver(HostedDriver):
 
     def prepare(self) -> None:
         self._hosts.everywhere(_version)  # check all hosts before anything is made on one
-        every = (*self.topology.nodes, self.topology.stranger)
-        self.note(places={node.name: self._hosts.of(node.name).root for node in every})
-        texts = {node.secret: new_secret() + "\n" for node in every}
+        self.note(places={name: self._hosts.of(name).root for name in self.topology.all_names})
+        texts = self._new_secrets()
         made = self._hosts.everywhere(lambda host: self._make(host, texts)).values()
         self.note(
             ports={name: pair for found in made for name, pair in found["ports"].items()},
@@ -102,9 +100,8 @@ class SshDriver(HostedDriver):
     def remains(self) -> list[str]:
         if "places" not in self.run.facts:
             return []
-        return sorted(
-            _left(self._hosts.tried(lambda h: h.ask("remains", volumes=self._volumes.outside(h))), "found")
-        )
+        found = self._hosts.tried(lambda host: host.ask("remains", volumes=self._volumes.outside(host)))
+        return sorted(_left(found, "found"))
 
     def close(self) -> None:
         """Close the connections; nodes go on."""
@@ -114,10 +111,10 @@ class SshDriver(HostedDriver):
 
     def address(self, name: str) -> NodeAddress:
         """See Driver.address. The address for this machine; `door` returns the one for peers."""
-        return NodeAddress(_bracketed(self._hosts.spec(name).address), *self._ports(name))
+        return NodeAddress(connection.bracketed(self._hosts.spec(name).address), *self._ports(name))
 
     def door(self, name: str, seen_from: str = "") -> str:
-        return f"{_bracketed(self._hosts.dialed(name))}:{self._ports(name)[0]}"
+        return f"{connection.bracketed(self._hosts.dialed(name))}:{self._ports(name)[0]}"
 
     # -- for faults
 
@@ -142,7 +139,7 @@ class SshDriver(HostedDriver):
 
     def lacks(self, feature: str) -> str:
         for host in self._hosts:
-            names = self._hosts.names(host, stranger=False)
+            names = [name for name in self.topology.names if self._hosts.of(name) is host]
             if len(names) > 1:
                 both = " and ".join(names)
                 return f"{both} are on one machine, {host.where}: packets between them cannot be told apart"
@@ -258,7 +255,3 @@ def _left(told: dict[SshHost, Any], word: str) -> list[str]:
         else:
             found += [f"{one} on {host.where}" for one in answer[word]]
     return found
-
-
-def _bracketed(host: str) -> str:
-    return f"[{host}]" if ":" in host else host

@@ -30,7 +30,7 @@ OLDEST_PYTHON = (3, 11)
 SEES_WITHIN = 10.0
 """Seconds in which one host must see what another one wrote on a shared volume."""
 _AT_ONCE = 16
-_FORGIVES = 3.0
+_RETRY_AFTER = 3.0
 """Seconds for which an unreachable host is not tried again, because many callers may ask at once."""
 _BOOT = "import sys;n=int(sys.argv.pop(1));exec(compile(sys.stdin.buffer.read(n),'supervisor','exec'))"
 _PYTHON = "-BIS"
@@ -46,10 +46,9 @@ class SshProgram(Program):
     deaf_after: ClassVar[float] = 30.0
 
     def __init__(self, raw: Any, where: str, end: Callable[[], None]) -> None:
-        super().__init__()
+        super().__init__(end)
         self.raw = raw
         self._where = where
-        self._end = end
         self.raw.settimeout(self.deaf_after)
         self._news = threading.Event()
         """Set when output arrives, and at the end."""
@@ -90,13 +89,7 @@ class SshProgram(Program):
             raise LabError(f"the connection to {self._where} was lost")
         return int(self.raw.exit_status)
 
-    def end(self) -> None:
-        self._end()
-
     def cut(self) -> None:
-        self.raw.close()
-
-    def close(self) -> None:
         self.raw.close()
 
 
@@ -204,7 +197,7 @@ class SshHost:
                 client.close()
             if fresh or not self._clients:
                 at, why = self._failed
-                if time.monotonic() - at < _FORGIVES:
+                if time.monotonic() - at < _RETRY_AFTER:
                     raise LabError(why)
                 try:
                     self._clients.append(connection.connect(self.spec))
@@ -236,7 +229,7 @@ class SshHosts:
             )
         self._topology = topology
         self._hosts: dict[HostSpec, SshHost] = {}
-        for name in self._every():
+        for name in topology.all_names:
             spec = self._key(name)
             self._hosts.setdefault(spec, SshHost(spec, run_id))
 
@@ -257,10 +250,9 @@ class SshHosts:
         """The address at which other nodes dial a node."""
         return self.spec(name).inner or self.spec(name).address
 
-    def names(self, host: SshHost, *, stranger: bool = True) -> list[str]:
-        """The names of the nodes on a host."""
-        every = self._every() if stranger else list(self._topology.names)
-        return [name for name in every if self.of(name) is host]
+    def names(self, host: SshHost) -> list[str]:
+        """The names of the nodes on a host, including the stranger."""
+        return [name for name in self._topology.all_names if self.of(name) is host]
 
     def tried(
         self, ask: Callable[[SshHost], T], hosts: Iterable[SshHost] | None = None
@@ -290,14 +282,12 @@ class SshHosts:
         for host in self:
             host.close()
 
-    def _every(self) -> list[str]:
-        return [*self._topology.names, self._topology.stranger.name]
-
     def _key(self, name: str) -> HostSpec:
         """The description of a node's host; it is equal for two nodes on one host."""
         return dataclasses.replace(self.spec(name), inner="")
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
 class SshVolumes:
     """The volumes of one run: a directory for it on file systems that are mounted on the hosts already.
 
@@ -306,36 +296,33 @@ class SshVolumes:
     that root makes.
     """
 
-    def __init__(self, topology: Topology, hosts: SshHosts, run_id: str) -> None:
-        self._topology = topology
-        self._hosts = hosts
-        self._run = run_id
+    topology: Topology
+    hosts: SshHosts
+    run_id: str
 
     def place(self, volume: VolumeSpec, root: str) -> str:
         """The directory of a volume on a host. `root` is this run's own directory there."""
-        if self._is_mounted(volume):
-            return f"{volume.at.rstrip('/')}/laila-lab-{self._run}"
+        if volume.ordinary:
+            return f"{volume.at.rstrip('/')}/laila-lab-{self.run_id}"
         return f"{root}/volumes/{volume.name}"
 
     def to_make(self, host: SshHost) -> list[dict[str, Any]]:
         """The descriptions by which the supervisor makes the volumes of a host's nodes."""
-        found = [volume for volume in self._topology.volumes if host in self._mounters(volume)]
-        return [
-            self._words(volume, host.root) for volume in sorted(found, key=lambda v: bool(v.read_only_of))
-        ]
+        originals_first = sorted(self.topology.volumes, key=lambda volume: bool(volume.read_only_of))
+        return [self._words(one, host.root) for one in originals_first if host in self._mounters(one)]
 
     def outside(self, host: SshHost) -> list[str]:
         """The directories of this run on a host that are outside its own directory."""
-        found = [v for v in self._topology.volumes if self._is_mounted(v) and host in self._mounters(v)]
+        found = [v for v in self.topology.volumes if v.ordinary and host in self._mounters(v)]
         return [self.place(volume, "") for volume in found]
 
     def show_shared(self) -> None:
         """Check that all hosts which mount a volume have the same file system there. Raises LabError that names those
         which do not.
         """
-        for volume in self._topology.volumes:
+        for volume in self.topology.volumes:
             hosts = self._mounters(volume)
-            if len(hosts) > 1 and self._is_mounted(volume):
+            if len(hosts) > 1 and volume.ordinary:
                 self._show(volume, hosts)
 
     def _show(self, volume: VolumeSpec, hosts: list[SshHost]) -> None:
@@ -357,21 +344,10 @@ class SshVolumes:
     def _words(self, volume: VolumeSpec, root: str) -> dict[str, Any]:
         original = ""
         if volume.read_only_of:
-            known = {other.name: other for other in self._topology.volumes}
+            known = {other.name: other for other in self.topology.volumes}
             original = self.place(known[volume.read_only_of], root)
-        return {
-            "name": volume.name,
-            "at": volume.at,
-            "path": self.place(volume, root),
-            "size_mib": volume.size_mib,
-            "read_only_of": volume.read_only_of,
-            "original": original,
-        }
-
-    def _is_mounted(self, volume: VolumeSpec) -> bool:
-        return not volume.size_mib and not volume.read_only_of
+        return {**dataclasses.asdict(volume), "path": self.place(volume, root), "original": original}
 
     def _mounters(self, volume: VolumeSpec) -> list[SshHost]:
-        every = (*self._topology.nodes, self._topology.stranger)
-        who = [node.name for node in every if volume in self._topology.volumes_of(node.name)]
-        return list(dict.fromkeys(self._hosts.of(name) for name in who))
+        names = [name for name in self.topology.all_names if volume in self.topology.volumes_of(name)]
+        return list(dict.fromkeys(self.hosts.of(name) for name in names))
