@@ -15,26 +15,14 @@ import time
 import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from types import FrameType
 from typing import Any
 
 from laila.errors import LabError, LailaError
 from laila.lab import drivers, report, run_registry
-from laila.lab.checks import (
-    READY,
-    CheckContext,
-    CheckFailed,
-    Step,
-    Thresholds,
-    Unsupported,
-    for_faults,
-    job,
-    thresholds_for,
-    trials,
-    usual_trial,
-    with_requirements,
-)
+from laila.lab.checks import CheckPlan, starting_steps, trials, with_requirements
+from laila.lab.checks.base import CheckContext, CheckFailed, Step, Thresholds, Unsupported
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
@@ -117,27 +105,29 @@ def begin(topology: Topology, choice: Choice, mode: str) -> Driver:
 
 def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Folder]:
     """Run the steps and judge. Nothing keeps running afterwards, unless `keep` is set."""
-    trial = None if order.steps else order.trial or usual_trial(order.topology)
-    wanted = for_faults(with_requirements(order.topology), () if trial is None else trial.kinds())
-    steps = order.steps or job(wanted, order.trial)
-    order = replace(order, topology=wanted, steps=steps, trial=trial)
-    driver = begin(order.topology, order.choice, "check")
+    if order.steps:
+        plan = CheckPlan(with_requirements(order.topology), order.steps)
+    else:
+        plan = CheckPlan.of(order.topology, order.trial)
+    driver = begin(plan.topology, order.choice, "check")
     try:
-        if trial is not None:
-            trials.well_written(driver, trial)
+        if plan.trial is not None:
+            trials.well_written(driver, plan.trial)
         folder = Folder.make(order.out, driver.run.run_id)
     except BaseException:
         driver.close()
         driver.run.forget()
         raise
     with History(folder.history) as history:
-        work = _Work(order, driver, history, progress, folder)
+        context = CheckContext(driver, history, progress, seed=order.seed, thresholds=order.thresholds)
+        work = _Work(plan, order, context, folder)
         with interruptible():
             work.run()
+        steps = sorted(work.results, key=lambda result: result.key == "remove")
         result = report.write(
             folder,
-            work.context,
-            sorted(work.results, key=lambda result: result.key == "remove"),
+            context,
+            steps,
             work.environment,
             started=work.started,
             reason=order.choice.reason,
@@ -151,10 +141,11 @@ def up(topology: Topology, choice: Choice, progress: ProgressDisplay) -> run_reg
     """Start all nodes, wait until every directed link is up, and leave them running. Raises LabError with the reason
     after a failure, which removes all.
     """
-    steps = READY[: 1 if topology.foreign else 2]  # nodes that are not laila's have no links to wait for
+    plan = CheckPlan(topology, starting_steps(topology))
     driver = begin(topology, choice, "up")
     with History(driver.run.path / HISTORY) as history:
-        work = _Work(CheckOptions(topology, choice, 0, "", keep=True, steps=steps), driver, history, progress)
+        context = CheckContext(driver, history, progress, seed=0)
+        work = _Work(plan, CheckOptions(topology, choice, 0, "", keep=True), context)
         with interruptible():
             work.run()
     driver.close()
@@ -185,36 +176,23 @@ def attempt(step: Step, context: CheckContext) -> StepResult:
         return ended("error", f"{type(error).__name__}: {error}", traceback.format_exception(error)[-4:])
 
 
-@dataclass(slots=True)
 class _Work:
-    """The state of one check while it runs."""
+    """Runs a plan, and keeps the results. `folder` is None for a lab that stays: it leaves no evidence."""
 
-    order: CheckOptions
-    driver: Driver
-    history: History
-    progress: ProgressDisplay
-    folder: Folder | None = None
-    """None for a lab that stays: it leaves no evidence."""
-    context: CheckContext = field(init=False)
-    results: list[StepResult] = field(default_factory=list)
-    started: float = field(default_factory=time.time)
-    left: Sequence[str] = ()
-    environment: dict[str, Any] = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.environment = {"seed": self.order.seed, "command": self.order.command}
-        self.context = CheckContext(
-            self.driver,
-            self.history,
-            self.progress,
-            seed=self.order.seed,
-            thresholds=self.order.thresholds or thresholds_for(self.order.topology),
-        )
+    def __init__(
+        self, plan: CheckPlan, order: CheckOptions, context: CheckContext, folder: Folder | None = None
+    ) -> None:
+        self.plan, self.order, self.context, self.folder = plan, order, context, folder
+        self.driver, self.history, self.progress = context.driver, context.history, context.progress
+        self.results: list[StepResult] = []
+        self.started = time.time()
+        self.left: Sequence[str] = ()
+        self.environment: dict[str, Any] = {"seed": order.seed, "command": order.command}
 
     def run(self) -> None:
         prepare = Step("prepare", "make network, volumes, secrets", self._prepare)
         remove = Step("remove", "remove what was made", self._remove)
-        self.progress.plan({step.key: step.title for step in (prepare, *self.order.steps, remove)})
+        self.progress.plan({step.key: step.title for step in (prepare, *self.plan.steps, remove)})
         try:
             try:
                 self._steps(prepare)
@@ -224,14 +202,14 @@ class _Work:
         except KeyboardInterrupt as interrupt:
             why = f"interrupted{f' by {interrupt}' if str(interrupt) else ''}"
             done = {result.key for result in self.results}
-            for step in self.order.steps:
+            for step in self.plan.steps:
                 if step.key not in done:
                     self._record(step, "skipped", why)
 
     def _steps(self, prepare: Step) -> None:
         prepared = self._one(prepare)
         vital_failed = not prepared
-        for step in self.order.steps:
+        for step in self.plan.steps:
             if vital_failed and not (step.always and prepared):
                 self._record(step, "skipped", "an earlier step did not succeed")
                 continue
@@ -243,8 +221,8 @@ class _Work:
         if self.folder is not None:
             self.folder.write_environment(self.environment)
         self.driver.prepare()
-        if self.order.trial is not None:
-            trials.foresee(context, self.order.trial)
+        if self.plan.trial is not None:
+            trials.foresee(context, self.plan.trial)
         return f"{self.driver.name} driver ({self.order.choice.reason}), run {self.driver.run.run_id}"
 
     def _one(self, step: Step) -> bool:
@@ -280,7 +258,7 @@ class _Work:
             context.close()
             if self.folder is not None:
                 self.folder.save_logs(self.driver)
-            needed = "start" if self.folder is not None else self.order.steps[-1].key
+            needed = "start" if self.folder is not None else self.plan.steps[-1].key
             if self.order.keep and any((one.key, one.state) == (needed, "ok") for one in self.results):
                 self.driver.run = run_registry.stand(self.driver.run)
                 return f"kept, as asked; end it with: laila lab down {self.driver.run.run_id}"

@@ -15,8 +15,8 @@ from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import drivers, report, run_registry, topology_file, workloads
-from laila.lab.checks import READY, for_faults, links, thresholds_for, trials
-from laila.lab.checks.base import CheckContext, CheckFailed, Step
+from laila.lab.checks import for_faults, links, starting_steps, trials
+from laila.lab.checks.base import CheckContext, CheckFailed, Step, thresholds_for
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, NodeState
@@ -87,14 +87,14 @@ class Lab:
         they are started so. Raises BadConfig for unknown names, LabError for what this machine cannot do.
         """
         shape = topology_file.load(what, nodes) if isinstance(what, str) else what
-        if faults is not None:
-            shape = for_faults(shape, TrialOptions(faults=faults).kinds())
+        trial = None if faults is None else TrialOptions(faults=faults)
+        shape = for_faults(shape, trial)
         with cls._starting(shape, drivers.choose(driver, shape), seed, out) as lab:
-            if faults is not None:
-                trials.well_written(lab.driver, TrialOptions(faults=faults))
+            if trial is not None:
+                trials.well_written(lab.driver, trial)
             lab.driver.prepare()
             with closing(lab._check_context(lab._history)) as context:
-                for step in READY[: 1 if shape.foreign else 2]:
+                for step in starting_steps(shape):
                     step.run(context)
         return lab
 
@@ -346,9 +346,7 @@ class Lab:
     def _check_context(self, history: History) -> CheckContext:
         quiet = ProgressDisplay()
         quiet.plan({"trial": PLAYED})
-        context = CheckContext(
-            self.driver, history, quiet, seed=self.seed, thresholds=thresholds_for(self.topology)
-        )
+        context = CheckContext(self.driver, history, quiet, seed=self.seed)
         context.step = "trial"
         return context
 

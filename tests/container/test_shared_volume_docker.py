@@ -15,7 +15,8 @@ import pytest
 from lab_support import run_check, typed
 
 from laila.lab.checkers.locks import OVERLAP, UNRISEN
-from laila.lab.checks import INSIDE, NETWORKED, ON_THE_VOLUME, READY, trials
+from laila.lab.checks import INSIDE, ON_THE_VOLUME, READY, trials
+from laila.lab.checks.base import NETWORKED
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.topology import shared_volume
 

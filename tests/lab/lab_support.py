@@ -19,7 +19,8 @@ import pytest
 from laila.cli.main import main
 from laila.errors import LabError
 from laila.lab import supervisor
-from laila.lab.checks import MAIN_JOB, Step, Thresholds
+from laila.lab.checks import MAIN_JOB
+from laila.lab.checks.base import Step, Thresholds
 from laila.lab.drivers import Choice
 from laila.lab.line_channel import LineChannel
 from laila.lab.progress import ProgressDisplay

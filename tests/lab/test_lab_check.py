@@ -32,7 +32,7 @@ from lab_support import (
 )
 
 from laila.lab import persistent_labs, run_registry
-from laila.lab.checks import MAIN_JOB, ON_THE_VOLUME, job
+from laila.lab.checks import MAIN_JOB, ON_THE_VOLUME, CheckPlan
 from laila.lab.result import RunVerdict
 from laila.lab.topology import replicated, shared_volume
 
@@ -61,7 +61,10 @@ def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Pa
 
 def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     """All of them peer; one volume for all, and replicas, are checked too; on a network volume peering is not."""
-    keys = {kind: [step.key for step in job(shared_volume(kind=kind))] for kind in ("docker", "glusterfs")}
+    keys = {
+        kind: [step.key for step in CheckPlan.of(shared_volume(kind=kind)).steps]
+        for kind in ("docker", "glusterfs")
+    }
     volume = [step.key for step in ON_THE_VOLUME]
     peering = ["memory", "stranger", "crash", "durable"]
     replicas = ["reads", "hurt"]
@@ -69,7 +72,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     on_a_volume = [
         f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "lock", "registrations")
     ]
-    assert [step.key for step in job(replicated())] == [
+    assert [step.key for step in CheckPlan.of(replicated()).steps] == [
         "start",
         "links",
         "lists",
@@ -80,7 +83,13 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
         "cannot",
         "inside",
     ]
-    assert [step.key for step in job(replicated(2))] == ["start", "links", "lists", *peering, "inside"]
+    assert [step.key for step in CheckPlan.of(replicated(2)).steps] == [
+        "start",
+        "links",
+        "lists",
+        *peering,
+        "inside",
+    ]
     assert keys["docker"] == [
         "start",
         "links",

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from laila.errors import LabError
-from laila.lab.checks import CheckContext, CheckFailed
+from laila.lab.checks.base import CheckContext, CheckFailed
 from laila.lab.checks.links import no_node_crashed_inside
 from laila.lab.history import History
 from laila.lab.progress import ProgressDisplay

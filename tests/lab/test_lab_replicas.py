@@ -10,7 +10,7 @@ from lab_support import QUICK, break_nodes, evidence, processes_of, run_check, s
 
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
-from laila.lab.checks import INSIDE, ON_REPLICAS, READY, job
+from laila.lab.checks import INSIDE, ON_REPLICAS, READY, CheckPlan
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.result import RunVerdict
 from laila.lab.topology import Topology, replicated
@@ -40,7 +40,7 @@ def test_a_store_that_takes_one_replica_for_a_quorum_is_caught(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     break_nodes(monkeypatch, "loner")
-    steps = job(swift(), TrialOptions(("register",), "isolate,isolate"))
+    steps = CheckPlan.of(swift(), TrialOptions(("register",), "isolate,isolate")).steps
     result, folder = run_check(swift(), "process", tmp_path, thresholds=QUICK, steps=steps)
     assert result.verdict is RunVerdict.FAILED, result
     said = evidence(result, "judge-register")
@@ -50,8 +50,10 @@ def test_a_store_that_takes_one_replica_for_a_quorum_is_caught(
 
 
 def test_replicas_are_checked_where_three_nodes_serve_them() -> None:
-    keys = [step.key for step in job(replicated())]
+    keys = [step.key for step in CheckPlan.of(replicated()).steps]
     assert keys[keys.index(KEYS[0]) :][: len(KEYS)] == [*KEYS]
     assert keys[-1] == "inside"
-    assert not set(KEYS) & {step.key for step in job(replicated(2))}
-    assert not set(KEYS) & {step.key for step in job(with_node(replicated(), "node2", replicas=()))}
+    assert not set(KEYS) & {step.key for step in CheckPlan.of(replicated(2)).steps}
+    assert not set(KEYS) & {
+        step.key for step in CheckPlan.of(with_node(replicated(), "node2", replicas=())).steps
+    }

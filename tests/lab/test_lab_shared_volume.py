@@ -17,7 +17,8 @@ from lab_support import QUICK, break_nodes, evidence, lab, processes_of, run_che
 
 from laila.lab import run_registry
 from laila.lab.checkers import atomic, critical_section, locks, sets
-from laila.lab.checks import ON_THE_VOLUME, READ_ONLY, READY, SMALL, Step, job, trials, volume
+from laila.lab.checks import ON_THE_VOLUME, READ_ONLY, READY, SMALL, CheckPlan, trials, volume
+from laila.lab.checks.base import Step
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers.process import ProcessDriver
 from laila.lab.result import RunResult, RunVerdict
@@ -38,7 +39,7 @@ def on_the_volume(*keys: str) -> tuple[Step, ...]:
 
 def trial(workload: str, faults: str = "none") -> tuple[Step, ...]:
     """Nodes that see each other, and this workload on their volume."""
-    return job(shared_volume(2), TrialOptions((workload,), faults))
+    return CheckPlan.of(shared_volume(2), TrialOptions((workload,), faults)).steps
 
 
 def check_volume(out: Path, steps: Sequence[Step], nodes: int = 2) -> tuple[RunResult, Folder]:

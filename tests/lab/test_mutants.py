@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 from lab_support import break_nodes, states
 
-from laila.lab.checks import Thresholds, job
+from laila.lab.checks import CheckPlan
+from laila.lab.checks.base import Thresholds
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice, disks
 from laila.lab.faults import KINDS
@@ -58,7 +59,9 @@ def test_a_broken_node_is_caught_by_the_standard_check(
         "halved": TrialOptions(("register",), "isolate," * 4 + "kill", clients=2),
         "stampede": TrialOptions(("registrations",), "none"),
     }.get(mutant)
-    steps = tuple(step for step in job(topology, trial) if step.key in ("start", "links", *CASES[mutant]))
+    steps = tuple(
+        step for step in CheckPlan.of(topology, trial).steps if step.key in ("start", "links", *CASES[mutant])
+    )
     result, _ = checked(topology, tmp_path, 1, steps=steps, thresholds=BRIEF if mutant == "oneeyed" else None)
     assert result.verdict is RunVerdict.FAILED, result
     assert {key for key, state in states(result).items() if state == "failed"} & set(CASES[mutant])

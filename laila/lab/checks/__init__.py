@@ -1,4 +1,4 @@
-"""The steps of a check, in order.
+"""The plan of a check: its topology, its steps in order, and its trial.
 
 Each step is a function of a `CheckContext` that returns its result or raises `CheckFailed`. Every topology gets the
 main job. Nodes that share a volume also get the steps on that volume. On a network file system these replace the main
@@ -12,19 +12,10 @@ the topology that people run, and the compose files that match it, do not change
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Collection
+from dataclasses import dataclass, replace
 
 from laila.lab.checks import links, replicas, trials, under_load, volume
-from laila.lab.checks.base import (
-    NETWORKED,
-    SHARED,
-    CheckContext,
-    CheckFailed,
-    Step,
-    Thresholds,
-    Unsupported,
-)
+from laila.lab.checks.base import Step
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.topology import STORE, Topology, VolumeSpec
 from laila.lab.trials.client_programs import LEAST_REPLICAS
@@ -64,34 +55,45 @@ NEED_DISK = frozenset({"disk-full", "power-loss", "slow-fsync"})
 NEED_CLOCKS = frozenset({"clock"})
 
 
-def thresholds_for(topology: Topology) -> Thresholds:
-    """Return the thresholds for this topology."""
-    shared = topology.common_volume
-    if shared is None:
-        return Thresholds()
-    return NETWORKED if shared.networked else SHARED
+@dataclass(frozen=True, slots=True)
+class CheckPlan:
+    """The nodes of a check, with all that its steps and faults need, and these steps. Making it starts nothing."""
+
+    topology: Topology
+    steps: tuple[Step, ...]
+    trial: TrialOptions | None = None
+    """The trial among the steps. Its faults are examined before any node runs."""
+
+    @classmethod
+    def of(cls, topology: Topology, trial: TrialOptions | None = None) -> CheckPlan:
+        """Plan the standard check; with `trial`, or for foreign nodes, only a trial. Raises BadConfig."""
+        standard = trial is None and not topology.foreign
+        trial = trial or _usual_trial(topology)
+        topology = for_faults(with_requirements(topology), trial)
+        tried = () if trial is None else trials.steps(topology, trial)
+        before = _standard_steps(topology) if standard else starting_steps(topology)
+        return cls(topology, (*before, *tried, *(() if topology.foreign else INSIDE)), trial)
 
 
-def job(topology: Topology, trial: TrialOptions | None = None) -> tuple[Step, ...]:
-    """Return the steps for this topology; with `trial`, or for foreign nodes, only those of a trial."""
-    if topology.foreign:
-        foreign = Step("start", "start nodes", links.start, vital=True)
-        return (foreign, *trials.steps(topology, trial or _on_others(topology)))
-    if trial is not None:
-        return (*READY[:2], *trials.steps(topology, trial), *INSIDE)
+def starting_steps(topology: Topology) -> tuple[Step, ...]:
+    """Return the steps after which the nodes work. Foreign nodes have no clients or links to wait for."""
+    return (replace(READY[0], title="start nodes"),) if topology.foreign else READY[:2]
+
+
+def _standard_steps(topology: Topology) -> tuple[Step, ...]:
+    """Return the steps of the standard check before its trial."""
     shared = topology.common_volume
     on_the_volume = ON_THE_VOLUME if shared is not None else ()
     peering = PEERING if shared is None or not shared.networked else ()
     on_replicas = ON_REPLICAS if _replicated(topology) else ()
-    besides = usual_trial(topology)
-    tried = () if besides is None else trials.steps(topology, besides)
-    return (*READY, *on_the_volume, *peering, *on_replicas, *tried, *INSIDE)
+    return (*READY, *on_the_volume, *peering, *on_replicas)
 
 
-def usual_trial(topology: Topology) -> TrialOptions | None:
+def _usual_trial(topology: Topology) -> TrialOptions | None:
     """The trial that is part of the standard check; None for nodes that share nothing."""
-    if topology.foreign:
-        return _on_others(topology)
+    if topology.foreign:  # without the faults that need a disk of their own, if there is none
+        disks = NEED_DISK if not topology.state_mib else ()
+        return TrialOptions(usual=tuple(kind for kind in trials.USUAL if kind not in disks))
     shared = topology.common_volume
     if shared is not None:
         if shared.networked:
@@ -100,18 +102,13 @@ def usual_trial(topology: Topology) -> TrialOptions | None:
     return TrialOptions(usual=trials.ON_REPLICAS) if _replicated(topology) else None
 
 
-def _on_others(topology: Topology) -> TrialOptions:
-    """Return the usual trial for foreign nodes, without the faults that need a disk of their own if there is none."""
-    disks = NEED_DISK if not topology.state_mib else ()
-    return TrialOptions(usual=tuple(kind for kind in trials.USUAL if kind not in disks))
-
-
-def for_faults(topology: Topology, kinds: Collection[str]) -> Topology:
-    """Return the topology with the disks and clocks that these kinds of faults need."""
-    if not topology.state_mib and NEED_DISK & set(kinds):
-        topology = dataclasses.replace(topology, state_mib=STATE_MIB)
-    if NEED_CLOCKS & set(kinds):
-        topology = dataclasses.replace(topology, clocks=True)
+def for_faults(topology: Topology, trial: TrialOptions | None) -> Topology:
+    """Return the topology with the disks and clocks that the faults of this trial need."""
+    kinds = frozenset[str]() if trial is None else trial.kinds()
+    if not topology.state_mib and NEED_DISK & kinds:
+        topology = replace(topology, state_mib=STATE_MIB)
+    if NEED_CLOCKS & kinds:
+        topology = replace(topology, clocks=True)
     return topology
 
 
@@ -126,23 +123,8 @@ def with_requirements(topology: Topology) -> Topology:
     ]
     known = {volume.name for volume in topology.volumes}
     more = [volume for volume in added if volume.name not in known]
-    return dataclasses.replace(topology, volumes=(*topology.volumes, *more))
+    return replace(topology, volumes=(*topology.volumes, *more))
 
 
 def _replicated(topology: Topology) -> bool:
     return len(topology.nodes) >= LEAST_REPLICAS and all(n.replica(STORE) for n in topology.nodes)
-
-
-__all__ = [
-    "MAIN_JOB",
-    "CheckContext",
-    "CheckFailed",
-    "Step",
-    "Thresholds",
-    "Unsupported",
-    "for_faults",
-    "job",
-    "thresholds_for",
-    "usual_trial",
-    "with_requirements",
-]

@@ -80,6 +80,14 @@ NETWORKED = Thresholds(
 """For network volumes, where every operation is slow: fewer operations and longer limits."""
 
 
+def thresholds_for(topology: Topology) -> Thresholds:
+    """Return the thresholds for this topology."""
+    shared = topology.common_volume
+    if shared is None:
+        return Thresholds()
+    return NETWORKED if shared.networked else SHARED
+
+
 @dataclass(frozen=True, slots=True)
 class Step:
     """One step, a line of the table. After a vital one fails, only the steps with `always` still run."""
@@ -111,7 +119,7 @@ class CheckContext:
         self.topology: Topology = driver.topology
         self.history = history
         self.progress = progress
-        self.thresholds = thresholds or Thresholds()
+        self.thresholds = thresholds or thresholds_for(self.topology)
         self.random = random.Random(seed)  # noqa: S311  repeatable on purpose
         self.watch = LinkMonitor(self.topology.names, history)
         self.clients: dict[str, ProgramClient] = {}
