@@ -320,7 +320,7 @@ class Lab:
         with History(folder.history) as history, closing(self._check_context(history)) as context:
             done = attempt(Step("trial", PLAYED, work), context)
             judged = [
-                attempt(Step(f"judge-{name}", f"{name}: judged", trials.verdict_of(name)), context)
+                attempt(Step(f"judge-{name}", f"{name}: judged", partial(trials.verdict_of, name)), context)
                 for name in dict.fromkeys(one.workload for one in context.judged)
             ]
             self._write(folder, context, [done, *judged], began)

@@ -215,7 +215,7 @@ def _wanted(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 
 
 def _order(request: pytest.FixtureRequest) -> TrialOptions:
-    """Read the marker `faults`. Raises BadConfig for an invalid schedule."""
+    """Read the marker `faults`. Raises BadConfig for a time or a number of clients that is out of range."""
     from laila.lab.checks.trials import TrialOptions
 
     marker = request.node.get_closest_marker("faults")
@@ -231,9 +231,7 @@ def _order(request: pytest.FixtureRequest) -> TrialOptions:
         seconds, clients = float(marker.kwargs.get("time", 0.0)), int(marker.kwargs.get("clients", 1))
     except (TypeError, ValueError):
         _refuse(f"time and clients of the marker faults are numbers, not {marker.kwargs!r}")
-    order = TrialOptions((), ",".join(marker.args), seconds, clients)
-    order.schedule()
-    return order
+    return TrialOptions((), ",".join(marker.args), seconds, clients)
 
 
 def _refuse(text: str) -> NoReturn:

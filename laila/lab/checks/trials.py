@@ -92,22 +92,25 @@ class TrialOptions:
             faults.known(spec)
         return turns
 
+    def candidates(self) -> Schedule:
+        """Return the schedule, or else one turn for each fault from which the run chooses."""
+        if (asked := self.schedule()) is not None:
+            return asked
+        texts = faults.KINDS if self.faults == ALL else self.usual
+        return tuple((FaultSpec.parse(text),) for text in texts)
+
     def kinds(self) -> frozenset[str]:
         """Return the kinds of faults that may occur."""
-        turns = self.schedule()
-        if turns is None:
-            usual = (
-                faults.KINDS if self.faults == ALL else (FaultSpec.parse(text).kind for text in self.usual)
-            )
-            return frozenset(usual)
-        return frozenset(spec.kind for turn in turns for spec in turn)
+        return frozenset(spec.kind for turn in self.candidates() for spec in turn)
 
 
 def steps(topology: Topology, order: TrialOptions) -> tuple[Step, ...]:
     """Return the steps: one plays the trial, one for each workload gives its verdict, one reports skipped faults."""
     subjects = chosen(topology, order.workloads)
     judged = tuple(
-        Step(f"judge-{name}", f"{name}: {workloads.make(name).summary}", verdict_of(name), always=True)
+        Step(
+            f"judge-{name}", f"{name}: {workloads.make(name).summary}", partial(verdict_of, name), always=True
+        )
         for name in subjects
     )
     play = Step("trial", "work while faults strike", lambda context: _play(context, order, subjects))
@@ -274,10 +277,7 @@ def ahead(driver: Driver, order: TrialOptions, played: Collection[str]) -> Ahead
     when all faults of `all` are.
     """
     well_written(driver, order)
-    turns = asked = order.schedule()
-    if turns is None:
-        usual = order.usual if order.faults is None else tuple(faults.KINDS)
-        turns = tuple((FaultSpec.parse(text),) for text in usual)
+    turns = order.candidates()
     idle: dict[str, str] = {}
     skipped: dict[str, str] = {}
     for spec in (spec for turn in turns for spec in turn):
@@ -286,7 +286,7 @@ def ahead(driver: Driver, order: TrialOptions, played: Collection[str]) -> Ahead
         elif reason := faults.known(spec).hindrance_of(driver, spec):
             skipped[str(spec)] = reason
     without = idle | skipped
-    if asked and without:
+    if order.schedule() and without:
         raise LabError("; ".join(f"{spec} cannot be done here: {reason}" for spec, reason in without.items()))
     turns = tuple(turn for turn in turns if str(turn[0]) not in without)
     if not turns and order.faults == ALL:
@@ -329,28 +329,25 @@ def _unasked(spec: FaultSpec, driver: Driver) -> str:
 # -- verdicts -----------------------------------------------------------------------------------------------
 
 
-def verdict_of(workload: str) -> Callable[[CheckContext], str]:
-    def judged(context: CheckContext) -> str:
-        found = [one for one in context.judged if one.workload == workload]
-        if not found:
-            context.need_safe()
-            raise LabError("nothing was judged")
-        verdict = worst(found)
-        if verdict is Verdict.ILLEGAL:
-            bad = [one for one in found if one.verdict is Verdict.ILLEGAL]
-            first = min(bad, key=lambda one: one.why.offender.end if one.why else 0.0)
-            kind = first.why.kind if first.why else "illegal"
-            context.fail(
-                f"{sum(one.faults for one in bad)} contradictions in {len(bad)} of {len(found)} histories, "
-                f"first {kind}",
-                [str(one) for one in bad],
-            )
-        if verdict is Verdict.UNKNOWN:
-            raise LabError("; ".join(str(one) for one in found if one.verdict is Verdict.UNKNOWN)[:500])
-        names = ", ".join(dict.fromkeys(one.check for one in found))
-        return f"{sum(one.operations for one in found)} operations judged: {names}"
-
-    return judged
+def verdict_of(workload: str, context: CheckContext) -> str:
+    found = [one for one in context.judged if one.workload == workload]
+    if not found:
+        context.need_safe()
+        raise LabError("nothing was judged")
+    verdict = worst(found)
+    if verdict is Verdict.ILLEGAL:
+        bad = [one for one in found if one.verdict is Verdict.ILLEGAL]
+        first = min(bad, key=lambda one: one.why.offender.end if one.why else 0.0)
+        kind = first.why.kind if first.why else "illegal"
+        context.fail(
+            f"{sum(one.faults for one in bad)} contradictions in {len(bad)} of {len(found)} histories, "
+            f"first {kind}",
+            [str(one) for one in bad],
+        )
+    if verdict is Verdict.UNKNOWN:
+        raise LabError("; ".join(str(one) for one in found if one.verdict is Verdict.UNKNOWN)[:500])
+    names = ", ".join(dict.fromkeys(one.check for one in found))
+    return f"{sum(one.operations for one in found)} operations judged: {names}"
 
 
 def _skipped(context: CheckContext) -> str:
