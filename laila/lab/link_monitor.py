@@ -34,8 +34,7 @@ class Observation:
 class LinkMonitor:
     """Polls every node for which it has a client."""
 
-    def __init__(self, names: tuple[str, ...], history: History) -> None:
-        self._names = names
+    def __init__(self, history: History) -> None:
         self._history = history
         self._clients: dict[str, RemoteClient] = {}
         self._sights: dict[tuple[str, str], Observation] = {}
@@ -58,12 +57,8 @@ class LinkMonitor:
             for pair in [pair for pair in self._sights if pair[0] == node]:
                 del self._sights[pair]
 
-    def sight(self, node: str, peer: str) -> Observation | None:
-        with self._lock:
-            return self._sights.get((node, peer))
-
     def up(self, node: str, peer: str) -> bool:
-        sight = self.sight(node, peer)
+        sight = self.matrix().get((node, peer))
         return sight is not None and sight.up
 
     def matrix(self) -> dict[tuple[str, str], Observation]:

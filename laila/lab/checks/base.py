@@ -121,7 +121,7 @@ class CheckContext:
         self.progress = progress
         self.thresholds = thresholds or thresholds_for(self.topology)
         self.random = random.Random(seed)  # noqa: S311  repeatable on purpose
-        self.watch = LinkMonitor(self.topology.names, history)
+        self.watch = LinkMonitor(history)
         self.clients: dict[str, ProgramClient] = {}
         """The client of each node's memory."""
         self.step = ""

@@ -15,7 +15,6 @@ from laila.lab.checks.base import CheckContext, Thresholds
 from laila.lab.polling import wait_until
 from laila.lab.topology import Topology
 
-Links = tuple[tuple[str, str], ...]
 CRASH = re.compile(r'"event": ?"crashed"|^Traceback \(most recent call last\)|^Fatal Python error')
 """Log lines that must not occur in any run."""
 
@@ -38,7 +37,7 @@ def start(context: CheckContext) -> str:
 
 def shake_hands(context: CheckContext) -> str:
     links = context.topology.directed_links()
-    all_up(context, links, context.thresholds.ready_within)
+    all_up(context, context.thresholds.ready_within)
     last = max(context.watch.matrix()[link].seen for link in links) - context.history.began
     return f"{len(links)} of {len(links)} directed links up, the last one {last:.1f} s into the run"
 
@@ -62,14 +61,16 @@ def both_ends_list(context: CheckContext) -> str:
     return f"{views} views agree: the node's own, its status page's, and through every other node"
 
 
-def all_up(context: CheckContext, links: Links, within: float, since: str = "") -> None:
-    """Wait until these directed links are up; the step fails when they do not come up.
+def all_up(context: CheckContext, within: float, since: str = "", node: str = "") -> None:
+    """Wait until all directed links are up, or those of one node; the step fails when they do not come up.
 
-    `since` is the end of the message: the state that should have let them come up.
+    `since` is the end of the message: the state that should have let them come up. Foreign nodes have no links.
     """
+    every = () if context.topology.foreign else context.topology.directed_links()
+    links = [link for link in every if not node or node in link]
 
-    def down() -> Links:
-        found = tuple(link for link in links if not context.watch.up(*link))
+    def down() -> list[tuple[str, str]]:
+        found = [link for link in links if not context.watch.up(*link)]
         if found:
             context.tell(f"{len(links) - len(found)} of {len(links)} links are up")
         return found

@@ -127,8 +127,7 @@ def _left_by_a_writer(context: CheckContext, node: str) -> list[str]:
         found = context.each(lambda other: _load(context, _store(context, other), name), others)
     finally:
         context.driver.resume(node)
-        links = tuple(link for link in context.topology.directed_links() if node in link)
-        all_up(context, links, context.thresholds.heal_within, f" after {node} was resumed")
+        all_up(context, context.thresholds.heal_within, f" after {node} was resumed", node)
     return [
         f"{name} was {short(new)} when it was read through {node}, and through {other} it was {short(value)} afterwards"
         for other, value in zip(others, found, strict=True)

@@ -154,10 +154,7 @@ def play(
     turns = list(found.turns)
     if order.schedule() is None:
         fault_context.chance.shuffle(turns)
-    thresholds, links = (
-        context.thresholds,
-        () if context.topology.foreign else context.topology.directed_links(),
-    )
+    thresholds = context.thresholds
     least = LEAST_PEERING if any(one.name == "peering" for one in made) else 0.0
     plan = Plan(
         made,
@@ -174,7 +171,7 @@ def play(
         fault_context,
         context.history,
         start,
-        settled=partial(all_up, context, links, thresholds.heal_within, " after all faults were healed"),
+        settled=partial(all_up, context, thresholds.heal_within, " after all faults were healed"),
         alive=lambda node: node not in context.away and context.driver.state(node) is NodeState.RUNNING,
         exits=ExitWatch(
             context.driver, context.away.__contains__, partial(_ends, context), fault_context.ready

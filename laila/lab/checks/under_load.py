@@ -166,8 +166,7 @@ def _die_and_return(
     context.driver.start(victim)
     context.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
     context.join(victim)
-    links = tuple(link for link in context.topology.directed_links() if victim in link)
-    all_up(context, links, thresholds.heal_within, f" after {victim} was back")
+    all_up(context, thresholds.heal_within, f" after {victim} was back", victim)
     moments = (moment - context.history.began for moment in (killing, dead, starting, time.monotonic()))
     return Moments(*moments), lost
 
@@ -185,8 +184,8 @@ def _loss_seen(
         wait_until(lambda: not unaware(), killing + allowed - time.monotonic(), "the loss", every=0.02)
     if late := unaware():
         context.fail(f"{allowed:.1f} s after {victim} died, not all peers saw it", late)
-    seen = {name: context.watch.sight(name, victim) for name in survivors}
-    return {name: max(0.0, sight.seen - killing) for name, sight in seen.items() if sight is not None}
+    seen = context.watch.matrix()
+    return {name: max(0.0, seen[name, victim].seen - killing) for name in survivors if (name, victim) in seen}
 
 
 def _judge(context: CheckContext, load: Load, victim: str, moments: Moments) -> None:
