@@ -145,20 +145,6 @@ class CheckContext:
             raise LabError(f"the nodes of {self.topology.name!r} share no volume")
         return found
 
-    @property
-    def small(self) -> VolumeSpec | None:
-        """A volume with a size limit that every node mounts."""
-        return next((v for v in self.topology.volumes if v.size_mib and self._everybody(v)), None)
-
-    @property
-    def read_only(self) -> VolumeSpec | None:
-        """The second, read-only mount of the shared volume."""
-        volumes, name = self.topology.volumes, self.volume.name
-        return next((v for v in volumes if v.read_only_of == name and self._everybody(v)), None)
-
-    def _everybody(self, volume: VolumeSpec) -> bool:
-        return all(volume.mounted_by(name) for name in self.names)
-
     def need_safe(self) -> None:
         """Raise Unsupported when the volume is known to be UNSAFE, because stores refuse to work on it."""
         if "unsafe" in self.facts:

@@ -16,6 +16,7 @@ from laila.lab.checks.base import CheckContext, Unsupported
 from laila.lab.client_connection import Outcome
 from laila.lab.faults import FaultContext, FaultSpec
 from laila.lab.faults.probes import written
+from laila.lab.topology import VolumeSpec
 from laila.lab.trials.client import ProgramClient
 from laila.lab.trials.fault_schedule import broken
 from laila.volumecheck import check
@@ -40,6 +41,10 @@ _CORRUPT = ("ArtifactCorrupt", "NotAnArtifact", "UnsupportedVersion")
 def _files(context: CheckContext, node: str, number: int = WRITER, volume: str = "") -> ProgramClient:
     """Return a program beside the node that works on a volume, by default the shared one."""
     return context.programs.at(node, "files", number, volume or context.volume.name)
+
+
+def _mounted_by_all(context: CheckContext) -> list[VolumeSpec]:
+    return [spec for spec in context.topology.volumes if all(map(spec.mounted_by, context.names))]
 
 
 class ProgramNode(NodeLink):
@@ -153,7 +158,8 @@ def full_loses_nothing(context: CheckContext) -> str:
     A small separate volume is filled until the system refuses every further byte (ENOSPC), so that nothing else on the
     machine runs out of space.
     """
-    spec, names = context.small, context.names
+    names = context.names
+    spec = next((one for one in _mounted_by_all(context) if one.size_mib), None)
     if spec is None:
         raise Unsupported("the topology has no volume with a size limit")
     if hindrance := context.driver.hindrance(spec.name):
@@ -193,7 +199,8 @@ def readers_read_and_change_nothing(context: CheckContext) -> str:
     node publishes, and every read-only reader must load the new version at once.
     """
     context.need_safe()
-    spec, name = context.read_only, "read-only"
+    name, shared = "read-only", context.volume.name
+    spec = next((one for one in _mounted_by_all(context) if one.read_only_of == shared), None)
     if spec is None:
         raise Unsupported("the topology has no second, read-only mount of its volume")
     readers = context.each(lambda node: _files(context, node, READER, spec.name), context.names)
