@@ -24,7 +24,6 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Generic, TypeVar
 
 from laila.lab.checkers.locks import SHARED
@@ -87,16 +86,6 @@ Invoked = tuple[str, Op]
 """The name of a workload or of a step, and one of its operations."""
 
 
-def operations(record: Mapping[str, Any]) -> list[Invoked]:
-    """The operations in a line of any kind. Raises KeyError when it lacks a field of its kind."""
-    what = record["what"]
-    if what == INVOKED:
-        return [(record["workload"], Op.from_record(record))]
-    if what == STEP:
-        return [_of_step(record)] if record["op"] in WORK else []
-    return [(str(record["phase"]), op) for op in _older(record, *OLDER[what])]
-
-
 def _of_step(record: Mapping[str, Any]) -> Invoked:
     """The operation of a step's client. A refusal that the step expects counts as ok."""
     phase, error, outcome, result = record["phase"], record["outcome"], OK, None
@@ -110,8 +99,12 @@ def _of_step(record: Mapping[str, Any]) -> Invoked:
     return phase, Op(*what, record["t"], record["end"], outcome, said)
 
 
-def _older(record: Mapping[str, Any], op: str, field: str) -> list[Op]:
-    """A hold of a lock has the reads and the write of a register that only the lock protected."""
+def older_operations(record: Mapping[str, Any]) -> list[Op]:
+    """The operations in a line of a kind of `OLDER`. Raises KeyError when it lacks a field of its kind.
+
+    A hold of a lock has the reads and the write of a register that only the lock protected.
+    """
+    op, field = OLDER[record["what"]]
     who, key, given = (record["client"], record["node"]), record["phase"].rpartition(" of ")[2], record[field]
     if op != "acquire":
         value, result = (given, None) if op in ("write", "add") else (None, given)
@@ -134,8 +127,6 @@ class Told:
     def __init__(self) -> None:
         self.events: list[dict[str, Any]] = []
         self.counts: Counter[str] = Counter()
-        self.workloads: dict[str, dict[str, Any]] = {}
-        """The options of each workload."""
         self.through: Sample[Invoked] = Sample(DRAWN)
         """Successful operations."""
         self.others: Sample[Invoked] = Sample(DRAWN // 2)
@@ -144,18 +135,18 @@ class Told:
     def take(self, record: dict[str, Any]) -> None:
         """Add one line of a history. Raises KeyError when it lacks a field of its kind."""
         what = record["what"]
-        if what == WORKLOAD:
-            self.workloads[record["workload"]] = record["options"]
-        elif what == STEP:
+        if what == STEP:
             self.counts[f"{record['phase']} {record['op']} {record['outcome']}"] += 1
-            for one in operations(record):
-                self._add(one)
-        elif what == INVOKED or what in OLDER:
-            for workload, op in operations(record):
-                self._invoked(workload, op)
+            if record["op"] in WORK:
+                self._add(_of_step(record))
+        elif what == INVOKED:
+            self._invoked(record["workload"], Op.from_record(record))
+        elif what in OLDER:
+            for op in older_operations(record):
+                self._invoked(record["phase"], op)
         elif record.keys() >= {"t", "text"}:
             self.events.append(record)
-        else:
+        elif what != WORKLOAD:
             raise KeyError(f"{what} without a time and a text")
 
     def _invoked(self, workload: str, op: Op) -> None:
@@ -257,9 +248,7 @@ class History(Told):
     def __enter__(self) -> History:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
 

@@ -19,7 +19,7 @@ from laila.errors import BadConfig
 from laila.lab.checkers import atomic
 from laila.lab.checkers.operations import INVOKED, Op
 from laila.lab.checkers.verdict import Judgement, Verdict, conclude, worst
-from laila.lab.history import OLDER, WORKLOAD, operations
+from laila.lab.history import OLDER, WORKLOAD, older_operations
 from laila.lab.workloads import make
 from laila.lab.workloads.protocol import misfit
 
@@ -115,8 +115,8 @@ def _keep(record: Any, saved: SavedHistory) -> None:
             raise ValueError("a workload has a name, and options by name")
         saved.options[record["workload"]] = options
     elif isinstance(what, str) and what in OLDER:
-        for step, op in operations(record):
-            saved.older[step].append(op)
+        ops = older_operations(record)
+        saved.older[record["phase"]] += ops
 
 
 def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:

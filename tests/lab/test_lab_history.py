@@ -125,7 +125,7 @@ def test_read_back_it_is_what_was_kept(tmp_path: Path) -> None:
         )
         history.op("remember", outcome, client="a", at="b", phase="crash")
     again = run_folder.read(tmp_path).told
-    for name in ("events", "counts", "workloads", "through", "others"):
+    for name in ("events", "counts", "through", "others"):
         assert getattr(again, name) == getattr(history, name), name
 
 
