@@ -40,9 +40,11 @@ def render(result: RunResult) -> bytes:
         ("command", result.command),
     ):
         xml.SubElement(properties, "property", {"name": name, "value": clean(value)})
-    counts = Counter(_add(suite, f"laila.lab.{result.topology}", *case) for case in _cases(result))
+    cases = list(_cases(result))
+    suite.extend(cases)
+    counts = Counter(outcome.tag for case in cases for outcome in case)
     suite.attrib |= {
-        "tests": str(counts.total()),
+        "tests": str(len(cases)),
         "failures": str(counts["failure"]),
         "errors": str(counts["error"]),
         "skipped": str(counts["skipped"]),
@@ -61,43 +63,29 @@ def clean(text: str) -> str:
     return _NOT_XML.sub("\ufffd", text)
 
 
-Case = tuple[str, str, str, str, Sequence[str], float]
-"""The arguments of `_add` for one test case."""
-
-
-def _cases(result: RunResult) -> Iterator[Case]:
+def _cases(result: RunResult) -> Iterator[xml.Element]:
+    prefix = f"laila.lab.{result.topology}"
     for step in result.steps:
-        bad = "skipped" if step.state == "skipped" else _STATES.get(step.state, "")
-        yield "steps", step.title, bad, step.detail, step.evidence, step.seconds
+        yield _case(f"{prefix}.steps", step.title, step.state, step.detail, step.evidence, step.seconds)
     for one in result.facts.get("judgements", ()):
         why, judged = one.get("why"), f"{one['operations']} operations judged"
         text = f"{why['kind']}: {why['text']}" if why else one.get("reason") or judged
         name = " ".join(filter(None, (one["check"], str(one["name"]))))
-        group = ".".join(filter(None, ("judgements", one.get("workload"))))
+        group = ".".join(filter(None, (prefix, "judgements", one.get("workload"))))
         more = (f"{judged}, {one['faults']} contradictions",) if why else ()
-        yield group, name, _STATES.get(one["verdict"], ""), text, more, 0.0
-    bad = _STATES.get(result.verdict.value, "")
-    yield "run", "verdict", bad, result.sentence, (result.command,), result.seconds
+        yield _case(group, name, one["verdict"], text, more, 0.0)
+    verdict = result.verdict.value
+    yield _case(f"{prefix}.run", "verdict", verdict, result.sentence, (result.command,), result.seconds)
 
 
-def _add(
-    suite: xml.Element,
-    prefix: str,
-    group: str,
-    name: str,
-    bad: str,
-    text: str,
-    more: Sequence[str],
-    took: float,
-) -> str:
-    """Add a test case and return `bad`: failure, error, skipped, or empty."""
-    fields = {"classname": f"{prefix}.{group}", "name": clean(name), "time": f"{took:.3f}"}
-    element = xml.SubElement(suite, "testcase", fields)
-    if bad == "skipped":
-        xml.SubElement(element, bad, {"message": clean(text)})
-    elif bad:
+def _case(group: str, name: str, state: str, text: str, more: Sequence[str], took: float) -> xml.Element:
+    """The test case for a step, a judgement or a run in this state."""
+    element = xml.Element("testcase", {"classname": group, "name": clean(name), "time": f"{took:.3f}"})
+    if state == "skipped":
+        xml.SubElement(element, state, {"message": clean(text)})
+    elif bad := _STATES.get(state):
         found = xml.SubElement(element, bad, {"message": clean(text), "type": bad})
         found.text = clean("\n".join((text, *more)))
     elif text:
         xml.SubElement(element, "system-out").text = clean(text)
-    return bad
+    return element
