@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from laila.lab.checkers.locks import ACQUIRE, tenures
-from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, short
+from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, short
 from laila.lab.history import Invoked, Told
 from laila.lab.result import RunResult
 
@@ -25,7 +25,6 @@ WHYS = 12
 """Contradictions that are drawn."""
 VERBS: Mapping[str, str] = {"get": "reads", "put": "writes", "cas": "swaps", "list": "lists"}
 """Verbs for operations, as the page shows them; other operations get an s."""
-OUTCOMES = (OK, FAIL, UNKNOWN)
 SHOWN = 32
 """The most characters of a value that the page shows."""
 TABLES = ("client", "node", "workload", "op", "key")

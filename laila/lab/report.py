@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from laila.lab import evidence_page, junit, run_folder
 from laila.lab.evidence_page import tile
 from laila.lab.history import Told
-from laila.lab.result import RunResult, RunVerdict, StepResult
+from laila.lab.result import RunResult, StepResult
 from laila.lab.run_folder import Folder
 
 if TYPE_CHECKING:
@@ -32,11 +32,6 @@ EVENTS = 2000
 _ENDINGS: Mapping[str, str] = {"kill": "killed", "exit": "exited by itself", "down": "stopped"}
 """Events that end a node, with the page's words for them."""
 _LIFE = ("up", *_ENDINGS)
-HEADLINES: Mapping[RunVerdict, str] = {
-    RunVerdict.OK: "OK",
-    RunVerdict.FAILED: "FAILED",
-    RunVerdict.UNKNOWN: "UNKNOWN",
-}
 MEANING: Mapping[str, str] = {
     "prepare": "The lab could not make the nodes' network, volumes or secrets, so no check ran. The reason is the "
     "engine's or the system's.",
@@ -116,7 +111,7 @@ def render(
     fills = {
         "TITLE": html.escape(f"{result.verdict.value}: laila lab, {result.topology}"),
         "VERDICT": result.verdict.value,
-        "HEADLINE": HEADLINES[result.verdict],
+        "HEADLINE": result.verdict.value.upper(),
         "SENTENCE": html.escape(result.sentence),
         "PLAIN": _plain(data),
         "SCRIPTS": " ".join(_hashes(page)),

@@ -69,7 +69,7 @@ class RunResult:
         """The verdict as a sentence."""
         bad = [step for state in ("failed", "error") for step in self.steps if step.state == state]
         if self.verdict is RunVerdict.OK:
-            return self._good + self._exits + self._not_shown
+            return self._good + self._caveats
         if bad:
             return f"{bad[0].title}: {bad[0].detail}"
         return "It ended too early for a verdict."
@@ -103,14 +103,11 @@ class RunResult:
         return f"{operations:,} operations through {len(self.nodes)} nodes {during} were answered correctly: {checks}."
 
     @property
-    def _exits(self) -> str:
-        """The nodes that exited by themselves."""
-        return f" {exits}." if (exits := self.facts.get("exits")) else ""
-
-    @property
-    def _not_shown(self) -> str:
+    def _caveats(self) -> str:
+        """The nodes that exited by themselves, and the steps that this machine cannot do."""
+        text = f" {exits}." if (exits := self.facts.get("exits")) else ""
         excused = [step.title for step in self.steps if step.excused]
-        return f" Not shown here: {', '.join(excused)}." if excused else ""
+        return text + (f" Not shown here: {', '.join(excused)}." if excused else "")
 
     def to_dict(self) -> dict[str, Any]:
         fields = dataclasses.asdict(self)
