@@ -154,8 +154,7 @@ class _Zones:
             text += f", and that one after {said(ended)} had ended"
         elif ended is not None:
             text += f", and {said(ended)} had ended before {said(begun)} was begun"
-        operations = {id(op): op for op in (ended, begun, seen, offender) if op is not None}.values()
-        return Explanation(kind, text, tuple(sorted(operations, key=lambda op: (op.start, op.end))), offender)
+        return Explanation.of(kind, text, (ended, begun, seen, offender), offender)
 
     def _gather(self) -> list[int]:
         """Add the reads to the clusters of their writes.

@@ -87,7 +87,7 @@ def overlaps(held: Sequence[LockInterval]) -> list[Explanation]:
         if last is not None and one.got < last.until:
             both = min(one.until, last.until) - one.got
             text = f"{last} and {one}, both for {both * 1000:.3f} ms"
-            found.append(Explanation(OVERLAP, text, _ops(last, one), one.acquired))
+            found.append(Explanation.of(OVERLAP, text, (*last.ops, *one.ops), one.acquired))
         if one.shared not in longest or one.until > longest[one.shared].until:
             longest[one.shared] = one
     return found
@@ -128,10 +128,6 @@ def strays(taken: LockTaken) -> list[Explanation]:
 
 def _number(one: LockInterval) -> int:
     return 0 if one.token is None else one.token
-
-
-def _ops(*held: LockInterval) -> tuple[Op, ...]:
-    return tuple(sorted((op for one in held for op in one.ops), key=lambda op: (op.start, op.end)))
 
 
 # -- by search

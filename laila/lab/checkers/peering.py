@@ -119,6 +119,4 @@ def _one_sided(here: TrueSpan, there: TrueSpan, both: float, grace: float) -> Ex
         f"{one} listed {other} from {since:.2f} to {until:.2f} s, and {other} did not list {one}: {both:.1f} s, of "
         f"{grace:g} s that are allowed"
     )
-    chosen = {id(op): op for op in (up.first, up.last, down.first, down.last)}
-    operations = sorted(chosen.values(), key=lambda op: (op.start, op.end))
-    return Explanation(ONE_SIDED, text, tuple(operations), down.last)
+    return Explanation.of(ONE_SIDED, text, (up.first, up.last, down.first, down.last), down.last)

@@ -73,7 +73,8 @@ class _Listings:
         def tell(kind: str, element: Hashable, but: str, *others: Op) -> None:
             kinds[kind] += 1
             if kinds[kind] == 1:
-                self._tell(kind, f"{said(op)} has {self.noun} {short(element)}, {but}", op, *others)
+                text = f"{said(op)} has {self.noun} {short(element)}, {but}"
+                self.told.append(Explanation.of(kind, text, (op, *others), op))
 
         for element in shown:
             add = self.added.get(element)
@@ -117,12 +118,8 @@ class _Listings:
                     element, before = min(found, key=lambda pair: pair[1].end)
                     was = "was acknowledged" if kind == LOST else "had ended, which has it"
                     text = f"{said(op)} lacks {self.noun} {short(element)}, and it began after {said(before)} {was}"
-                    self._tell(kind, text, op, before)
+                    self.told.append(Explanation.of(kind, text, (op, before), op))
         return count
-
-    def _tell(self, kind: str, text: str, offender: Op, *others: Op) -> None:
-        operations = sorted((offender, *others), key=lambda one: (one.start, one.end))
-        self.told.append(Explanation(kind, text, tuple(operations), offender))
 
 
 def _vacuous(adds: Sequence[Op], lists: Sequence[Op], noun: str) -> str:

@@ -29,6 +29,12 @@ class Explanation:
     offender: Op
     """The operation with the wrong answer; the report puts the mark at its end."""
 
+    @classmethod
+    def of(cls, kind: str, text: str, operations: Iterable[Op | None], offender: Op) -> Explanation:
+        """Make an explanation from operations in any order; each counts once, and None is skipped."""
+        distinct = {id(op): op for op in operations if op is not None}.values()
+        return cls(kind, text, tuple(sorted(distinct, key=lambda op: (op.start, op.end))), offender)
+
     def to_dict(self) -> dict[str, Any]:
         """For the report and for `result.json`."""
         rows = [{**one.to_record(), "offender": one is self.offender} for one in self.operations]
