@@ -5,7 +5,6 @@ All displays have the same methods, so a check does not depend on the kind of di
 
 from __future__ import annotations
 
-import importlib
 import os
 import time
 from dataclasses import dataclass
@@ -81,15 +80,12 @@ class Live(ProgressDisplay):
     """A table that rich redraws in place."""
 
     def __init__(self, stream: IO[str], title: str) -> None:
+        from rich import console, live
+
         super().__init__()
-        console_module = importlib.import_module("rich.console")
-        self._table_module: Any = importlib.import_module("rich.table")
-        self._text: Any = importlib.import_module("rich.text").Text
-        self._console: Any = console_module.Console(file=stream, highlight=False)
+        self._console = console.Console(file=stream, highlight=False)
         self._title = title
-        self._live: Any = importlib.import_module("rich.live").Live(
-            get_renderable=self._table, console=self._console, refresh_per_second=8
-        )
+        self._live = live.Live(get_renderable=self._table, console=self._console, refresh_per_second=8)
         self._live.start()
 
     def say(self, text: str) -> None:
@@ -99,7 +95,10 @@ class Live(ProgressDisplay):
         self._live.stop()
 
     def _table(self) -> Any:
-        table = self._table_module.Table(title=self._title, title_justify="left", box=None, pad_edge=False)
+        from rich.table import Table
+        from rich.text import Text
+
+        table = Table(title=self._title, title_justify="left", box=None, pad_edge=False)
         table.add_column("", width=1)
         table.add_column("step", no_wrap=True)
         table.add_column("time", justify="right", width=8)
@@ -108,12 +107,7 @@ class Live(ProgressDisplay):
             seconds = time.monotonic() - row.began if row.state == "working" else row.seconds
             style = _STYLES.get(row.state, "dim")
             shown = f"{seconds:.1f} s" if row.began else ""
-            table.add_row(
-                self._text(MARKS[row.state], style),
-                self._text(row.title, style),
-                shown,
-                self._text(row.detail),
-            )
+            table.add_row(Text(MARKS[row.state], style), Text(row.title, style), shown, Text(row.detail))
         return table
 
 

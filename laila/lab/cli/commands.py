@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import argparse
 import math
-import os
 import random
 import secrets
 import shlex
 import subprocess
 import sys
 import time
+from contextlib import closing
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -61,13 +61,10 @@ def check(options: argparse.Namespace) -> int:
         trial=trial,
         fail_fast=options.fail_fast,
     )
-    shown = display(options, "check", shape, choice, f", seed {seed}")
-    if missing := drivers.capabilities(choice.name).lines():
-        shown.say(f"not shown by the {choice.name} driver: {'; '.join(missing)}")
-    try:
+    with closing(display(options, "check", shape, choice, f", seed {seed}")) as shown:
+        if missing := drivers.capabilities(choice.name).lines():
+            shown.say(f"not shown by the {choice.name} driver: {'; '.join(missing)}")
         result, folder = runner.check(order, shown)
-    finally:
-        shown.close()
     text = f"\n{result.verdict.value.upper()}: {result.sentence}\nreport: {folder.report}"
     if result.verdict.exit_code:
         text += f"\nrepeat: {result.command}"
@@ -177,11 +174,8 @@ LONGEST = 86_400.0
 def up(options: argparse.Namespace) -> int:
     shape = topology(options)
     choice = driver(options, shape)
-    shown = display(options, "up", shape, choice)
-    try:
+    with closing(display(options, "up", shape, choice)) as shown:
         run = runner.up(shape, choice, shown)
-    finally:
-        shown.close()
     text = f"\nup: {run.run_id}\nsee it with `laila lab status`, end it with `laila lab down`"
     tell(options, {"run_id": run.run_id, "driver": run.driver, "nodes": list(shape.names)}, text)
     return 0
@@ -298,7 +292,6 @@ def _heal_later(context: FaultContext, entry: JournalEntry, seconds: float) -> N
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
-        env=os.environ.copy(),
         start_new_session=True,
     ).returncode = 0  # the program outlives this command: no ResourceWarning
 

@@ -8,13 +8,13 @@ import platform
 import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from importlib import util
 
 from laila.cli.output import table, tell
 from laila.errors import LailaError
 from laila.lab import drivers, faults, run_registry, topology_file
-from laila.lab.drivers.base import Driver
 from laila.lab.drivers.ssh import connection
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, replicated
@@ -109,16 +109,10 @@ def _drivers(shape: Topology) -> Iterator[Diagnosis]:
             yield Diagnosis("driver", name, False, str(error))
             continue
         yield Diagnosis("driver", name, True, text)
-        yield from _faults(driver)
-
-
-def _faults(driver: Driver) -> Iterator[Diagnosis]:
-    try:
-        for kind, fault in faults.KINDS.items():
-            why = fault.hindrance(driver)
-            yield Diagnosis(driver.name, kind, not why, why or fault.summary, why)
-    finally:
-        driver.close()
+        with closing(driver):
+            for kind, fault in faults.KINDS.items():
+                why = fault.hindrance(driver)
+                yield Diagnosis(driver.name, kind, not why, why or fault.summary, why)
 
 
 GENERAL = ("machine", "program", "package", "driver")
