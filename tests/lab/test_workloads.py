@@ -35,7 +35,8 @@ from laila.lab.checkers import (
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.saved_history import judge_history
-from laila.lab.workloads import Invocation, Script, Who, Workload, protocol
+from laila.lab.workloads import protocol
+from laila.lab.workloads.base import Invocation, Script, Who, Workload
 
 NODES = ("node1", "node2", "node3")
 

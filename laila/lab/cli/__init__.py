@@ -17,6 +17,7 @@ from typing import Any
 
 from laila.errors import BadConfig, LailaError
 from laila.lab import clients
+from laila.lab.clients.base import run as run_client
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("commands.check", "start a topology, run operations and faults on it, and judge the results"),
@@ -216,10 +217,10 @@ def _option(parser: Any, usage: str, text: str) -> None:
         if flag != metavar:
             more["nargs"] = "*" if "..." in flag else "?"
     name = flag.strip("-[.]").lower().replace("-", "_")
-    dest = _NAMES.get(name, name)
-    parser.add_argument(flag, dest=dest, **more) if flag.startswith("--") else parser.add_argument(
-        dest, **more
-    )
+    if flag.startswith("--"):
+        parser.add_argument(flag, dest=_NAMES.get(name, name), **more)
+    else:
+        parser.add_argument(_NAMES.get(name, name), **more)
 
 
 def _near(variable: str, otherwise: str) -> str:
@@ -252,23 +253,18 @@ def guarded(run: str) -> Callable[[argparse.Namespace], int]:
 
 
 def client(options: argparse.Namespace) -> int:
-    from laila.lab.clients.base import run
     from laila.lab.clients.node import NodeClient
 
     names = {"connect": options.connect, "secret": options.secret_file, "status": options.status}
-    return run(NodeClient, {**names, "wait": str(options.wait)})
+    return run_client(NodeClient, {**names, "wait": str(options.wait)})
 
 
 def worker(options: argparse.Namespace) -> int:
-    from laila.lab.clients.base import run
-
-    return run(clients.kind("files"), {"directory": options.volume})
+    return run_client(clients.kind("files"), {"directory": options.volume})
 
 
 def subject(options: argparse.Namespace) -> int:
-    from laila.lab.clients.base import run
-
     pairs = [word.partition("=") for word in options.set]
     if wrong := [name for name, sign, _ in pairs if not sign or not name]:
         raise BadConfig(f"--set takes NAME=VALUE, not {wrong[0]!r}")
-    return run(clients.kind(options.subject), {name: value for name, _, value in pairs})
+    return run_client(clients.kind(options.subject), {name: value for name, _, value in pairs})

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import laila
 from laila.errors import BadValue, DeadlineExceeded, EntryNotFound, LinkError
 from laila.lab import values
 from laila.lab.clients.base import ClientBase, Words, option, text
@@ -35,11 +36,11 @@ class NodeClient(ClientBase):
     )
 
     def __init__(self, options: Mapping[str, str]) -> None:
-        import laila.codec
+        from laila import codec
         from laila.macros.defaults import DefaultPolicy
 
-        laila.codec.register(values.Colour)
-        laila.codec.register(values.Point)
+        codec.register(values.Colour)
+        codec.register(values.Point)
         self._status = options.get("status", "")
         self.policy = DefaultPolicy(name=CLIENT_NAME)
         try:
@@ -71,8 +72,6 @@ class NodeClient(ClientBase):
 
     def memorize(self, words: Words, timeout: float) -> dict[str, Any]:
         """Store entries `{"nickname", "value"}` in one call; returns their ids and fingerprints."""
-        import laila
-
         made = [(item["nickname"], values.make(item["value"])) for item in words["entries"]]
         prints = [values.fingerprint(value) for _, value in made]
         entries = [laila.constant(value, nickname=nickname) for nickname, value in made]
@@ -152,16 +151,12 @@ class Memory(NodeClient):
         super().__init__({"secret": os.environ.get("LAILA_SECRET_FILE", ""), "wait": "40", **options})
 
     def write(self, words: Words, timeout: float) -> dict[str, Any]:
-        import laila
-
         key = text(words, "key")
         entry = laila.constant(json.dumps(words.get("value")), nickname=key)
         self._home(key).memorize(entries=[entry], pool_nickname=self._pool).wait(timeout)
         return {}
 
     def read(self, words: Words, timeout: float) -> dict[str, Any]:
-        import laila
-
         key = text(words, "key")
         entry = laila.constant("", nickname=key).global_id
         future = self._home(key).remember(entry_ids=[entry], pool_nickname=self._pool)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.lab.workloads.base import Invocation, Script, Who, Workload
+from laila.lab.workloads.base import Workload
 from laila.lab.workloads.builtin import (
     Convergence,
     GrowSet,
@@ -58,14 +58,3 @@ def _typed(name: str, option: str, value: Any, default: Any) -> Any:
     if type(value) is not wanted or (wanted is float and not math.isfinite(value)):
         raise wrong
     return value
-
-
-__all__ = [
-    "WORKLOADS",
-    "Invocation",
-    "Script",
-    "Who",
-    "Workload",
-    "defaults",
-    "make",
-]
