@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
@@ -20,12 +19,7 @@ from laila.lab.checks.base import CheckContext, CheckFailed, Step, thresholds_fo
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults import (
-    FaultContext,
-    FaultSpec,
-    healing,
-    schedule,
-)
+from laila.lab.faults import FaultContext, FaultSpec, healing, schedule
 from laila.lab.faults import known as known_fault
 from laila.lab.history import History
 from laila.lab.progress import ProgressDisplay
@@ -94,8 +88,11 @@ class Lab:
                 trials.well_written(lab.driver, trial)
             lab.driver.prepare()
             with closing(lab._check_context(lab._history)) as context:
-                for step in starting_steps(shape):
-                    step.run(context)
+                try:
+                    for step in starting_steps(shape):
+                        step.run(context)
+                except CheckFailed as failure:
+                    raise LabError("; ".join((str(failure), *failure.evidence[:3]))) from failure
         return lab
 
     @classmethod
@@ -124,10 +121,7 @@ class Lab:
         number = random.randrange(1 << 31) if seed is None else seed  # noqa: S311  no secret
         lab = cls(begin(shape, choice, "check"), number, Path(out))
         try:
-            try:
-                yield lab
-            except CheckFailed as failure:
-                raise LabError("; ".join((str(failure), *failure.evidence[:3]))) from failure
+            yield lab
         except BaseException as error:
             if evidence and isinstance(error, LailaError) and not isinstance(error, BadConfig):
                 lab.leave_for(error)
@@ -152,8 +146,7 @@ class Lab:
         """Prepare for another test on this lab: random choices start again from the seed."""
         self.name, self.command, self.order = name, command, order
         self.runs, self._struck = [], []
-        self._let_go()
-        self._history.close()
+        self._end_actions()
         self._history = History(self.driver.run.path / HISTORY)
         for node in self.topology.names:
             self._note("up", RAN, node)
@@ -297,14 +290,10 @@ class Lab:
             context, order, made, start if client else partial(context.programs.start, subjects)
         )
 
-    @property
-    def _prefix(self) -> str:
-        return f"{self.driver.run.run_id.rpartition('-')[2]}-{self._count}-"
-
     def _fresh(self, workload: Workload) -> Workload:
         """Use names that no other run on these nodes has: values of an earlier run would look like errors."""
         if isinstance(workload, Keyed) and not workload.prefix:
-            return replace(workload, prefix=self._prefix)
+            return replace(workload, prefix=f"{self.driver.run.run_id.rpartition('-')[2]}-{self._count}-")
         return workload
 
     def _played(
@@ -383,8 +372,7 @@ class Lab:
 
     def keep(self) -> str:
         """Leave the nodes running after this process ends. Returns how to look at them, and how to end them."""
-        self._let_go()
-        self._history.close()
+        self._end_actions()
         self.driver.run = run_registry.stand(self.driver.run)
         run_id = self.driver.run.run_id
         self.driver.close()
@@ -393,8 +381,7 @@ class Lab:
     def close(self) -> None:
         """Heal and remove everything. Raises LabError with what could not be removed."""
         try:
-            self._let_go()
-            self._history.close()
+            self._end_actions()
             with undisturbed():
                 left = healing.end(self.driver)
                 if not left:
@@ -404,10 +391,12 @@ class Lab:
         if left:
             raise LabError(f"left behind: {', '.join(left)}; try laila lab gc")
 
-    def _let_go(self) -> None:
+    def _end_actions(self) -> None:
+        """End the fault agents, and close the history of the actions by hand."""
         if self._fault_context is not None:
             self._fault_context.dismiss()
             self._fault_context = None
+        self._history.close()
 
     def __repr__(self) -> str:
         return f"<Lab {self.topology.name}, {self.driver.name} driver, run {self.driver.run.run_id}>"
@@ -415,9 +404,7 @@ class Lab:
     def __enter__(self) -> Lab:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, Exception):
             self.leave_for(error)
         self.close()
