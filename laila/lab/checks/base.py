@@ -80,6 +80,14 @@ NETWORKED = Thresholds(
 """For network volumes, where every operation is slow: fewer operations and longer limits."""
 
 
+def thresholds_for(topology: Topology) -> Thresholds:
+    """Return the thresholds for this topology."""
+    shared = topology.common_volume
+    if shared is None:
+        return Thresholds()
+    return NETWORKED if shared.networked else SHARED
+
+
 @dataclass(frozen=True, slots=True)
 class Step:
     """One step, a line of the table. After a vital one fails, only the steps with `always` still run."""
@@ -111,9 +119,9 @@ class CheckContext:
         self.topology: Topology = driver.topology
         self.history = history
         self.progress = progress
-        self.thresholds = thresholds or Thresholds()
+        self.thresholds = thresholds or thresholds_for(self.topology)
         self.random = random.Random(seed)  # noqa: S311  repeatable on purpose
-        self.watch = LinkMonitor(self.topology.names, history)
+        self.watch = LinkMonitor(history)
         self.clients: dict[str, ProgramClient] = {}
         """The client of each node's memory."""
         self.step = ""
@@ -136,20 +144,6 @@ class CheckContext:
         if (found := self.topology.common_volume) is None:
             raise LabError(f"the nodes of {self.topology.name!r} share no volume")
         return found
-
-    @property
-    def small(self) -> VolumeSpec | None:
-        """A volume with a size limit that every node mounts."""
-        return next((v for v in self.topology.volumes if v.size_mib and self._everybody(v)), None)
-
-    @property
-    def read_only(self) -> VolumeSpec | None:
-        """The second, read-only mount of the shared volume."""
-        volumes, name = self.topology.volumes, self.volume.name
-        return next((v for v in volumes if v.read_only_of == name and self._everybody(v)), None)
-
-    def _everybody(self, volume: VolumeSpec) -> bool:
-        return all(volume.mounted_by(name) for name in self.names)
 
     def need_safe(self) -> None:
         """Raise Unsupported when the volume is known to be UNSAFE, because stores refuse to work on it."""
