@@ -82,6 +82,15 @@ def share(path: Path | int, directory: Path) -> None:
             os.chmod(path, stat.S_IMODE(wanted))  # noqa: PTH101  as above
 
 
+@contextlib.contextmanager
+def closing(descriptor: int) -> Iterator[int]:
+    """Close the descriptor when the block ends."""
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
 def open_or_create(path: Path | str, flags: int, *, directory: int | None = None) -> int:
     """Open a file, and create it if it is missing, also when another node creates it at the same moment.
 

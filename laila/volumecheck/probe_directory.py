@@ -14,10 +14,10 @@ import re
 import secrets
 import stat
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-from ..common.durable_files import open_or_create, reported
+from ..common.durable_files import closing, open_or_create, reported
 from ..errors import BadValue, Denied, StorageError
 
 LAILA = ".laila"
@@ -111,12 +111,8 @@ class ProbeDirectory:
             raise BadValue("a check is named by 16 hexadecimal digits")
         self.path = path
         self._name = f"probe-{probe}"
-        place = open_place(path, roots)
-        try:
-            with reported(f"write in {path}"):
-                self._laila = open_laila(place, make=True)
-        finally:
-            os.close(place)
+        with closing(open_place(path, roots)) as place, reported(f"write in {path}"):
+            self._laila = open_laila(place, make=True)
         try:
             with reported(f"write in {path}/{LAILA}"):
                 self.directory = _make(
@@ -176,7 +172,7 @@ class ProbeDirectory:
             now = os.fstat(self.directory).st_mtime
         with reported(f"remove {self.path}/{LAILA}/{self._name}"):
             _remove(self._laila, self._name)
-            for left in _names(self._laila):
+            for left in sorted(os.listdir(self._laila)):
                 if _LEFT.fullmatch(left):
                     with contextlib.suppress(OSError):  # it may belong to another user
                         if now - os.stat(left, dir_fd=self._laila, follow_symlinks=False).st_mtime > STALE:
@@ -206,12 +202,10 @@ def _remove(laila: int, name: str) -> None:
             directory = os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=laila)
         except FileNotFoundError:
             return
-        try:
-            for entry in _names(directory):
+        with closing(directory):
+            for entry in sorted(os.listdir(directory)):
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(entry, dir_fd=directory)
-        finally:
-            os.close(directory)
         try:
             os.rmdir(name, dir_fd=laila)
             return
@@ -224,7 +218,3 @@ def _remove(laila: int, name: str) -> None:
     raise StorageError(
         f"the directory {name} of a check does not become empty; remove it", reason="ENOTEMPTY"
     )
-
-
-def _names(directory: int) -> Iterator[str]:
-    yield from sorted(os.listdir(directory))

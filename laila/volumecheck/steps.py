@@ -29,7 +29,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from ..common.durable_files import reported
+from ..common.durable_files import closing, reported
 from ..common.mounts import mount_of
 from ..errors import BadValue
 from . import locking
@@ -195,11 +195,8 @@ class StepRunner:
         before = time.time()
         self.files.write(file, b"now")
         after = time.time()
-        descriptor = self.files.open(file, os.O_RDONLY)
-        try:
+        with closing(self.files.open(file, os.O_RDONLY)) as descriptor:
             return {"before": before, "after": after, "mtime": os.fstat(descriptor).st_mtime_ns / 1e9}
-        finally:
-            os.close(descriptor)
 
     def write(self, file: str, text: str, lock: str = "", how: str = FLOCK) -> Answer:
         """Write `text` to `file` in place, under the lock on the file `lock` if one is given."""
@@ -278,13 +275,10 @@ class StepRunner:
             yield
             return
         until = time.monotonic() + MAX_WAIT
-        descriptor = self.files.open(lock, os.O_RDWR | os.O_CREAT)
-        try:
+        with closing(self.files.open(lock, os.O_RDWR | os.O_CREAT)) as descriptor:
             if not _taken(descriptor, how, EXCLUSIVE, until):
                 raise TimeoutError(errno.ETIMEDOUT, f"the lock was not free for {MAX_WAIT:g} s")
             yield
-        finally:
-            os.close(descriptor)
 
     def _text(self, file: str) -> str | None:
         try:
@@ -302,8 +296,7 @@ class StepRunner:
         """
         holds: list[tuple[float, float, int]] = []
         refused = rubbish = 0
-        descriptor = self.files.open(lock, os.O_RDWR | os.O_CREAT)
-        try:
+        with closing(self.files.open(lock, os.O_RDWR | os.O_CREAT)) as descriptor:
             end = _begin(start) + seconds
             while time.monotonic() < end and len(holds) < MAX_ROUNDS:
                 if not take(descriptor, how, EXCLUSIVE):
@@ -319,8 +312,6 @@ class StepRunner:
                 release(descriptor, how)
                 holds.append((entered, left, (count or 0) + 1))
                 time.sleep(random.uniform(0.0, HELD))  # noqa: S311  else polling nodes never get the lock
-        finally:
-            os.close(descriptor)
         return {"holds": [list(hold) for hold in holds], "refused": refused, "rubbish": rubbish}
 
     def race(self, kind: str, file: str, seconds: float, gap: float, start: object = None) -> Answer:

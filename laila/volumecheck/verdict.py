@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..common.durable_files import reported
+from ..common.durable_files import closing, reported
 from ..common.mounts import Mount, mount_of
 from ..common.tables import build
 from ..errors import BadValue
@@ -109,19 +109,13 @@ def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
     """Write the verdict to `path`/.laila/volume.json, atomically and durably; return that path. Raises StorageError."""
     fresh = f"{FILE}.{secrets.token_hex(4)}"
     data = json.dumps(verdict.to_dict(), ensure_ascii=False, indent=1).encode("utf-8", "replace")
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     place = open_place(str(Path(path).absolute()))
-    try:
-        with reported(f"keep the verdict at {path}/{LAILA}/{FILE}"):
-            laila = open_laila(place, make=True)
-            try:
-                flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-                put_in_place(os.open(fresh, flags, 0o644, dir_fd=laila), fresh, FILE, laila, data)
-                sync_names(laila)
-            finally:
-                os.close(laila)
-            sync_names(place)
-    finally:
-        os.close(place)
+    with closing(place), reported(f"keep the verdict at {path}/{LAILA}/{FILE}"):
+        with closing(open_laila(place, make=True)) as laila:
+            put_in_place(os.open(fresh, flags, 0o644, dir_fd=laila), fresh, FILE, laila, data)
+            sync_names(laila)
+        sync_names(place)
     return Path(path, LAILA, FILE)
 
 
@@ -181,20 +175,14 @@ def _found(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, str]:
 
 def _read(place: Path, *, above: bool) -> VolumeVerdict:
     """Read a verdict. Raises OSError, BadValue or ValueError; FileNotFoundError when there is none."""
-    directory = os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        laila = open_laila(directory, make=False)
-        try:
+    with closing(os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
+        with closing(open_laila(directory, make=False)) as laila:
             file = os.open(FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK, dir_fd=laila)
-        finally:
-            os.close(laila)
         with os.fdopen(file, "rb") as stream:
             owner = os.fstat(stream.fileno()).st_uid
             if above and owner not in (0, os.geteuid(), os.fstat(directory).st_uid):
                 raise BadValue(f"its owner, user {owner}, does not own {place}")
             data = stream.read(_MAX_BYTES + 1)
-    finally:
-        os.close(directory)
     if len(data) > _MAX_BYTES:
         raise BadValue(f"it has over {_MAX_BYTES} bytes")
     return VolumeVerdict.from_dict(json.loads(data))

@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...common.clock import Clock
-from ...common.durable_files import make_directory, open_shared, reported, told
+from ...common.durable_files import closing, make_directory, open_shared, reported, told
 from ...errors import ArtifactNotFound, Denied, LailaError
 
 GRAIN = 50
@@ -195,11 +195,8 @@ def _value_of(name: str) -> int:
 
 def _kernel_time() -> int:
     """Nanoseconds by the kernel's clock for file times, even when this process sees another wall clock."""
-    descriptor = os.memfd_create("laila-clock", os.MFD_CLOEXEC)
-    try:
+    with closing(os.memfd_create("laila-clock", os.MFD_CLOEXEC)) as descriptor:
         return os.fstat(descriptor).st_mtime_ns
-    finally:
-        os.close(descriptor)
 
 
 class HeartbeatThread:
@@ -247,12 +244,8 @@ def note(path: Path, data: bytes = b"", how: int = 0) -> None:
 
     `how`: os.O_TRUNC for data that may be shorter than before.
     """
-    with reported(f"write {path}"):
-        descriptor = open_shared(path, os.O_WRONLY | os.O_NOFOLLOW | how)
-        try:
-            os.write(descriptor, data)
-        finally:
-            os.close(descriptor)  # only then other clients of a network file system see it
+    with reported(f"write {path}"), closing(open_shared(path, os.O_WRONLY | os.O_NOFOLLOW | how)) as file:
+        os.write(file, data)  # other clients of a network file system see it only after the close
 
 
 _LINE = re.compile(rb"laila beat 1 ([0-9a-f]{32}) ([0-9]{15}) ([0-9]{15}) ([0-9a-f]{8})\n")
@@ -281,27 +274,17 @@ class Heartbeat:
     @classmethod
     def read(cls, path: Path) -> Heartbeat | None:
         """The last heartbeat; None when there is no valid one. Raises StorageError."""
+        flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW
         for attempt in range(_ATTEMPTS):
             if attempt:
                 time.sleep(0.002)
             try:
-                with told(f"read {path}"):
-                    line = _content(path)
+                with told(f"read {path}"), closing(os.open(path, flags)) as file:
+                    line = os.read(file, _SIZE + 1)
             except FileNotFoundError:
                 return None
             found = _LINE.fullmatch(line)
-            if (
-                found
-                and int(found[3]) <= MOST
-                and int(found[4], 16) == zlib.crc32(line[: found.start(4) - 1])
-            ):
+            whole = found and int(found[4], 16) == zlib.crc32(line[: found.start(4) - 1])
+            if found and whole and int(found[3]) <= MOST:
                 return cls(found[1].decode(), int(found[2]), int(found[3]))
         return None
-
-
-def _content(path: Path) -> bytes:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW)
-    try:
-        return os.read(descriptor, _SIZE + 1)
-    finally:
-        os.close(descriptor)
