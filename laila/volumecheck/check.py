@@ -13,14 +13,13 @@ from dataclasses import replace
 
 from ..common.mounts import Mount
 from ..errors import BadValue, LailaError
-from .locking import FLOCK
+from .locking import FCNTL, FLOCK
 from .nodes import NodeLink
 from .participants import PATIENCE, NodeFailed, Participants, Tell
-from .probe_directory import LAILA, new_probe
+from .probe_directory import LAILA
 from .verdict import (
     BAD,
     FILE,
-    INSTEAD,
     NOTE,
     OK,
     ONE_KERNEL,
@@ -29,22 +28,14 @@ from .verdict import (
     UNSAFE,
     Evidence,
     VolumeVerdict,
+    exclusion_checks,
     shows_stale,
 )
 from .volume_trials import ONE_VOLUME, RENAME, TRIALS, Unfit
 
 LEAST_SECONDS, MOST_SECONDS = 1.0, 600.0
 _NOWHERE = Mount("unknown", "", (), "")
-_LOCKS = (
-    "flock",
-    "flock hammer",
-    "flock holder killed",
-    "fcntl",
-    "fcntl hammer",
-    "fcntl holder killed",
-    "O_EXCL",
-    "link",
-)
+_LOCKS = {*exclusion_checks(FLOCK), *exclusion_checks(FCNTL), "O_EXCL", "link"}
 """Checks whose failure means that locks do not exclude."""
 _FAILURES = (NodeFailed, TypeError, ValueError)
 """Errors that leave a check without a result. The last two are from answers that are well-formed with wrong values."""
@@ -69,7 +60,7 @@ def run(
         raise BadValue(
             f"a check of {seconds:g} s is out of range; give {LEAST_SECONDS:g} to {MOST_SECONDS:g} seconds"
         )
-    party = Participants(nodes, path, new_probe(), tell, patience)
+    party = Participants(nodes, path, tell, patience)
     try:
         evidence = _introduced(party)
         if evidence[0].outcome == OK and len(party.members) > 1:
@@ -117,65 +108,44 @@ def _introduced(party: Participants) -> list[Evidence]:
         party.gather()
     except _FAILURES as error:
         return [_unclear("nodes", error)]
-    kernels = len({member.boot for member in party.members})
     seen: dict[Mount, list[str]] = {}
     for member in party.members:
         where = str(member) if member.name == member.host else f"{member} on {member.host}"
         seen.setdefault(replace(member.mount, device="", root="", point=""), []).append(where)
     who = "; ".join(f"{', '.join(names)}: {mount}" for mount, names in seen.items())
-    numbers = {"nodes": len(party.members), "kernels": kernels, "clients": len(_clients(party))}
-    found = [Evidence("nodes", OK, f"{who} ({kernels} {'kernel' if kernels == 1 else 'kernels'})", numbers)]
+    numbers = {"nodes": len(party.members), "kernels": party.kernels, "clients": party.clients}
+    found = [Evidence("nodes", OK, f"{who} ({_kernels(party)})", numbers)]
     if known := dead_machine(member.mount for member in party.members):
         found.append(Evidence("dead machine", NOTE, known))
     return found
 
 
-def _clients(party: Participants) -> set[tuple[str, int]]:
-    """Return the separate clients of the volume: each is a mount of a kernel."""
-    return {(member.boot, member.device) for member in party.members}
+def _kernels(party: Participants) -> str:
+    return "1 kernel" if party.kernels == 1 else f"{party.kernels} kernels"
 
 
 def _judge(party: Participants, evidence: list[Evidence]) -> VolumeVerdict:
-    members = party.members
-    mounts = tuple(member.mount for member in members)
-    one_kernel = bool(members) and len({m.boot for m in members}) == 1 and all(m.one_kernel for m in mounts)
-    answer, reason = _answer(party, evidence, mounts, one_kernel)
-    return VolumeVerdict(
-        answer,
-        reason,
-        tuple(evidence),
-        mounts[0] if mounts else _NOWHERE,
-        tuple(member.name for member in members) or tuple(link.name for link in party.links),
-        time.time(),
-        one_kernel,
-        mounts,
-    )
-
-
-def _answer(
-    party: Participants, evidence: list[Evidence], mounts: Sequence[Mount], one_kernel: bool
-) -> tuple[str, str]:
+    mounts = tuple(member.mount for member in party.members)
+    names = tuple(member.name for member in party.members) or tuple(link.name for link in party.links)
+    first = mounts[0] if mounts else _NOWHERE
+    one_kernel = party.kernels == 1 and all(mount.one_kernel for mount in mounts)
     bad = [line for line in evidence if line.outcome == BAD]
-    if bad:
-        return UNSAFE, _unsafe(bad, mounts)
     unknown = [line for line in evidence if line.outcome == "unknown"]
-    if unknown:
-        return UNKNOWN, f"the check was not finished: {unknown[0].text}"
-    if len(party.members) < 2:
-        return UNKNOWN, "one node alone shows nothing about others; name more with --with NODE"
-    if one_kernel:
-        return SAFE, f"{len(party.members)} processes excluded each other on {mounts[0].fstype}: {ONE_KERNEL}"
-    if len(_clients(party)) < 2:
-        return (
-            UNKNOWN,
-            f"all nodes use one mount ({mounts[0]}) of one kernel; name nodes that mount the volume themselves",
-        )
-    kernels = len({member.boot for member in party.members})
-    where = f"{len(_clients(party))} mounts on {kernels} {'kernel' if kernels == 1 else 'kernels'}"
-    return (
-        SAFE,
-        f"locks excluded and every read was fresh between {len(party.members)} nodes ({where}, {mounts[0].fstype})",
-    )
+    if bad:
+        answer, reason = UNSAFE, _unsafe(bad, mounts)
+    elif unknown:
+        answer, reason = UNKNOWN, f"the check was not finished: {unknown[0].text}"
+    elif len(mounts) < 2:
+        answer, reason = UNKNOWN, "one node alone shows nothing about others; name more with --with NODE"
+    elif one_kernel:
+        answer, reason = SAFE, f"{len(mounts)} processes excluded each other on {first.fstype}: {ONE_KERNEL}"
+    elif party.clients < 2:
+        remedy = "name nodes that mount the volume themselves"
+        answer, reason = UNKNOWN, f"all nodes use one mount ({first}) of one kernel; {remedy}"
+    else:
+        nodes = f"{len(mounts)} nodes ({party.clients} mounts on {_kernels(party)}, {first.fstype})"
+        answer, reason = SAFE, f"locks excluded and every read was fresh between {nodes}"
+    return VolumeVerdict(answer, reason, tuple(evidence), first, names, time.time(), one_kernel, mounts)
 
 
 def _unsafe(bad: Sequence[Evidence], mounts: Sequence[Mount]) -> str:
@@ -291,4 +261,4 @@ def instead(*, stale: bool) -> str:
     """Return the alternative, as half a sentence. `stale`: reads were stale; else the locks did not exclude."""
     if stale:
         return "no lock service helps against stale reads: switch the caches off, or use another volume"
-    return f"use {INSTEAD}, or another volume"
+    return 'use locks of redis, etcd or postgresql (laila.locks.connect("redis://…")), or another volume'

@@ -8,18 +8,18 @@ steps, or do them in another way; the check ends then, because its results would
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from ..common.mounts import Mount
 from ..common.tables import build
 from ..errors import BadValue, DeadlineExceeded, LailaError, LinkError, ProtocolError
 from .nodes import NodeLink, numbered
-from .steps import MAX_START, MAX_WAIT
+from .steps import MAX_START, MAX_WAIT, boot_id
 
 PATIENCE = 15.0
 """Seconds beyond its own limit that a step may take on a slow volume; after that its node counts as hanging."""
@@ -61,8 +61,8 @@ class Participant:
     name: str
     path: str
     mount: Mount
-    boot: str
     process: tuple[str, str, int]
+    """The id of the kernel's boot, the pid namespace, and the pid."""
     host: str
     device: int = 0
     offset: float = 0.0
@@ -79,19 +79,28 @@ Request = tuple[Participant, str, Mapping[str, Any]]
 class Participants:
     """The nodes of a check. Call `gather` first; `disperse` removes the files of the check, also after a failure."""
 
-    def __init__(self, links: Sequence[NodeLink], path: str, probe: str, tell: Tell, patience: float) -> None:
+    def __init__(self, links: Sequence[NodeLink], path: str, tell: Tell, patience: float) -> None:
         self.links = tuple(links)
         self.members: list[Participant] = []
         self.tell = tell
         self._gone: set[NodeLink] = set()
         self._path = path
-        self._probe = probe
+        self._probe = secrets.token_hex(8)
         self._patience = patience
 
     @property
     def pairs(self) -> list[tuple[Participant, Participant]]:
         """Each member with the next, the last with the first: every member is in both places once."""
         return list(zip(self.members, [*self.members[1:], self.members[0]], strict=True))
+
+    @property
+    def kernels(self) -> int:
+        return len({member.process[0] for member in self.members})
+
+    @property
+    def clients(self) -> int:
+        """The number of separate clients of the volume: each is a mount of a kernel."""
+        return len({(member.process[0], member.device) for member in self.members})
 
     def others(self, member: Participant) -> list[Participant]:
         return [other for other in self.members if other is not member]
@@ -118,20 +127,18 @@ class Participants:
         # the short name for evidence: a whole command would make the text hard to read
         short = link.name if len(link.name) <= _LONGEST_NAME else host
         name = numbered(short, [member.name for member in self.members])
-        self.members.append(Participant(link, name, path, mount, process[0], process, host, device))
+        self.members.append(Participant(link, name, path, mount, process, host, device))
 
     def synchronize(self, member: Participant) -> None:
         """Measure the member's clock again. Raises NodeFailed."""
-        best = None
+        samples = []
         for _ in range(_PINGS):
             before = time.monotonic()
             there = float(self.ask(member, "time")["monotonic"])
             after = time.monotonic()
-            if best is None or after - before < best[1]:
-                best = (there - (before + after) / 2, after - before)
-        assert best is not None  # there was a ping
-        offset, slack = best[0], best[1] / 2
-        if member.boot == _own_boot() and abs(offset) <= slack:
+            samples.append(((after - before) / 2, there - (before + after) / 2))
+        slack, offset = min(samples)
+        if member.process[0] == boot_id() and abs(offset) <= slack:
             offset = slack = 0.0
         member.offset, member.slack = offset, slack
 
@@ -182,7 +189,3 @@ class Participants:
             if failure.gone:
                 self._gone.add(link)
             raise failure from error
-
-
-def _own_boot() -> str:
-    return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()

@@ -34,11 +34,6 @@ BODY = 8192
 """Minimum bytes of a published version."""
 
 
-def new_probe() -> str:
-    """Return a new random name for a check."""
-    return secrets.token_hex(8)
-
-
 def open_place(path: str, roots: Sequence[Path] | None = None) -> int:
     """Open the directory at `path` and return its descriptor.
 

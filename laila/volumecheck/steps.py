@@ -131,15 +131,9 @@ class StepRunner:
         """Whether no check has begun, or its directory was removed again."""
         return self._files is None
 
-    def release(self) -> None:
-        """Release every lock and end every holder process."""
-        while self._held:
-            with contextlib.suppress(OSError):  # such as ESTALE: then the lock is released already
-                self._held.popitem()[1]()
-
     def close(self) -> None:
         """Release every lock, and remove the directory if this node still has it open."""
-        self.release()
+        self.end()
         files, self._files = self._files, None
         if files is not None:
             try:
@@ -152,7 +146,7 @@ class StepRunner:
     def hello(self) -> Answer:
         """Answer the identity of this node: kernel and process."""
         with reported("read the id of this boot"):
-            boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
+            boot = boot_id()
         return {
             "boot": boot,
             "space": str(Path("/proc/self/ns/pid").readlink()),
@@ -173,8 +167,10 @@ class StepRunner:
         return {"mount": about, "device": os.fstat(self._files.directory).st_dev}
 
     def end(self) -> Answer:
-        """Release every lock, so that no file is open when the directory is removed."""
-        self.release()
+        """Release every lock and end every holder process, so that no file is open when the directory is removed."""
+        while self._held:
+            with contextlib.suppress(OSError):  # such as ESTALE: then the lock is released already
+                self._held.popitem()[1]()
         return {}
 
     def remove(self) -> Answer:
@@ -409,6 +405,10 @@ STEPS: Mapping[str, Callable[..., Answer]] = {
         "race", "publish", "look", "keep",
     )
 }  # fmt: skip
+
+
+def boot_id() -> str:
+    return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
 
 
 def number_in(text: object) -> int | None:

@@ -25,7 +25,6 @@ from .probe_directory import LAILA, open_laila, open_place, put_in_place, sync_n
 SAFE, UNSAFE, UNKNOWN = "SAFE", "UNSAFE", "UNKNOWN"
 OK, BAD, NOTE = "ok", "bad", "note"
 FILE = "volume.json"
-INSTEAD = 'locks of redis, etcd or postgresql (laila.locks.connect("redis://…"))'
 ONE_KERNEL = "this is one kernel, and no evidence for a network volume"
 SHOWS = ("read-after-write", "rename", "replace", "one volume")
 """Ends of the names of checks whose failure means stale or missing data, independent of locks."""
@@ -53,12 +52,16 @@ class Evidence:
             raise BadValue(f"the outcome of a check is one of {', '.join(_OUTCOMES)}, not {self.outcome!r}")
 
 
+def exclusion_checks(how: str) -> set[str]:
+    """Return the checks whose failure means that this kind of lock does not exclude."""
+    return {how, f"{how} hammer", f"{how} holder killed"}
+
+
 def shows_stale(evidence: Iterable[Evidence]) -> bool:
     """Whether reads were stale, or counts were lost under locks that did exclude."""
     bad = {line.check for line in evidence if line.outcome == BAD}
     return any(check.endswith(SHOWS) for check in bad) or any(
-        f"{how} counter" in bad and not bad & {how, f"{how} hammer", f"{how} holder killed"}
-        for how in ("flock", "fcntl")
+        f"{how} counter" in bad and not bad & exclusion_checks(how) for how in ("flock", "fcntl")
     )
 
 
@@ -138,12 +141,9 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
         return verdict
     mount = mount_of(path)
     if mount.one_kernel:
-        what = (
-            "overlay, a container's own layer that no other sees"
-            if mount.fstype == "overlay"
-            else mount.fstype
-        )
-        return VolumeVerdict(SAFE, f"{what}: {ONE_KERNEL}", (), mount, at=time.time(), one_kernel=True)
+        layer = ", a container's own layer that no other sees" if mount.fstype == "overlay" else ""
+        reason = f"{mount.fstype}{layer}: {ONE_KERNEL}"
+        return VolumeVerdict(SAFE, reason, (), mount, at=time.time(), one_kernel=True)
     reason = (
         f"{mount.fstype} may lock or not{f' ({why_not})' if why_not else ''}; "
         f"run `laila volume check {os.fspath(path)} --with NODE` from two nodes"
