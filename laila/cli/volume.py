@@ -147,7 +147,7 @@ def _restored(arguments: argparse.Namespace) -> int:
 
 def _told(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
     """Print the verdict; return the exit code."""
-    lines = [f"{verdict.answer}: {verdict.reason}", f"mount: {verdict.mount}"]
+    lines = [str(verdict), f"mount: {verdict.mount}"]
     if verdict.nodes:
         at = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(verdict.at))
         lines.append(f"checked {at} by {', '.join(verdict.nodes)}")

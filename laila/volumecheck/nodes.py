@@ -146,9 +146,7 @@ class AgentNode(NodeLink):
         except (OSError, ValueError) as gone:  # ValueError: this link is closed
             raise self._lost() from gone
         answer: Any = None
-        while (
-            answer is None or answer.get("id") != self._number
-        ):  # it may be the late answer to an abandoned step
+        while answer is None or answer.get("id") != self._number:  # skip late answers to abandoned steps
             if not self._read(deadline - time.monotonic(), self._has_line):
                 raise DeadlineExceeded(
                     f"{self.name} did not answer the step {step.get('do')!r} within {timeout:g} s{self.complaints()}"
@@ -246,7 +244,7 @@ class ParticipantSpec:
         `=/PATH` may follow each of them where the path differs (after exec:COMMAND as a word of its own).
         """
         if text.startswith("exec:"):
-            return cls(text, *_command(text))
+            return cls._of_command(text)
         node, equals, below = text.partition("=/")
         path = f"/{below}" if equals else None
         kind, _, target = node.partition(":")
@@ -261,19 +259,18 @@ class ParticipantSpec:
             f"--with {text!r} is no node; write {EXAMPLE}, with =/PATH behind it where its path differs"
         )
 
-
-def _command(text: str) -> tuple[tuple[str, ...], str | None]:
-    """Return the command after `exec:`, and the path behind it."""
-    try:
-        words = shlex.split(text.removeprefix("exec:"))
-    except ValueError as error:
-        raise BadConfig(f"--with {text!r} cannot be read as a command: {error}") from error
-    path = words.pop()[1:] if words and words[-1].startswith("=/") else None
-    if not words:
-        raise BadConfig(
-            f"--with {text!r} names no command; write it like exec:'kubectl exec -i pod -- laila volume probe'"
-        )
-    return tuple(words), path
+    @classmethod
+    def _of_command(cls, text: str) -> ParticipantSpec:
+        """Parse the command after `exec:`, and the path behind it."""
+        try:
+            words = shlex.split(text.removeprefix("exec:"))
+        except ValueError as error:
+            raise BadConfig(f"--with {text!r} cannot be read as a command: {error}") from error
+        path = words.pop()[1:] if words and words[-1].startswith("=/") else None
+        if not words:
+            example = "exec:'kubectl exec -i pod -- laila volume probe'"
+            raise BadConfig(f"--with {text!r} names no command; write it like {example}")
+        return cls(text, tuple(words), path)
 
 
 def parse(texts: Sequence[str]) -> tuple[ParticipantSpec, ...]:
@@ -283,10 +280,10 @@ def parse(texts: Sequence[str]) -> tuple[ParticipantSpec, ...]:
     """
     found: list[ParticipantSpec] = []
     for text in texts:
-        items = (
-            [text] if text.startswith("exec:") else [item.strip() for item in text.split(",") if item.strip()]
-        )
-        found.extend(ParticipantSpec.parse(item) for item in items)
+        if text.startswith("exec:"):
+            found.append(ParticipantSpec.parse(text))
+        else:
+            found.extend(ParticipantSpec.parse(item.strip()) for item in text.split(",") if item.strip())
     return tuple(found)
 
 

@@ -12,6 +12,7 @@ Abandoned checks are ended when the next one begins, or with the node.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import sys
@@ -33,16 +34,13 @@ MAX_LINE = 1 << 20
 """Maximum bytes of a step."""
 
 
-def run(lines: IO[bytes] | None = None, out: IO[bytes] | None = None) -> int:
+def run() -> int:
     """Answer until the input ends; return the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the coordinator, which then closes our input
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, _leave)
-    runner = StepRunner()
-    try:
-        serve(runner, lines or sys.stdin.buffer, out or sys.stdout.buffer)
-    finally:
-        runner.close()
+    with contextlib.closing(StepRunner()) as runner:
+        serve(runner, sys.stdin.buffer, sys.stdout.buffer)
     return 0
 
 
