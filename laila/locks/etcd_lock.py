@@ -254,9 +254,8 @@ class EtcdService(LeasedLockService):
             if key.removeprefix(queue.first).startswith("r"):
                 return None, f"{_holder(first, 0)}, shared"
             for last in _keys(answer, 1):
-                if (
-                    json.loads(plain64(last["value"]))[0] == key
-                ):  # else it has its turn, but did not write `last` yet
+                # With another key there, the writer has its turn but did not write `last` yet.
+                if json.loads(plain64(last["value"]))[0] == key:
                     return _holder(last, int(last["mod_revision"])), ""
         return None, ""
 

@@ -96,9 +96,7 @@ class KubernetesGateway:
         exceptions = self._library.client.exceptions
         self._answered = exceptions.ApiException
         broken = (urllib3.exceptions.HTTPError, OSError)
-        lost_login = (
-            kubernetes.config.ConfigException
-        )  # the token file is read again for requests, and may be gone
+        lost_login = kubernetes.config.ConfigException  # requests read the token file again; it may be gone
         # AttributeError: the client raises it after a TLS failure, which has no body to decode.
         odd = (ValueError, TypeError, KeyError, AttributeError)
         self._failures = (exceptions.OpenApiException, lost_login, *broken, *odd)
@@ -181,9 +179,7 @@ class KubernetesGateway:
                     return None
                 failure = self.server.failed(error, self._reason(error))
                 pause = _pause(error) if status in _BUSY else rest
-                if (
-                    again and not status
-                ):  # an idle connection may have been closed: try once more, on a new one
+                if again and not status:  # an idle connection may have been closed: try a new one, once
                     again, pause = False, 0.0
             if now() + pause >= until:
                 raise failure

@@ -37,9 +37,8 @@ from .callers import Holder, plain
 
 READ_ONLY = (errno.EROFS, errno.EACCES, errno.EPERM)
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
-_FLAGS = (
-    os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
-)  # O_NONBLOCK: opening a pipe of that name would wait for its other end
+# O_NONBLOCK: opening a pipe of that name would wait for its other end
+_FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 
 RECORD_SIZE = 512
 _HEAD = b"laila lock, last taken with token "
@@ -118,10 +117,7 @@ class LockFile:
                 raise unavailable(path, error) from error
         file = cls(fd, refused, path)
         if create and not refused and not file.mode & 0o020 and os.fstat(fd).st_size == 0:
-            with contextlib.suppress(
-                PermissionError
-            ):  # the file belongs to another user, who has just created it
-                share(fd, Path(path).parent)
+            share(fd, Path(path).parent)
         if not stat.S_ISREG(file.mode):
             file.close()
             raise LockUnavailable(f"{path} is no regular file, so it cannot be a lock; remove it")
@@ -254,15 +250,11 @@ def unavailable(path: str, error: OSError) -> LockUnavailable:
     elif error.errno == errno.ELOOP:
         text, todo = f"{path} is a symbolic link", "remove it: a lock file must be a regular file"
     elif error.errno in (errno.ENOSPC, errno.EDQUOT):
-        text, todo = (
-            f"the volume of {directory} is full ({reason})",
-            "free some space: a lock stores its token there",
-        )
+        text = f"the volume of {directory} is full ({reason})"
+        todo = "free some space: a lock stores its token there"
     else:
-        text, todo = (
-            f"{path} cannot be locked: {error.strerror} ({reason})",
-            "repair the volume, then try again",
-        )
+        text = f"{path} cannot be locked: {error.strerror} ({reason})"
+        todo = "repair the volume, then try again"
     return LockUnavailable(f"{text}; {todo}")
 
 

@@ -63,9 +63,8 @@ class WaitersFile:
         with self._mutex:
             self._waiting += 1
             if self._waiting == 1:
-                self._flock(
-                    fcntl.LOCK_SH
-                )  # fails if another process checks in this microsecond; then this waiter stays invisible
+                # This fails if another process checks in this microsecond; then this waiter stays invisible.
+                self._flock(fcntl.LOCK_SH)
 
     def leave(self) -> None:
         """End `enter`; the gate file stays locked while other threads of this service wait."""

@@ -45,9 +45,7 @@ def open_place(path: str, roots: Sequence[Path] | None = None) -> int:
     with reported(f"use the directory {path}"):
         place = os.open(path, _DIRECTORY)
     if roots is not None:
-        real = Path(
-            f"/proc/self/fd/{place}"
-        ).readlink()  # path of the opened directory, even if `path` changed since
+        real = Path(f"/proc/self/fd/{place}").readlink()  # of the opened directory, even if `path` changed
         if not any(real.is_relative_to(root.resolve()) for root in roots):
             os.close(place)
             raise Denied(f"{path} is not below a volume that this node offers; list it under `volumes` there")
@@ -110,9 +108,7 @@ class ProbeDirectory:
             self._laila = open_laila(place, make=True)
         try:
             with reported(f"write in {path}/{LAILA}"):
-                self.directory = _make(
-                    self._name, self._laila, 0o777
-                )  # 0o777: nodes may run as different users
+                self.directory = _make(self._name, self._laila, 0o777)  # nodes may run as different users
         except BaseException:
             os.close(self._laila)
             raise

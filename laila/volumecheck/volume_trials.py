@@ -236,9 +236,8 @@ def hammer(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
         for member in party.members:
             party.synchronize(member)
         for member, (offset, unsure), answer in zip(party.members, clocks, answers, strict=True):
-            slack = (
-                member.slack + unsure + abs(member.offset - offset)
-            )  # with the clock's drift during the race
+            drift = abs(member.offset - offset)  # of its clock during the race
+            slack = member.slack + unsure + drift
             tries.update({name: int(answer[name]) for name in tries})
             each[member.name] += len(answer["holds"])
             holds += [
@@ -284,12 +283,10 @@ def judged(
     if gone or rubbish:
         why = "" if found else ": the lock excludes, but nodes read stale bytes under it"
         unread = f" and {rubbish} found no number" if rubbish else ""
-        text = f"{gone} of {len(holds)} counts under the {how} lock were lost{unread}{why}"
-        yield Evidence(f"{how} counter", BAD, text, numbers)
+        outcome, text = BAD, f"{gone} of {len(holds)} counts under the {how} lock were lost{unread}{why}"
     else:
-        yield Evidence(
-            f"{how} counter", OK, f"all {len(holds)} counts under the {how} lock are there", numbers
-        )
+        outcome, text = OK, f"all {len(holds)} counts under the {how} lock are there"
+    yield Evidence(f"{how} counter", outcome, text, numbers)
 
 
 def memory(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
