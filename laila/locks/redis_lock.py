@@ -75,10 +75,9 @@ local function wake()
   end
 end
 """
+"""The beginning of every script below."""
 
-TAKE = (
-    _HEAD
-    + """
+TAKE = """
 local record, queue = ARGV[3], ARGV[4] == '1'
 tidy()
 if writer and redis.call('HGET', X, 'who') == who then return {1, redis.call('HGET', X, 'token')} end
@@ -127,15 +126,12 @@ if rest < 0 and writer then
 end
 return {0, rest < 0 and ttl or rest}
 """
-)
 """who, ttl, record, whether to queue -> {1, token} or {0, ms after which the blocking holder may be dead}.
 
 The token also rises when the server lost its data: it is at least the server's microseconds since the epoch.
 """
 
-RENEW = (
-    _HEAD
-    + """
+RENEW = """
 if writer then
   if redis.call('HGET', X, 'who') ~= who then return 0 end
   redis.call('PEXPIRE', X, ttl)
@@ -147,12 +143,9 @@ redis.call('ZADD', R, now + ttl, who)
 keep(R)
 return 1
 """
-)
 """who, ttl -> 1, or 0 when the lock is no longer held."""
 
-LEAVE = (
-    _HEAD
-    + """
+LEAVE = """
 if writer and redis.call('HGET', X, 'who') == who then redis.call('DEL', X) end
 redis.call('ZREM', R, who)
 redis.call('ZREM', Q, who)
@@ -162,16 +155,12 @@ tidy()
 wake()
 return 1
 """
-)
 """who, ttl -> 1: `who` neither holds nor waits afterwards."""
 
-LOOK = (
-    _HEAD
-    + """
+LOOK = """
 local held = redis.call('HMGET', X, 'token', 'record')
 return {held[1] or '', held[2] or '', redis.call('ZCOUNT', R, now, '+inf')}
 """
-)
 """No arguments -> {token, record of the exclusive holder, number of shared holders}."""
 
 
@@ -260,7 +249,7 @@ class RedisService(LeasedLockService):
     ) -> Any:
         """Return the answer of a script. Raises LockUnavailable."""
         arguments: list[str | int] = [who, self._milliseconds, *others]
-        return self.ask(lambda client: client.register_script(script)(keys=keys, args=arguments), timeout)
+        return self.ask(lambda client: client.register_script(_HEAD + script)(keys, arguments), timeout)
 
     def keys(self, name: str) -> list[str]:
         """Return the keys of a lock in the order that the scripts need; the braces keep them in one cluster slot."""
@@ -277,7 +266,7 @@ class RedisService(LeasedLockService):
             return
 
         def work(client: redis.Redis) -> list[Any]:
-            script = client.register_script(RENEW)
+            script = client.register_script(_HEAD + RENEW)
             with client.pipeline(transaction=False) as pipe:  # one round trip
                 for hold in holds:
                     script(keys=hold.keys, args=[hold.who, self._milliseconds], client=pipe)
