@@ -53,7 +53,7 @@ def connect(url: str, **options: Any) -> LockService:
         return open_service(url.removeprefix("flock:"), **options)
     except TypeError as error:
         raise BadConfig(
-            f"a lock service of kind {scheme or 'flock'} cannot be opened with {sorted(options)}: {error}"
+            f"a lock service of kind {scheme} cannot be opened with {sorted(options)}: {error}"
         ) from error
 
 

@@ -19,7 +19,7 @@ import threading
 import weakref
 from _thread import allocate_lock
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import EllipsisType
 from typing import Any, ClassVar, Self
 
@@ -292,33 +292,29 @@ class Lock:
         return f"<Lock {self.name!r} of {self.service!r}>"
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Holding:
     """A context manager: acquires on entry, releases on exit. Made by `Lock.hold` and `Lock.shared`; use once."""
 
-    __slots__ = ("_hold", "_lock", "_purpose", "_shared", "_timeout")
-
-    def __init__(self, lock: Lock, timeout: float | None, shared: bool, purpose: str) -> None:
-        self._lock = lock
-        self._timeout = timeout
-        self._shared = shared
-        self._purpose = purpose
-        self._hold: Hold | None = None
+    _lock: Lock
+    _timeout: float | None
+    _shared: bool
+    _purpose: str
+    _hold: Hold = field(init=False)
 
     def __enter__(self) -> Hold:
         self._hold = self._lock.acquire(self._timeout, shared=self._shared, purpose=self._purpose)
         return self._hold
 
     def __exit__(self, *error: object) -> None:
-        if self._hold is not None:
-            self._hold.release()
+        self._hold.release()
 
     async def __aenter__(self) -> Hold:
         self._hold = await self._lock.acquire_async(self._timeout, shared=self._shared, purpose=self._purpose)
         return self._hold
 
     async def __aexit__(self, *error: object) -> None:
-        if self._hold is not None:
-            await self._hold.release_async()
+        await self._hold.release_async()
 
 
 class LockService(ABC):

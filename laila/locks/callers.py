@@ -51,17 +51,12 @@ class Holder:
 
 def told(node: str, since: float, purpose: str) -> tuple[str, str, int, float, str]:
     """Return the record of this process as a holder: all fields of Holder but the token."""
-    return node, host_name(), os.getpid(), since, plain(purpose)
+    return node, socket.gethostname(), os.getpid(), since, plain(purpose)
 
 
 def node_name(node: str = "") -> str:
     """Return this process's name in records: as given, else from LAILA_NAME, else the host's name."""
-    return plain(node or os.environ.get("LAILA_NAME", "") or host_name())
-
-
-def host_name() -> str:
-    """Return this machine's or container's name."""
-    return socket.gethostname()
+    return plain(node or os.environ.get("LAILA_NAME", "") or socket.gethostname())
 
 
 def plain(text: str) -> str:
@@ -130,9 +125,7 @@ class Deadline:
     @property
     def over(self) -> bool:
         """Whether the time is up or the caller went away: make no further attempt."""
-        if self._given_up is not None and self._given_up.is_set():
-            return True
-        return self.deadline is not None and time.monotonic() >= self.deadline
+        return self.given_up or (self.deadline is not None and time.monotonic() >= self.deadline)
 
     def left(self, most: float) -> float:
         """Return the seconds that may be waited now: at most `most`, at least 0."""

@@ -72,28 +72,20 @@ class FlockService(LockService):
         self._kept: collections.OrderedDict[str, LockFileState] = collections.OrderedDict()
         super().__init__(node)
         if create:
-            self._require_mounted()
+            try:
+                require_mounted(self.directory)  # else other nodes would not see a lock
+            except StorageError as error:
+                raise LockUnavailable(str(error)) from error
+            remember(self.directory)
             with contextlib.suppress(OSError):  # acquiring reports a missing directory
                 make_directory(self.directory)
         self._directory.require_mounted()  # remembers where
-
-    def _require_mounted(self) -> None:
-        """Raise LockUnavailable when the volume of the directory is not mounted: other nodes would not see a lock."""
-        try:
-            require_mounted(self.directory)
-        except StorageError as error:
-            raise LockUnavailable(str(error)) from error
-        remember(self.directory)
 
     def _place(self, name: str) -> LockFileState:
         with self._mutex:
             place = self._places.get(name)
             if place is None:
-                path = f"{self.directory}/{name}.lock"
-                place = LockFileState(
-                    name, path, f"{self.directory}/.{name}.gate", self._directory, self.node
-                )
-                self._places[name] = place
+                place = self._places[name] = LockFileState(name, self._directory, self.node)
             self._kept[name] = place
             self._kept.move_to_end(name)
             old = self._kept.popitem(last=False)[1] if len(self._kept) > _KEPT_NAMES else None

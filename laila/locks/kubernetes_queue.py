@@ -19,6 +19,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import hashlib
+import itertools
 import json
 import re
 from base64 import b32encode
@@ -107,13 +108,8 @@ class QueueState:
 
         `who` need not be in the queue yet.
         """
-        before: list[QueueEntry] = []
-        for each in self.queue:
-            if each.who == who:
-                break
-            if not (shared and each.shared):
-                before.append(each)
-        return tuple(before)
+        before = itertools.takewhile(lambda each: each.who != who, self.queue)
+        return tuple(each for each in before if not (shared and each.shared))
 
     def holds(self, who: str) -> QueueEntry | None:
         """Return the member `who`, if it holds the lock."""

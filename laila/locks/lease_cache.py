@@ -77,7 +77,8 @@ class LeaseCache:
                 if not self._known:
                     self.look(max(until - now(), 0.01))
                     current = True
-                lease, state, version = self._present()
+                with self.changed:
+                    lease, state, version = self._lease, self.state, self.version
                 if lease is None and create:
                     self._create(max(until - now(), 0.01))
                     current = True
@@ -126,10 +127,6 @@ class LeaseCache:
         finally:
             if got:
                 self._turn.release()
-
-    def _present(self) -> tuple[dict[str, Any] | None, QueueState, int]:
-        with self.changed:
-            return self._lease, self.state, self.version
 
     def _saw(self, lease: dict[str, Any] | None, *, unless: int | None = None) -> QueueState:
         """Store the object as it is now; return its state. An older one is stored only if the serial is `unless`."""

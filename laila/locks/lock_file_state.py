@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import socket
 import time
 from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
@@ -24,7 +25,7 @@ from time import monotonic
 
 from laila.errors import LockUnavailable
 
-from .callers import Deadline, Holder, host_name, told
+from .callers import Deadline, Holder, told
 from .lockfile import (
     RECORD_SIZE,
     LockDirectory,
@@ -76,12 +77,12 @@ _KEPT = 4  # idle descriptors of one name; more are open only while more threads
 class LockFileState:
     """A lock file and its gate file. Thread-safe; the lock itself guards the tokens."""
 
-    def __init__(self, name: str, path: str, gate: str, directory: LockDirectory, node: str) -> None:
+    def __init__(self, name: str, directory: LockDirectory, node: str) -> None:
         self.name = name
         self.closed = False
         self._directory = directory
-        self._path = path
-        self._gate = WaitersFile(gate)
+        self._path = f"{directory.path}/{name}.lock"
+        self._gate = WaitersFile(f"{directory.path}/.{name}.gate")
         self._node = node
         self._idle: list[LockFile] = []
         self._standin = WaiterThread(name, self.block, self.release)
@@ -319,7 +320,7 @@ class LockFileState:
         if not held:
             return None
         if told is None or pid not in (0, told.pid):
-            return Holder("", host_name() if pid else "", pid, 0.0, "", 0)
+            return Holder("", socket.gethostname() if pid else "", pid, 0.0, "", 0)
         return told
 
     def witnessed(self) -> tuple[int, set[int]]:

@@ -186,11 +186,8 @@ class Lease:
     @property
     def loss(self) -> str:
         """Why the lease is over; "" while it is valid."""
-        if self._broken:
+        if self._broken or now() < self._ends:
             return self._broken
-        late = now() - self._ends
-        if late < 0:
-            return ""
         return f"its lease of {self.ttl:g} s was not renewed in time"
 
 

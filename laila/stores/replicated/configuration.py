@@ -15,6 +15,7 @@ import os
 import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from socket import gethostname
 from typing import Any, Self
 
 from ...artifacts import Artifact, Signer, TrustSet, create_maif
@@ -28,7 +29,7 @@ from ...errors import (
     MixedReplicas,
     UntrustedSigner,
 )
-from ...locks.callers import host_name, plain
+from ...locks.callers import plain
 from .field_types import FLAG, exact, list_of, perhaps, record, text
 from .replica import Replica, ReplicaIdentity
 
@@ -176,7 +177,7 @@ def encode(
         "write_quorum": view.quorums.write,
         "read_quorum": view.quorums.read,
         "allow_stale_reads": view.quorums.stale,
-        "by": by or plain(f"pid {os.getpid()} on {host_name()[:24]}, key {signer.public_key.hex()[:8]}"),
+        "by": by or plain(f"pid {os.getpid()} on {gethostname()[:24]}, key {signer.public_key.hex()[:8]}"),
         "change": change,
     }
     try:
