@@ -61,10 +61,6 @@ class StoreDirectory:
         """The path of an artifact. Raises BadName."""
         return self.root / f"{check_name('artifact', name)}{SUFFIX}"
 
-    def lock(self, name: str) -> Path:
-        """The path of an artifact's lock file."""
-        return self.root / f"{check_name('artifact', name)}.lock"
-
     def removed(self, name: str) -> Path:
         """The path of the version that records the removal of an artifact."""
         return self.root / _HOUSEKEEPING / _REMOVED / f"{check_name('artifact', name)}{SUFFIX}"

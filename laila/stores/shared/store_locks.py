@@ -27,7 +27,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 from ...common.durable_files import make_directory, replace_durably, told
@@ -108,35 +109,29 @@ class StoreLocks:
             return max(0, int(self._offset_file.read_bytes()[:32]))
         return 0
 
-    @contextlib.contextmanager
-    def shared(self, name: str, purpose: str) -> Iterator[Hold | None]:
-        """The shared lock. None when this process may only read the volume.
+    def shared(self, name: str, purpose: str) -> AbstractContextManager[Hold | None]:
+        """Acquire the shared lock. The context gives None when this process may only read the volume.
 
         Reading without a lock is safe, because versions are published by rename.
         """
         self._place.require()  # as in `claim`
         lock = self.lock(name)
         try:
-            hold = lock.acquire(self._timeout, shared=True, purpose=purpose)
+            return lock.acquire(self._timeout, shared=True, purpose=purpose)
         except LockUnavailable:
             if self._gated or self._lockable(name):
                 raise
-            yield None
-            return
-        with hold:
-            yield hold
+            return contextlib.nullcontext()
 
-    @contextlib.contextmanager
-    def gate(self, name: str) -> Iterator[None]:
+    def gate(self, name: str) -> AbstractContextManager[object]:
         """Keep other stores from publishing this name. When the store's locks are flock already, it does nothing.
 
         Raises LockTimeout, as when another holder was stopped within the gate.
         """
         if not self._gated:
-            yield
-            return
+            return contextlib.nullcontext()
         try:
-            hold = self._flock.lock(name, timeout=self._timeout).acquire(self._timeout, purpose="publishing")
+            return self._flock.lock(name, timeout=self._timeout).acquire(self._timeout, purpose="publishing")
         except LockTimeout:
             raise
         except LockUnavailable as error:
@@ -145,10 +140,7 @@ class StoreLocks:
                     "no locks on the volume itself, only those of %s are used: %s", self.service.kind, error
                 )
                 self._told = True
-            yield
-            return
-        with hold:
-            yield
+            return contextlib.nullcontext()
 
     def close(self) -> None:
         self._flock.close()
@@ -161,5 +153,5 @@ class StoreLocks:
 
     def _lockable(self, name: str) -> bool:
         """Whether this process may write the lock file, or make it."""
-        path = self._place.lock(name)
+        path = self._place.root / f"{name}.lock"
         return os.access(path if path.exists() else self._place.root, os.R_OK | os.W_OK, effective_ids=True)
