@@ -190,7 +190,11 @@ class Cache:
         if read_head(path) != head:
             return None
         if before.proves(Fingerprint.of(path)):
-            self._remember(head, before)
+            with self._mutex:
+                self._verified[head.digest] = head, before
+                self._verified.move_to_end(head.digest)
+                if len(self._verified) > _REMEMBERED:
+                    self._verified.popitem(last=False)
         return artifact
 
     def _discard(self, digest: str, why: str) -> None:
@@ -201,13 +205,6 @@ class Cache:
             self.counts["damaged"] += 1
         with told(f"remove the damaged copy {path}"):
             path.unlink(missing_ok=True)
-
-    def _remember(self, head: Head, fingerprint: Fingerprint) -> None:
-        with self._mutex:
-            self._verified[head.digest] = head, fingerprint
-            self._verified.move_to_end(head.digest)
-            while len(self._verified) > _REMEMBERED:
-                self._verified.popitem(last=False)
 
     def _lend(self, digest: str, artifact: Artifact, how: str) -> Artifact:
         now = time.monotonic()

@@ -71,7 +71,12 @@ class Publisher(VersionReader):
         bases: list[Base] = []
 
         def newest() -> int:
-            bases.append(self._base_of_anything(name) if anything else self._base(name))
+            try:
+                bases.append(self._base(name))
+            except ArtifactError:
+                if not anything:
+                    raise
+                bases.append(self._left(name, self._there(name)))
             return bases[-1].fence
 
         claimed = self._locking.claim(name, purpose, newest)
@@ -90,12 +95,6 @@ class Publisher(VersionReader):
         if head.version is None:
             return Base(head, 0, head.root)
         return Base(head, head.sequence, head.root, head.fence)
-
-    def _base_of_anything(self, name: str) -> Base:
-        try:
-            return self._base(name)
-        except ArtifactError:
-            return self._left(name, self._there(name))
 
     def _current(self, name: str, base: Base) -> Artifact:
         """The artifact at the base, verified. Raises as `turn`, and LockLost when it has been replaced since."""
@@ -200,16 +199,11 @@ class Publisher(VersionReader):
         if not isinstance(error.__cause__, OSError):
             return error
         told_so = storage_error(f"publish {self._place.artifact(name)}", error.__cause__)
-        try:
-            unchanged = self._there(name) == base.there
-        except (OSError, LailaError):  # the volume cannot be read either: the first error says why
-            return told_so
-        if unchanged:
-            return told_so
-        return StorageError(
-            f"{told_so}; the new version is there already, but may not survive a power cut",
-            reason=told_so.reason,
-        )
+        with contextlib.suppress(OSError, LailaError):  # if reading fails too, the first error says why
+            if self._there(name) != base.there:
+                risk = "the new version is there already, but may not survive a power cut"
+                return StorageError(f"{told_so}; {risk}", reason=told_so.reason)
+        return told_so
 
     def _there(self, name: str) -> Head | Fingerprint | None:
         path = self._place.artifact(name)

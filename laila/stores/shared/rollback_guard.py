@@ -131,9 +131,13 @@ def forked(name: str, known: HighWaterMark, mark: HighWaterMark) -> RolledBack:
     )
 
 
-def rolled_back(name: str, known: HighWaterMark, sequence: int, path: str) -> RolledBack:
-    """The error for a version older than one that was seen."""
-    found = f"version {sequence}" if sequence else "a file without a version"
+def rolled_back(name: str, known: HighWaterMark | None, mark: HighWaterMark, path: str) -> RolledBack | None:
+    """The error for a version that is older than one that was seen, or a fork of it; None when it is neither."""
+    if known is None or mark.sequence > known.sequence or mark == known:
+        return None
+    if mark.sequence == known.sequence:
+        return forked(name, known, mark)
+    found = f"version {mark.sequence}" if mark.sequence else "a file without a version"
     return RolledBack(
         f"{path} holds {found} of {name!r}, but version {known.sequence} was seen before: an older file was put back, "
         "or this volume shows stale data; restore the newest one, or call forget_seen() if the old one is meant; after "

@@ -23,15 +23,11 @@ import time
 import warnings
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from ...common.durable_files import identity, make_directory, refuse_links, told
 from ...common.mounts import Mount, mount_of, remember, require_mounted
 from ...common.name_rules import check_name, is_name
 from ...errors import StorageError, UnsafeVolume
-
-if TYPE_CHECKING:
-    from ...volumecheck.verdict import VolumeVerdict
 
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
@@ -190,8 +186,8 @@ class UnprobedVolume(UserWarning):
 
 def admit(
     path: Path, *, serviced: bool = False, example: str = 'SharedArtifactStore(path, locks="redis://HOST")'
-) -> VolumeVerdict:
-    """The verdict on the volume of a store that locks there with flock, or, if `serviced`, with a lock service.
+) -> None:
+    """Check the volume of a store that locks there with flock, or, if `serviced`, with a lock service.
 
     Raises UnsafeVolume when locks are known not to exclude, unless `serviced`, and when nodes are known to read stale
     files, where no lock helps. Warns once per process and volume when nothing is known. `example`: code for the error
@@ -219,7 +215,6 @@ def admit(
             UnprobedVolume,
             stacklevel=3,
         )
-    return verdict
 
 
 def _first(identity: tuple[str, ...]) -> bool:

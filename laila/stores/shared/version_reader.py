@@ -35,7 +35,7 @@ from ...errors import (
     RolledBack,
 )
 from .cache import Cache
-from .rollback_guard import HighWaterMark, RollbackGuard, forked, rolled_back
+from .rollback_guard import HighWaterMark, RollbackGuard, rolled_back
 from .store_directory import StoreDirectory
 from .store_locks import StoreLocks
 
@@ -144,11 +144,11 @@ class VersionReader:
                 path=str(path),
                 findings=(f"the lineage names {version.name!r} instead of {name!r}",),
             )
-        if (error := _older(name, floor, found, path)) is None:
-            return
-        if not self._follow_restoration():
-            raise error
-        if (error := _older(name, self._seen.highest(name), found, path)) is not None:
+        mark = HighWaterMark(found.sequence, found.root)
+        error = rolled_back(name, floor, mark, str(path))
+        if error is not None and self._follow_restoration():
+            error = rolled_back(name, self._seen.highest(name), mark, str(path))
+        if error is not None:
             raise error
 
     def _note(self, name: str, version: Version | None) -> None:
@@ -214,19 +214,14 @@ class VersionReader:
         except LailaError:
             raise
         except OSError as error:
-            raise self._final(name, error) from error
-
-    def _final(self, name: str, error: OSError) -> LailaError:
-        """The error to raise for an OSError that was not temporary."""
-        self._place.require()
-        path = self._place.artifact(name)
-        if not isinstance(error, FileNotFoundError):
-            return storage_error(f"read {path}", error)
-        known = self._seen.highest(name)
-        before = f" (version {known.sequence} was seen there before)" if known is not None else ""
-        return ArtifactNotFound(
-            f"there is no artifact {name!r} in {self._place.root}{before}; names() lists those there are"
-        )
+            self._place.require()
+            if not isinstance(error, FileNotFoundError):
+                raise storage_error(f"read {self._place.artifact(name)}", error) from error
+            known = self._seen.highest(name)
+            before = f" (version {known.sequence} was seen there before)" if known is not None else ""
+            raise ArtifactNotFound(
+                f"there is no artifact {name!r} in {self._place.root}{before}; names() lists those there are"
+            ) from error
 
 
 def settled(attempt: Callable[[], T], *, one_kernel: bool, missing: bool = True) -> T:
@@ -243,16 +238,6 @@ def settled(attempt: Callable[[], T], *, one_kernel: bool, missing: bool = True)
             if pause is None:
                 raise
         time.sleep(pause)
-
-
-def _older(name: str, floor: HighWaterMark | None, found: Artifact | Head, path: Path) -> RolledBack | None:
-    """The error for a version that is older than `floor` or a fork of it; None when it is neither."""
-    sequence, root = found.sequence, found.root
-    if floor is None or sequence > floor.sequence:
-        return None
-    if sequence < floor.sequence:
-        return rolled_back(name, floor, sequence, str(path))
-    return None if root == floor.root else forked(name, floor, HighWaterMark(sequence, root))
 
 
 def _passing(error: Exception, missing: bool) -> bool:
