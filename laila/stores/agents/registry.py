@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from ...artifacts import create_maif
@@ -54,11 +53,6 @@ class Enrolled:
     registration: Registration
     signed: SignedFile
 
-    @property
-    def keys(self) -> frozenset[str]:
-        """The keys (hex) that may sign for this agent."""
-        return frozenset({self.signed.signer, *self.registration.former_keys})
-
 
 def listed(agent_id: str, status: str, problem: str = "", enrolled: Enrolled | None = None) -> dict[str, Any]:
     """An agent as listings show it: a map with the keys that public MAIF programs use, and more."""
@@ -94,7 +88,13 @@ class AgentRegistry:
         signed = self._files.read(path, expected=expected)
         if signed is None:
             return None
-        registration = _registration(signed, agent_id, path)
+        registration, version = signed.record(Registration.parse, path), signed.version
+        if version is None or (version.name, version.sequence) != (agent_id, registration.sequence):
+            raise ArtifactCorrupt(
+                f"{path} holds another file than the registration of {agent_id!r}", path=str(path)
+            )
+        if registration.agent_id != agent_id:
+            raise ArtifactCorrupt(f"{path} is the registration of {registration.agent_id!r}", path=str(path))
         if registration.sequence < self._seen.get(agent_id, 0):
             raise RolledBack(
                 f"{path} is an older registration of {agent_id!r} than one seen before; have the agent register again",
@@ -109,7 +109,7 @@ class AgentRegistry:
             found = self.find(agent_id)
         except (ArtifactError, BadName):  # public MAIF programs do not check names
             return frozenset()
-        return frozenset() if found is None else found.keys
+        return frozenset(() if found is None else (found.signed.signer, *found.registration.former_keys))
 
     def all(self) -> list[dict[str, Any]]:
         """Every agent that has a registration of its own. Raises StorageError."""
@@ -226,13 +226,9 @@ class AgentRegistry:
         None when another first one is there already.
         """
         former = () if before is None else (*before.registration.former_keys, before.signed.signer)
-        wanted = replace(
-            wanted,
-            sequence=max(wanted.at, 0 if before is None else before.registration.sequence) + 1,
-            former_keys=tuple(dict.fromkeys(key for key in former if key != self._files.own_key))[
-                -MAX_FORMER_KEYS:
-            ],
-        )
+        others = tuple(dict.fromkeys(key for key in former if key != self._files.own_key))
+        last = max(wanted.at, 0 if before is None else before.registration.sequence)
+        wanted = replace(wanted, sequence=last + 1, former_keys=others[-MAX_FORMER_KEYS:])
         agent_id, files = wanted.agent_id, self._files
         artifact = create_maif(agent_id_of(agent_id))
         artifact.add_text(wanted.text(), title=f"{REGISTRATION}: {agent_id}")
@@ -251,15 +247,3 @@ class AgentRegistry:
         with reported(f"make {path} durable"):
             sync_directory(path.parent)
         return marker.name
-
-
-def _registration(signed: SignedFile, agent_id: str, path: Path) -> Registration:
-    registration = signed.record(Registration.parse, path)
-    version = signed.version
-    if version is None or (version.name, version.sequence) != (agent_id, registration.sequence):
-        raise ArtifactCorrupt(
-            f"{path} holds another file than the registration of {agent_id!r}", path=str(path)
-        )
-    if registration.agent_id != agent_id:
-        raise ArtifactCorrupt(f"{path} is the registration of {registration.agent_id!r}", path=str(path))
-    return registration

@@ -186,12 +186,11 @@ class AgentFiles(StoreDirectory):
         """Whether only one kernel uses this volume, and so makes all its file times."""
         return self.mount.one_kernel
 
-    def make(self, *directories: Path) -> None:
-        """Make directories, durably. Raises StorageError."""
+    def make(self, directory: Path) -> None:
+        """Make a directory, durably. Raises StorageError."""
         self.require()
-        for directory in directories:
-            with reported(f"make {directory}"):
-                make_directory(directory)
+        with reported(f"make {directory}"):
+            make_directory(directory)
 
     def registration(self, agent_id: str) -> Path:
         return self.agents / f"{check_name('agent', agent_id)}{SUFFIX}"
@@ -305,13 +304,13 @@ class AgentFiles(StoreDirectory):
                     path.unlink(missing_ok=True)
 
 
+@dataclass(eq=False)
 class FencedHold:
     """One hold of the lock, and its fencing token. Leaving the context releases it."""
 
-    def __init__(self, files: AgentFiles, hold: Hold, fence: int) -> None:
-        self._files = files
-        self._hold = hold
-        self.fence = fence
+    _files: AgentFiles
+    _hold: Hold
+    fence: int
 
     def __enter__(self) -> Self:
         return self

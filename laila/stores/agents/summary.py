@@ -56,10 +56,12 @@ class Contents:
     agents: Mapping[str, Text] = field(default_factory=dict)
     others: tuple[Text, ...] = ()
     signed: SignedFile | None = None
+    foreign: tuple[Registration, ...] = ()
+    """Registrations that public MAIF programs wrote."""
 
     @classmethod
     def of(cls, signed: SignedFile) -> Contents:
-        agents: dict[str, Text] = {}
+        agents: dict[str, tuple[Text, Registration]] = {}
         others: list[Text] = []
         for text in signed.texts:
             registration = _registration(text)
@@ -67,20 +69,14 @@ class Contents:
                 others.append(text)
             else:  # the last text of an agent counts, and keeps its place
                 agents.pop(registration.agent_id, None)
-                agents[registration.agent_id] = text
-        return cls(agents, tuple(others), signed)
+                agents[registration.agent_id] = text, registration
+        foreign = tuple(one for _, one in agents.values() if not one.sequence)
+        return cls({name: text for name, (text, _) in agents.items()}, tuple(others), signed, foreign)
 
     @property
     def digest(self) -> str:
         """The digest of its file; empty when there is none."""
         return "" if self.signed is None else self.signed.digest
-
-    def of_seed(self) -> Iterator[Registration]:
-        """Registrations that public MAIF programs wrote."""
-        for text in self.agents.values():
-            registration = _registration(text)
-            if registration is not None and not registration.sequence:
-                yield registration
 
 
 class Summary:
@@ -116,7 +112,7 @@ class Summary:
         except ArtifactError as error:
             yield listed("", status_of(error), str(error))
             return
-        for registration in contents.of_seed():
+        for registration in contents.foreign:
             if registration.agent_id in ours:
                 continue
             assert contents.signed is not None  # content comes only from a signed file
@@ -155,13 +151,12 @@ class Summary:
         return count <= AT_ONCE or len(self._markers()) * SHARE >= count
 
     def _rewrite(self, turn: FencedHold) -> None:
-        for _ in range(_ATTEMPTS - 1):
+        for attempt in range(1, _ATTEMPTS + 1):
             with contextlib.suppress(_Overtaken):
-                self._attempt(turn, again=True)
+                self._attempt(turn, checked=attempt < _ATTEMPTS)
                 return
-        self._attempt(turn, again=False)
 
-    def _attempt(self, turn: FencedHold, *, again: bool) -> None:
+    def _attempt(self, turn: FencedHold, *, checked: bool) -> None:
         before, complete = self._before(turn)
         agents = dict(before.agents)
         taken = self._take_pending(agents)
@@ -169,7 +164,7 @@ class Summary:
             for agent_id in names_in(self._files.agents, SUFFIX):  # put back what another program left out
                 self._take(agents, agent_id, 0)
         if agents != before.agents:
-            self._save(turn, Contents(agents, before.others), before, checked=again)
+            self._save(turn, agents, before, checked=checked)
         with reported(f"clean up in {self._files.pending}"):
             for marker in taken:
                 (self._files.pending / marker).unlink(missing_ok=True)
@@ -215,9 +210,9 @@ class Summary:
     def _markers(self) -> list[str]:
         return names_in(self._files.pending, checked=False)
 
-    def _save(self, turn: FencedHold, contents: Contents, before: Contents, *, checked: bool) -> None:
+    def _save(self, turn: FencedHold, agents: dict[str, Text], before: Contents, *, checked: bool) -> None:
         artifact = create_maif(AUTHOR)
-        for text in (*contents.others, *contents.agents.values()):
+        for text in (*before.others, *agents.values()):
             artifact.add_text(text.text, title=text.title or None)
         # A new one after one in quarantine needs a higher number than that.
         last = self._clock.now() if before.signed is None else before.signed.sequence
@@ -225,17 +220,13 @@ class Summary:
         artifact.name_as(SUMMARY, sequence=last + 1, parent=parent, fence=turn.fence)
 
         def check() -> None:
-            if checked and before.digest != self._digest():
+            head = head_of(self._files.summary) if checked else None
+            if checked and before.digest != ("" if head is None else head.digest):
                 raise _Overtaken
 
         turn.replace(self._files.summary, artifact.to_bytes(key=self._files.signer), check)
         # If this note is lost, all registrations are read again.
         note(self._files.agents / _NOTE, artifact.digest.encode("ascii"), os.O_TRUNC)
-
-    def _digest(self) -> str:
-        """The digest of the current summary; empty when there is none."""
-        head = head_of(self._files.summary)
-        return "" if head is None else head.digest
 
     def _noted(self) -> str:
         """The digest of the summary that laila wrote last."""
