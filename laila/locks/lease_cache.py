@@ -72,7 +72,7 @@ class LeaseCache:
         """
         until = now() + timeout
         calm, current = CALM, False
-        with self._courtesy(timeout):
+        with self._taking_turns(timeout):
             while True:
                 if not self._known:
                     self.look(max(until - now(), 0.01))
@@ -116,7 +116,7 @@ class LeaseCache:
             self._saw(answer)
 
     @contextlib.contextmanager
-    def _courtesy(self, timeout: float) -> Iterator[None]:
+    def _taking_turns(self, timeout: float) -> Iterator[None]:
         """Let threads of one process take turns, to avoid lost races between them.
 
         Correctness does not depend on it.

@@ -7,7 +7,7 @@ and lets them go first.
 2. A waiter is visible at the gate file, and blocks in the kernel: without a timeout by itself, else through a helper
 thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
 3. With a timeout, a waiter also tries by itself every PATIENCE seconds: some file systems wake blocked requests late.
-4. A reader also waits, for at most COURTESY seconds, while a writer is waiting and others read. Otherwise readers with
+4. A reader also waits, for at most READER_WAIT seconds, while a writer is waiting and others read. Otherwise readers with
 overlapping holds would keep a writer out for ever.
 After that the path must still lead to the locked file; if the file was replaced, the new one is locked instead.
 """
@@ -64,9 +64,9 @@ YIELD = 0.00005
 """Seconds that waiters get to go first after a release: about the time that waking up takes."""
 PATIENCE = 0.25
 """Seconds after which a waiter tries by itself, and checks whether its caller went away or its service was closed."""
-COURTESY = 1.0
+READER_WAIT = 1.0
 """Maximum seconds that a reader waits for a writer that came before."""
-OFFENDED = 30.0
+READER_BACKOFF = 30.0
 """Seconds in which readers do not wait for writers, after such a wait was in vain: that writer may be stopped."""
 _EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
 _SHARED_NOW = LOCK_SH | LOCK_NB
@@ -85,8 +85,8 @@ class LockFileState:
         self._gate = WaitersFile(f"{directory.path}/.{name}.gate")
         self._node = node
         self._idle: list[LockFile] = []
-        self._standin = WaiterThread(name, self.block, self.release)
-        self._turn_ends = self._released_at = self._courteous_from = 0.0
+        self._waiter_thread = WaiterThread(name, self.block, self.release)
+        self._turn_ends = self._released_at = self._backoff_ends = 0.0
         self._last_content: bytes | None = None  # the last record that this process wrote, and its token
         self._last_token = 0
         self._template = b""
@@ -172,7 +172,7 @@ class LockFileState:
         file = self._try(shared)
         if file is not None:
             return file
-        request = self._standin.ask(shared)
+        request = self._waiter_thread.ask(shared)
         answer: LockFile | None = None
         try:
             while True:
@@ -186,14 +186,14 @@ class LockFileState:
                 if file is not None:
                     return file
         finally:
-            unused = self._standin.withdraw(request)
+            unused = self._waiter_thread.withdraw(request)
             if unused is not None and unused is not answer:
                 self.release(unused)
 
     def _let_a_writer_go_first(self, wait: Deadline) -> None:
         """Let a reader wait while others read and a writer waits for them to end.
 
-        The wait ends when a writer was served, when there are no waiters, or after COURTESY seconds: the waiter may be
+        The wait ends when a writer was served, when there are no waiters, or after READER_WAIT seconds: the waiter may be
         stopped.
         """
         file = self._try(shared=True)
@@ -202,12 +202,12 @@ class LockFileState:
         self.release(file)
         now = monotonic()
         before = self._last_token_by_file()
-        until, pause = now + COURTESY, 0.0002
-        while now >= self._courteous_from and self._gate.occupied() and self._last_token_by_file() == before:
+        until, pause = now + READER_WAIT, 0.0002
+        while now >= self._backoff_ends and self._gate.occupied() and self._last_token_by_file() == before:
             if self.closed or not wait.pause(pause):
                 return
             if monotonic() >= until:
-                self._courteous_from = until + OFFENDED
+                self._backoff_ends = until + READER_BACKOFF
                 return
             pause = min(2 * pause, 0.005)
 
@@ -379,7 +379,7 @@ class LockFileState:
     def close(self) -> None:
         """Close for good; waiters get None within PATIENCE seconds."""
         self.closed = True
-        self._standin.close()
+        self._waiter_thread.close()
         self.close_idle()
 
     def after_fork(self) -> None:
@@ -387,4 +387,4 @@ class LockFileState:
         self._purpose = None
         self._idle.clear()
         self._gate.after_fork()
-        self._standin = WaiterThread(self.name, self.block, self.release)
+        self._waiter_thread = WaiterThread(self.name, self.block, self.release)

@@ -66,7 +66,7 @@ class VolumeClock:
         """A value of the clock, and the local time at which it was reached or passed."""
         self._ahead = 0
         """Milliseconds for which the clock stood still, by trusted file times."""
-        self._doubt: int | None = None
+        self._unconfirmed: int | None = None
         """The same by file times that may be wrong; below zero when they are certainly wrong. None: it is settled."""
         self.stood = False
         """Whether `settle` found that the clock stood still, and moved it forward here by file times."""
@@ -81,7 +81,7 @@ class VolumeClock:
                 self._base, self._since = max(top, self._base), now
                 self._weigh(top)
             elif top > self._top:
-                self._top, self._doubt = top, None
+                self._top, self._unconfirmed = top, None
                 if self._ahead or top > self._reading(now):
                     self._base, self._since, self._ahead = top, now, 0
             return self._reading(now)
@@ -122,19 +122,19 @@ class VolumeClock:
         volumes whose file times several machines make.
         """
         with self._mutex:
-            doubt = self._doubt
-        if doubt is None or 0 <= doubt <= expiry * 1000:
+            still = self._unconfirmed
+        if still is None or 0 <= still <= expiry * 1000:
             return False
-        end = time.monotonic() + (expiry / 2 if doubt > 0 else expiry)
+        end = time.monotonic() + (expiry / 2 if still > 0 else expiry)
         while time.monotonic() < end:
             time.sleep(_LOOKS)
             self.look()
             with self._mutex:
-                if self._doubt is None:
+                if self._unconfirmed is None:
                     return True
         with self._mutex:  # no heartbeats: nothing contradicts the file times
-            if self._doubt is not None:
-                self._ahead, self._doubt, self.stood = max(self._doubt, 0), None, True
+            if self._unconfirmed is not None:
+                self._ahead, self._unconfirmed, self.stood = max(self._unconfirmed, 0), None, True
         return True
 
     def _reading(self, now: float) -> int:
@@ -151,10 +151,10 @@ class VolumeClock:
         if self._one_clock():
             self._ahead = max(0, (_kernel_time() - made) // 1_000_000)
             return
-        self._doubt = -1
+        self._unconfirmed = -1
         with contextlib.suppress(OSError):  # a read-only volume: its current time cannot be read
             still = (self._volume_time() - made) // 1_000_000
-            self._doubt = 0 if -_APART < still < 0 else still
+            self._unconfirmed = 0 if -_APART < still < 0 else still
 
     def _highest(self) -> int:
         try:

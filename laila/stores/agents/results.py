@@ -131,11 +131,11 @@ class Results:
         """The result in one file; None when there is no file. `agent_id` empty: of any agent. Raises StorageError."""
         try:
             signed = self._files.read(path)
-            return None if signed is None else self._believe(signed, path, task_id, agent_id)
+            return None if signed is None else self._verified(signed, path, task_id, agent_id)
         except ArtifactError as error:
             return ResultFile(Result(task_id, agent_id, {}, ""), error=error)
 
-    def _believe(self, signed: SignedFile, path: Path, task_id: str, agent_id: str) -> ResultFile:
+    def _verified(self, signed: SignedFile, path: Path, task_id: str, agent_id: str) -> ResultFile:
         result = signed.record(Result.parse, path)
         if result.task_id != task_id or result.agent_id != (agent_id or result.agent_id):
             raise ArtifactCorrupt(

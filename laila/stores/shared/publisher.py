@@ -143,7 +143,7 @@ class Publisher(VersionReader):
         there = self._there(name)
         if there is None:
             if base.there is not None:
-                self._bury(name, replace(base, there=None), hold)
+                self._write_tombstone(name, replace(base, there=None), hold)
             return
         with told(f"read {path}"):
             artifact = Artifact.load(path, trust=self._trust)
@@ -158,7 +158,7 @@ class Publisher(VersionReader):
             return
         self._publish(name, artifact, replace(base, there=there), hold)
 
-    def _bury(self, name: str, base: Base, hold: Hold) -> None:
+    def _write_tombstone(self, name: str, base: Base, hold: Hold) -> None:
         note = create_maif(agent_id_of(name))
         note.add_text(f"{name} was removed", title="Removed")
         note.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
@@ -185,7 +185,7 @@ class Publisher(VersionReader):
         with contextlib.ExitStack() as gate:
             try:
                 saved = artifact.save(
-                    path, key=self._signer, before_publish=lambda: self._last_look(name, base, hold, gate)
+                    path, key=self._signer, before_publish=lambda: self._last_check(name, base, hold, gate)
                 )
             except StorageError as error:
                 raise self._failed(name, base, error) from error
@@ -251,7 +251,7 @@ class Publisher(VersionReader):
             )
         return base
 
-    def _last_look(self, name: str, base: Base, hold: Hold, stack: contextlib.ExitStack) -> None:
+    def _last_check(self, name: str, base: Base, hold: Hold, stack: contextlib.ExitStack) -> None:
         """The last check before the rename. The gate is held until `stack` is closed."""
         stack.enter_context(self._locking.gate(name))
         self._place.require()

@@ -185,7 +185,7 @@ class SharedArtifactStore(Publisher):
         with self._turn(name, "removing", anything=True) as (hold, base):
             if base.there is None:
                 raise ArtifactNotFound(f"there is no artifact {name!r} in {self.shared_path} to remove")
-            self._bury(name, base, hold)
+            self._write_tombstone(name, base, hold)
 
     def forget_seen(self, name: str) -> None:
         """Accept the next version that is found as the newest: for an operator who restored an older one on purpose."""
