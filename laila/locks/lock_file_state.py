@@ -7,8 +7,8 @@ and lets them go first.
 2. A waiter is visible at the gate file, and blocks in the kernel: without a timeout by itself, else through a helper
 thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
 3. With a timeout, a waiter also tries by itself every PATIENCE seconds: some file systems wake blocked requests late.
-4. A reader also waits, for at most READER_WAIT seconds, while a writer is waiting and others read. Otherwise readers with
-overlapping holds would keep a writer out for ever.
+4. A reader also waits, for at most READER_WAIT seconds, while a writer is waiting and others read. Otherwise readers
+with overlapping holds would keep a writer out for ever.
 After that the path must still lead to the locked file; if the file was replaced, the new one is locked instead.
 """
 
@@ -193,8 +193,8 @@ class LockFileState:
     def _let_a_writer_go_first(self, wait: Deadline) -> None:
         """Let a reader wait while others read and a writer waits for them to end.
 
-        The wait ends when a writer was served, when there are no waiters, or after READER_WAIT seconds: the waiter may be
-        stopped.
+        The wait ends when a writer was served, when there are no waiters, or after READER_WAIT seconds: the waiter may
+        be stopped.
         """
         file = self._try(shared=True)
         if file is None:

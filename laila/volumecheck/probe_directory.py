@@ -163,7 +163,7 @@ class ProbeDirectory:
             now = os.fstat(self.directory).st_mtime
         with reported(f"remove {self.path}/{LAILA}/{self._name}"):
             _remove(self._laila, self._name)
-            for left in sorted(os.listdir(self._laila)):
+            for left in sorted(os.listdir(self._laila)):  # noqa: PTH208  # it is a descriptor
                 if _LEFT.fullmatch(left):
                     with contextlib.suppress(OSError):  # it may belong to another user
                         if now - os.stat(left, dir_fd=self._laila, follow_symlinks=False).st_mtime > STALE:
@@ -194,7 +194,7 @@ def _remove(laila: int, name: str) -> None:
         except FileNotFoundError:
             return
         with closing(directory):
-            for entry in sorted(os.listdir(directory)):
+            for entry in sorted(os.listdir(directory)):  # noqa: PTH208  # it is a descriptor
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(entry, dir_fd=directory)
         try:

@@ -284,7 +284,8 @@ class Heartbeat:
             except FileNotFoundError:
                 return None
             found = _LINE.fullmatch(line)
-            whole = found and int(found[4], 16) == zlib.crc32(line[: found.start(4) - 1])
-            if found and whole and int(found[3]) <= MOST:
+            if found is None or int(found[3]) > MOST:
+                continue
+            if int(found[4], 16) == zlib.crc32(line[: found.start(4) - 1]):
                 return cls(found[1].decode(), int(found[2]), int(found[3]))
         return None

@@ -220,9 +220,10 @@ class Summary:
         artifact.name_as(SUMMARY, sequence=last + 1, parent=parent, fence=turn.fence)
 
         def check() -> None:
-            head = head_of(self._files.summary) if checked else None
-            if checked and before.digest != ("" if head is None else head.digest):
-                raise _Overtaken
+            if checked:
+                head = head_of(self._files.summary)
+                if before.digest != ("" if head is None else head.digest):
+                    raise _Overtaken
 
         turn.replace(self._files.summary, artifact.to_bytes(key=self._files.signer), check)
         # If this note is lost, all registrations are read again.
