@@ -72,12 +72,13 @@ class LeaseCache:
         """
         until = now() + timeout
         calm, current = CALM, False
-        with self._courtesy(timeout):
+        with self._taking_turns(timeout):
             while True:
                 if not self._known:
                     self.look(max(until - now(), 0.01))
                     current = True
-                lease, state, version = self._present()
+                with self.changed:
+                    lease, state, version = self._lease, self.state, self.version
                 if lease is None and create:
                     self._create(max(until - now(), 0.01))
                     current = True
@@ -115,7 +116,7 @@ class LeaseCache:
             self._saw(answer)
 
     @contextlib.contextmanager
-    def _courtesy(self, timeout: float) -> Iterator[None]:
+    def _taking_turns(self, timeout: float) -> Iterator[None]:
         """Let threads of one process take turns, to avoid lost races between them.
 
         Correctness does not depend on it.
@@ -126,10 +127,6 @@ class LeaseCache:
         finally:
             if got:
                 self._turn.release()
-
-    def _present(self) -> tuple[dict[str, Any] | None, QueueState, int]:
-        with self.changed:
-            return self._lease, self.state, self.version
 
     def _saw(self, lease: dict[str, Any] | None, *, unless: int | None = None) -> QueueState:
         """Store the object as it is now; return its state. An older one is stored only if the serial is `unless`."""

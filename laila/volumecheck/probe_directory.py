@@ -14,10 +14,10 @@ import re
 import secrets
 import stat
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-from ..common.durable_files import open_or_create, reported
+from ..common.durable_files import closing, open_or_create, reported
 from ..errors import BadValue, Denied, StorageError
 
 LAILA = ".laila"
@@ -34,11 +34,6 @@ BODY = 8192
 """Minimum bytes of a published version."""
 
 
-def new_probe() -> str:
-    """Return a new random name for a check."""
-    return secrets.token_hex(8)
-
-
 def open_place(path: str, roots: Sequence[Path] | None = None) -> int:
     """Open the directory at `path` and return its descriptor.
 
@@ -50,9 +45,7 @@ def open_place(path: str, roots: Sequence[Path] | None = None) -> int:
     with reported(f"use the directory {path}"):
         place = os.open(path, _DIRECTORY)
     if roots is not None:
-        real = Path(
-            f"/proc/self/fd/{place}"
-        ).readlink()  # path of the opened directory, even if `path` changed since
+        real = Path(f"/proc/self/fd/{place}").readlink()  # of the opened directory, even if `path` changed
         if not any(real.is_relative_to(root.resolve()) for root in roots):
             os.close(place)
             raise Denied(f"{path} is not below a volume that this node offers; list it under `volumes` there")
@@ -111,17 +104,11 @@ class ProbeDirectory:
             raise BadValue("a check is named by 16 hexadecimal digits")
         self.path = path
         self._name = f"probe-{probe}"
-        place = open_place(path, roots)
-        try:
-            with reported(f"write in {path}"):
-                self._laila = open_laila(place, make=True)
-        finally:
-            os.close(place)
+        with closing(open_place(path, roots)) as place, reported(f"write in {path}"):
+            self._laila = open_laila(place, make=True)
         try:
             with reported(f"write in {path}/{LAILA}"):
-                self.directory = _make(
-                    self._name, self._laila, 0o777
-                )  # 0o777: nodes may run as different users
+                self.directory = _make(self._name, self._laila, 0o777)  # nodes may run as different users
         except BaseException:
             os.close(self._laila)
             raise
@@ -176,7 +163,7 @@ class ProbeDirectory:
             now = os.fstat(self.directory).st_mtime
         with reported(f"remove {self.path}/{LAILA}/{self._name}"):
             _remove(self._laila, self._name)
-            for left in _names(self._laila):
+            for left in sorted(os.listdir(self._laila)):  # noqa: PTH208  # it is a descriptor
                 if _LEFT.fullmatch(left):
                     with contextlib.suppress(OSError):  # it may belong to another user
                         if now - os.stat(left, dir_fd=self._laila, follow_symlinks=False).st_mtime > STALE:
@@ -206,12 +193,10 @@ def _remove(laila: int, name: str) -> None:
             directory = os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=laila)
         except FileNotFoundError:
             return
-        try:
-            for entry in _names(directory):
+        with closing(directory):
+            for entry in sorted(os.listdir(directory)):  # noqa: PTH208  # it is a descriptor
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(entry, dir_fd=directory)
-        finally:
-            os.close(directory)
         try:
             os.rmdir(name, dir_fd=laila)
             return
@@ -224,7 +209,3 @@ def _remove(laila: int, name: str) -> None:
     raise StorageError(
         f"the directory {name} of a check does not become empty; remove it", reason="ENOTEMPTY"
     )
-
-
-def _names(directory: int) -> Iterator[str]:
-    yield from sorted(os.listdir(directory))

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..common.durable_files import reported
+from ..common.durable_files import closing, reported
 from ..common.mounts import Mount, mount_of
 from ..common.tables import build
 from ..errors import BadValue
@@ -25,7 +25,6 @@ from .probe_directory import LAILA, open_laila, open_place, put_in_place, sync_n
 SAFE, UNSAFE, UNKNOWN = "SAFE", "UNSAFE", "UNKNOWN"
 OK, BAD, NOTE = "ok", "bad", "note"
 FILE = "volume.json"
-INSTEAD = 'locks of redis, etcd or postgresql (laila.locks.connect("redis://…"))'
 ONE_KERNEL = "this is one kernel, and no evidence for a network volume"
 SHOWS = ("read-after-write", "rename", "replace", "one volume")
 """Ends of the names of checks whose failure means stale or missing data, independent of locks."""
@@ -53,12 +52,16 @@ class Evidence:
             raise BadValue(f"the outcome of a check is one of {', '.join(_OUTCOMES)}, not {self.outcome!r}")
 
 
+def exclusion_checks(how: str) -> set[str]:
+    """Return the checks whose failure means that this kind of lock does not exclude."""
+    return {how, f"{how} hammer", f"{how} holder killed"}
+
+
 def shows_stale(evidence: Iterable[Evidence]) -> bool:
     """Whether reads were stale, or counts were lost under locks that did exclude."""
     bad = {line.check for line in evidence if line.outcome == BAD}
     return any(check.endswith(SHOWS) for check in bad) or any(
-        f"{how} counter" in bad and not bad & {how, f"{how} hammer", f"{how} holder killed"}
-        for how in ("flock", "fcntl")
+        f"{how} counter" in bad and not bad & exclusion_checks(how) for how in ("flock", "fcntl")
     )
 
 
@@ -109,19 +112,13 @@ def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
     """Write the verdict to `path`/.laila/volume.json, atomically and durably; return that path. Raises StorageError."""
     fresh = f"{FILE}.{secrets.token_hex(4)}"
     data = json.dumps(verdict.to_dict(), ensure_ascii=False, indent=1).encode("utf-8", "replace")
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     place = open_place(str(Path(path).absolute()))
-    try:
-        with reported(f"keep the verdict at {path}/{LAILA}/{FILE}"):
-            laila = open_laila(place, make=True)
-            try:
-                flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-                put_in_place(os.open(fresh, flags, 0o644, dir_fd=laila), fresh, FILE, laila, data)
-                sync_names(laila)
-            finally:
-                os.close(laila)
-            sync_names(place)
-    finally:
-        os.close(place)
+    with closing(place), reported(f"keep the verdict at {path}/{LAILA}/{FILE}"):
+        with closing(open_laila(place, make=True)) as laila:
+            put_in_place(os.open(fresh, flags, 0o644, dir_fd=laila), fresh, FILE, laila, data)
+            sync_names(laila)
+        sync_names(place)
     return Path(path, LAILA, FILE)
 
 
@@ -144,12 +141,9 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
         return verdict
     mount = mount_of(path)
     if mount.one_kernel:
-        what = (
-            "overlay, a container's own layer that no other sees"
-            if mount.fstype == "overlay"
-            else mount.fstype
-        )
-        return VolumeVerdict(SAFE, f"{what}: {ONE_KERNEL}", (), mount, at=time.time(), one_kernel=True)
+        layer = ", a container's own layer that no other sees" if mount.fstype == "overlay" else ""
+        reason = f"{mount.fstype}{layer}: {ONE_KERNEL}"
+        return VolumeVerdict(SAFE, reason, (), mount, at=time.time(), one_kernel=True)
     reason = (
         f"{mount.fstype} may lock or not{f' ({why_not})' if why_not else ''}; "
         f"run `laila volume check {os.fspath(path)} --with NODE` from two nodes"
@@ -181,20 +175,14 @@ def _found(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, str]:
 
 def _read(place: Path, *, above: bool) -> VolumeVerdict:
     """Read a verdict. Raises OSError, BadValue or ValueError; FileNotFoundError when there is none."""
-    directory = os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        laila = open_laila(directory, make=False)
-        try:
+    with closing(os.open(place, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
+        with closing(open_laila(directory, make=False)) as laila:
             file = os.open(FILE, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK, dir_fd=laila)
-        finally:
-            os.close(laila)
         with os.fdopen(file, "rb") as stream:
             owner = os.fstat(stream.fileno()).st_uid
             if above and owner not in (0, os.geteuid(), os.fstat(directory).st_uid):
                 raise BadValue(f"its owner, user {owner}, does not own {place}")
             data = stream.read(_MAX_BYTES + 1)
-    finally:
-        os.close(directory)
     if len(data) > _MAX_BYTES:
         raise BadValue(f"it has over {_MAX_BYTES} bytes")
     return VolumeVerdict.from_dict(json.loads(data))

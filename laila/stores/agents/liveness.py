@@ -36,7 +36,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...common.clock import Clock
-from ...common.durable_files import make_directory, open_shared, reported, told
+from ...common.durable_files import closing, make_directory, open_shared, reported, told
 from ...errors import ArtifactNotFound, Denied, LailaError
 
 GRAIN = 50
@@ -66,7 +66,7 @@ class VolumeClock:
         """A value of the clock, and the local time at which it was reached or passed."""
         self._ahead = 0
         """Milliseconds for which the clock stood still, by trusted file times."""
-        self._doubt: int | None = None
+        self._unconfirmed: int | None = None
         """The same by file times that may be wrong; below zero when they are certainly wrong. None: it is settled."""
         self.stood = False
         """Whether `settle` found that the clock stood still, and moved it forward here by file times."""
@@ -81,7 +81,7 @@ class VolumeClock:
                 self._base, self._since = max(top, self._base), now
                 self._weigh(top)
             elif top > self._top:
-                self._top, self._doubt = top, None
+                self._top, self._unconfirmed = top, None
                 if self._ahead or top > self._reading(now):
                     self._base, self._since, self._ahead = top, now, 0
             return self._reading(now)
@@ -122,19 +122,19 @@ class VolumeClock:
         volumes whose file times several machines make.
         """
         with self._mutex:
-            doubt = self._doubt
-        if doubt is None or 0 <= doubt <= expiry * 1000:
+            still = self._unconfirmed
+        if still is None or 0 <= still <= expiry * 1000:
             return False
-        end = time.monotonic() + (expiry / 2 if doubt > 0 else expiry)
+        end = time.monotonic() + (expiry / 2 if still > 0 else expiry)
         while time.monotonic() < end:
             time.sleep(_LOOKS)
             self.look()
             with self._mutex:
-                if self._doubt is None:
+                if self._unconfirmed is None:
                     return True
         with self._mutex:  # no heartbeats: nothing contradicts the file times
-            if self._doubt is not None:
-                self._ahead, self._doubt, self.stood = max(self._doubt, 0), None, True
+            if self._unconfirmed is not None:
+                self._ahead, self._unconfirmed, self.stood = max(self._unconfirmed, 0), None, True
         return True
 
     def _reading(self, now: float) -> int:
@@ -151,10 +151,10 @@ class VolumeClock:
         if self._one_clock():
             self._ahead = max(0, (_kernel_time() - made) // 1_000_000)
             return
-        self._doubt = -1
+        self._unconfirmed = -1
         with contextlib.suppress(OSError):  # a read-only volume: its current time cannot be read
             still = (self._volume_time() - made) // 1_000_000
-            self._doubt = 0 if -_APART < still < 0 else still
+            self._unconfirmed = 0 if -_APART < still < 0 else still
 
     def _highest(self) -> int:
         try:
@@ -195,11 +195,8 @@ def _value_of(name: str) -> int:
 
 def _kernel_time() -> int:
     """Nanoseconds by the kernel's clock for file times, even when this process sees another wall clock."""
-    descriptor = os.memfd_create("laila-clock", os.MFD_CLOEXEC)
-    try:
+    with closing(os.memfd_create("laila-clock", os.MFD_CLOEXEC)) as descriptor:
         return os.fstat(descriptor).st_mtime_ns
-    finally:
-        os.close(descriptor)
 
 
 class HeartbeatThread:
@@ -247,12 +244,8 @@ def note(path: Path, data: bytes = b"", how: int = 0) -> None:
 
     `how`: os.O_TRUNC for data that may be shorter than before.
     """
-    with reported(f"write {path}"):
-        descriptor = open_shared(path, os.O_WRONLY | os.O_NOFOLLOW | how)
-        try:
-            os.write(descriptor, data)
-        finally:
-            os.close(descriptor)  # only then other clients of a network file system see it
+    with reported(f"write {path}"), closing(open_shared(path, os.O_WRONLY | os.O_NOFOLLOW | how)) as file:
+        os.write(file, data)  # other clients of a network file system see it only after the close
 
 
 _LINE = re.compile(rb"laila beat 1 ([0-9a-f]{32}) ([0-9]{15}) ([0-9]{15}) ([0-9a-f]{8})\n")
@@ -281,27 +274,18 @@ class Heartbeat:
     @classmethod
     def read(cls, path: Path) -> Heartbeat | None:
         """The last heartbeat; None when there is no valid one. Raises StorageError."""
+        flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW
         for attempt in range(_ATTEMPTS):
             if attempt:
                 time.sleep(0.002)
             try:
-                with told(f"read {path}"):
-                    line = _content(path)
+                with told(f"read {path}"), closing(os.open(path, flags)) as file:
+                    line = os.read(file, _SIZE + 1)
             except FileNotFoundError:
                 return None
             found = _LINE.fullmatch(line)
-            if (
-                found
-                and int(found[3]) <= MOST
-                and int(found[4], 16) == zlib.crc32(line[: found.start(4) - 1])
-            ):
+            if found is None or int(found[3]) > MOST:
+                continue
+            if int(found[4], 16) == zlib.crc32(line[: found.start(4) - 1]):
                 return cls(found[1].decode(), int(found[2]), int(found[3]))
         return None
-
-
-def _content(path: Path) -> bytes:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW)
-    try:
-        return os.read(descriptor, _SIZE + 1)
-    finally:
-        os.close(descriptor)
