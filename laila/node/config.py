@@ -12,7 +12,7 @@ import dataclasses
 import re
 import socket
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -44,13 +44,18 @@ class RawSetting(NamedTuple):
     """One unparsed value: text from the environment or a flag, any TOML value from a file."""
 
     value: Any
-    base: Path
-    place: Callable[[tuple[str, ...]], str]
-    """Returns the place where a part of this value was written."""
+    source: str
+    """The variable, the flag or the file."""
+    base: Path = Path()
+    lines: Mapping[tuple[str, ...], int] = {}
+    """The lines of the file's keys, which tomllib does not give."""
 
-    @classmethod
-    def text(cls, value: str, source: str) -> RawSetting:
-        return cls(value, Path(), lambda path: source)
+    def place(self, *path: str) -> str:
+        """The source; for a file with the line of the nearest key that encloses `path`."""
+        for end in range(len(path), 0, -1):
+            if path[:end] in self.lines:
+                return f"{self.source}:{self.lines[path[:end]]}"
+        return self.source
 
 
 def _parts(dotted: str) -> tuple[str, ...]:
@@ -70,39 +75,20 @@ def key_lines(text: str) -> dict[tuple[str, ...], int]:
     return lines
 
 
-@dataclass(frozen=True, slots=True)
-class ConfigFile:
-    """A parsed TOML file with the line numbers of its keys, which tomllib does not give."""
-
-    path: Path
-    values: Mapping[str, Any]
-    lines: Mapping[tuple[str, ...], int]
-
-    @classmethod
-    def read(cls, path: Path) -> ConfigFile:
-        """Read and parse `path`. Raises BadConfig with the system's or the parser's reason."""
-        try:
-            text = read_text(path, "check --config or LAILA_CONFIG", MAX_FILE_BYTES)
-        except BadConfig as error:
-            raise BadConfig(f"the config file {error}") from error
-        try:
-            values = tomllib.loads(text)
-        except tomllib.TOMLDecodeError as error:
-            raise BadConfig(_toml_sentence(path, str(error))) from error
-        except RecursionError as error:
-            raise BadConfig(f"{path}: nested too deeply to be a laila config; write flat tables") from error
-        return cls(path, values, key_lines(text))
-
-    def place(self, path: tuple[str, ...]) -> str:
-        """`file:line` of the nearest enclosing key that has a known line."""
-        for end in range(len(path), 0, -1):
-            if path[:end] in self.lines:
-                return f"{self.path}:{self.lines[path[:end]]}"
-        return str(self.path)
-
-    def raw(self, name: str) -> RawSetting:
-        """The value of a top-level key, with its place."""
-        return RawSetting(self.values[name], self.path.parent, lambda path: self.place((name, *path)))
+def _read_file(path: Path) -> dict[str, RawSetting]:
+    """The settings in a TOML file. Raises BadConfig with the system's or the parser's reason."""
+    try:
+        text = read_text(path, "check --config or LAILA_CONFIG", MAX_FILE_BYTES)
+    except BadConfig as error:
+        raise BadConfig(f"the config file {error}") from error
+    try:
+        values = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise BadConfig(_toml_sentence(path, str(error))) from error
+    except RecursionError as error:
+        raise BadConfig(f"{path}: nested too deeply to be a laila config; write flat tables") from error
+    lines = key_lines(text)
+    return {name: RawSetting(value, str(path), path.parent, lines) for name, value in values.items()}
 
 
 class Key(NamedTuple):
@@ -306,10 +292,20 @@ def load(
     `flags` maps the names of keys to the text of their flags, None where a flag is absent.
     """
     chosen = config_file or environ.get(CONFIG_ENV)
-    file = ConfigFile.read(Path(chosen)) if chosen else None
-    raws = _gather(flags, environ, file)
+    raws = _read_file(Path(chosen)) if chosen else {}
+    known = [key.name for key in KEYS]
+    for name, raw in raws.items():
+        if name not in known:
+            raise complaint(name, raw.place(name), f"this key is not known; {nearest(name, known)}")
+    for key in KEYS:
+        if environ.get(key.env, "").strip():  # docker compose passes unset variables as empty ones
+            raws[key.name] = RawSetting(environ[key.env], key.env)
+        typed = flags.get(key.name)
+        if typed is not None:
+            text = _SEPARATORS.get(key.name, ",").join(typed) if isinstance(typed, list) else typed
+            raws[key.name] = RawSetting(text, key.flag)
     values = {key.name: _parsed(key, raws[key.name]) for key in KEYS if key.name in raws}
-    return NodeConfig(**values, places={name: raw.place(()) for name, raw in raws.items()})
+    return NodeConfig(**values, places={name: raw.place(name) for name, raw in raws.items()})
 
 
 def strangers(environ: Mapping[str, str]) -> list[str]:
@@ -327,31 +323,11 @@ def strangers(environ: Mapping[str, str]) -> list[str]:
     return found
 
 
-def _gather(
-    flags: Mapping[str, Any], environ: Mapping[str, str], file: ConfigFile | None
-) -> dict[str, RawSetting]:
-    raws: dict[str, RawSetting] = {}
-    if file is not None:
-        known = [key.name for key in KEYS]
-        for name in file.values:
-            if name not in known:
-                raise complaint(name, file.place((name,)), f"this key is not known; {nearest(name, known)}")
-            raws[name] = file.raw(name)
-    for key in KEYS:
-        if environ.get(key.env, "").strip():  # docker compose passes unset variables as empty ones
-            raws[key.name] = RawSetting.text(environ[key.env], key.env)
-        typed = flags.get(key.name)
-        if typed is not None:
-            text = _SEPARATORS.get(key.name, ",").join(typed) if isinstance(typed, list) else typed
-            raws[key.name] = RawSetting.text(text, key.flag)
-    return raws
-
-
 def _parsed(key: Key, raw: RawSetting) -> Any:
     try:
         return key.parse(raw.value, raw.base)
     except InvalidSetting as error:
-        raise complaint(key.name, raw.place(error.path), str(error)) from error
+        raise complaint(key.name, raw.place(key.name, *error.path), str(error)) from error
 
 
 def _plain(value: Any) -> Any:
