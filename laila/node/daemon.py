@@ -31,8 +31,6 @@ from laila.node.pools import open_pool, room
 from laila.node.replicas import SERVICE, ReplicaConfig, ServedReplica, open_replica, trust_of
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes
-from laila.peering.communication import Communication
-from laila.peering.dialer import Dialer
 from laila.peering.policy import DefaultPolicy
 from laila.peering.transport.tcp import DefaultTCPIPProtocol
 from laila.pools.memory import MemoryPool
@@ -96,7 +94,7 @@ class Daemon:
         """Start everything. Raises BadConfig if the node cannot run here; then `close` stops the parts that were
         started.
         """
-        config, state, undo = self.config, self.state, self._undo
+        config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
         with _blamed(config, "status"):
             server = HttpServer(config.status.host, config.status.port, routes(state))
         undo.callback(server.close)
@@ -117,7 +115,10 @@ class Daemon:
         state.directories = tuple(_written(config))
         state.listen = str(ListenAddress(config.listen.host, connection.port))
         state.advertise = connection.advertise if config.advertise or not config.listen.wildcard else None
-        discovery = self._discover(policy.communication)
+        dial = partial(policy.communication.maintain, secret=secrets.own, also_accept=secrets.others)
+        discovery = Discovery(
+            config.peers, dial, policy.communication.forget_dialer, every=config.resolve_every
+        )
         undo.callback(discovery.close)
         discovery.start()
         state.discovery, state.await_names = discovery, config.await_names == "yes"
@@ -225,13 +226,6 @@ class Daemon:
             )
             policy.communication.add_connection(connection)
         return connection
-
-    def _discover(self, communication: Communication) -> Discovery:
-        def dial(host: str, port: int) -> Dialer:
-            return communication.maintain(host, port, secrets.own, also_accept=secrets.others)
-
-        config, secrets = self.config, self._secrets
-        return Discovery(config.peers, dial, communication.forget_dialer, every=config.resolve_every)
 
     def _facts(self, policy: DefaultPolicy) -> dict[str, Any]:
         state, config = self.state, self.config

@@ -75,9 +75,8 @@ class Discovery:
         for dialer in dialers:
             self._forget(dialer)
         if self._thread is not None:
-            self._thread.join(
-                1.0
-            )  # the system's resolver cannot be interrupted; the thread ends after its answer
+            # The system's resolver cannot be interrupted; the thread ends after its answer.
+            self._thread.join(1.0)
 
     def lacking(self) -> list[str]:
         """One reason for each name that was never found since the start."""

@@ -58,9 +58,9 @@ class Route:
 
 @dataclass(slots=True)
 class _Client:
-    """One connection. `state` is "reading" the request, "waiting" for a slow answer, or "writing"."""
+    """One connection. `waiting`: for a slow answer."""
 
-    state: str = "reading"
+    waiting: bool = False
     head_only: bool = False
 
 
@@ -115,7 +115,7 @@ class HttpServer:
                 continue
             self._refusing = False
             if len(self._clients) >= self._limits.connections:
-                oldest = min(self._clients, key=lambda task: self._clients[task].state == "waiting")
+                oldest = min(self._clients, key=lambda task: self._clients[task].waiting)
                 del self._clients[oldest]
                 oldest.cancel()
             client = _Client()
@@ -131,27 +131,21 @@ class HttpServer:
     async def _connected(self, client: _Client, sock: socket.socket) -> None:
         reader, writer = await asyncio.open_connection(sock=sock, limit=self._limits.request_bytes)
         try:
-            await self._converse(client, reader, writer)
+            response = await self._response(client, reader)
+            client.waiting = False
+            writer.transport.set_write_buffer_limits(0)  # `drain` waits until all is sent
+            async with asyncio.timeout(self._limits.answer_seconds):
+                writer.write(_encode(response, head_only=client.head_only))
+                await writer.drain()
+            writer.write_eof()
+            # Closing with unread bytes would reset the connection and lose the answer.
+            async with asyncio.timeout(1.0):
+                while await reader.read(4096):
+                    pass
         except (OSError, EOFError):  # the client is away or too slow
             pass
         finally:
             writer.transport.abort()
-
-    async def _converse(
-        self, client: _Client, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        response = await self._response(client, reader)
-        client.state = "writing"
-        writer.transport.set_write_buffer_limits(0)  # `drain` waits until all is sent
-        async with asyncio.timeout(self._limits.answer_seconds):
-            writer.write(_encode(response, head_only=client.head_only))
-            await writer.drain()
-        writer.write_eof()
-        async with asyncio.timeout(
-            1.0
-        ):  # closing with unread bytes would reset the connection and lose the answer
-            while await reader.read(4096):
-                pass
 
     async def _response(self, client: _Client, reader: asyncio.StreamReader) -> Response:
         try:
@@ -173,7 +167,7 @@ class HttpServer:
             return _text(404, f"known are {' '.join(sorted(self._routes))}")
         if not route.slow:
             return _guarded(path, route)
-        client.state = "waiting"
+        client.waiting = True
         return await self._computed(path, route)
 
     async def _computed(self, path: str, route: Route) -> Response:

@@ -52,9 +52,14 @@ class LinkLog:
         for at, kind, fields in noted:
             if kind == "refused":
                 fields = {**fields, "count": refused[fields["reason"]]}
-            if (line := self._line(kind, fields)) is not None:
-                level, event, extra = line
-                _write(at, level, event, extra)
+            line = self._line(kind, fields)
+            if line is None:
+                continue
+            level, event, extra = line
+            if log.isEnabledFor(level):
+                record = log.makeRecord(log.name, level, __file__, 0, event, (), None, extra=extra)
+                record.created = at  # the time of the event, not of the log call
+                log.handle(record)
 
     def _line(self, kind: str, fields: dict[str, Any]) -> tuple[int, str, dict[str, Any]] | None:
         """The level, event and fields of a log line; None when the same failure was logged already."""
@@ -75,13 +80,6 @@ class LinkLog:
         if fields["kind"] == "SelfPeer":
             return logging.INFO, "that peer is this node", {"address": fields["address"]}
         return logging.WARNING, "cannot link yet", fields
-
-
-def _write(at: float, level: int, event: str, extra: dict[str, Any]) -> None:
-    if log.isEnabledFor(level):
-        record = log.makeRecord(log.name, level, __file__, 0, event, (), None, extra=extra)
-        record.created = at  # the time of the event, not of the log call
-        log.handle(record)
 
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
@@ -152,9 +150,8 @@ def configure(
     root.setLevel(logging.WARNING)
     logging.getLogger("laila").setLevel(level.upper())
     logging.captureWarnings(True)
-    logging.raiseExceptions = (
-        False  # with a closed stderr, logging would try to write a traceback for each line
-    )
+    # With a closed stderr, logging would try to write a traceback for each line.
+    logging.raiseExceptions = False
     threading.excepthook = _thread_died
     return handler
 
