@@ -74,10 +74,10 @@ def check_secret(secret: object) -> str:
 
 def read_secret(path: Path) -> str:
     """Read the secret, one line, from `path`. Raises BadConfig with half a sentence that says what to do."""
-    text = _line(path)
-    if not text:
+    secret = read_further(path)
+    if secret is None:
         raise BadConfig(f"{path} is empty; fill it with `laila secret new > {path}`")
-    return _checked(text, path)
+    return secret
 
 
 def command_secret(flag: str | None) -> str:
@@ -104,12 +104,11 @@ def _place(flag: str | None) -> tuple[str, Path]:
 
 def read_further(path: Path) -> str | None:
     """The secret in `path`, or None when the file is empty: it is kept for the next change of the secret."""
-    text = _line(path)
-    return _checked(text, path) if text else None
-
-
-def _line(path: Path) -> str:
-    return read_text(path, "name a file made by `laila secret new > FILE`").strip()
+    text = read_text(path, "name a file made by `laila secret new > FILE`").strip()
+    try:
+        return check_secret(text) if text else None
+    except WeakSecret as error:
+        raise BadConfig(f"{path}: {error}") from None
 
 
 def read_text(path: Path, advice: str, most: int = MAX_FILE_BYTES) -> str:
@@ -127,13 +126,6 @@ def read_text(path: Path, advice: str, most: int = MAX_FILE_BYTES) -> str:
         return content.decode("utf-8")
     except UnicodeDecodeError:
         raise BadConfig(f"{path} is no text; {advice}") from None
-
-
-def _checked(text: str, path: Path) -> str:
-    try:
-        return check_secret(text)
-    except WeakSecret as error:
-        raise BadConfig(f"{path}: {error}") from None
 
 
 def exposure(path: Path) -> str | None:
