@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -101,9 +102,7 @@ def _facts(artifact: Artifact, findings: list[Finding], whole: bool) -> dict[str
     return {
         "file": artifact.path,
         "good": not findings,
-        "findings": [
-            {"kind": f.kind, "where": f.where, "what": f.what, "offset": f.offset} for f in findings
-        ],
+        "findings": [asdict(finding) for finding in findings],
         "unusual": [{"where": f.where, "what": f.what, "offset": f.offset} for f in artifact.unusual],
         "agent_id": artifact.agent_id,
         "signer_id": artifact.signer_id,
@@ -146,16 +145,11 @@ def _show(artifact: Artifact, whole: bool, verdict: str) -> View:
 
 
 def _row(item: dict[str, Any]) -> dict[str, Any]:
-    content = item["content"]
-    text = item["text"]
+    content, text = item["content"], item["text"]
+    count = len(text.encode("utf-8", "replace"))
+    if isinstance(content, bytes | memoryview):
+        count = memoryview(content).nbytes
     preview = " ".join(text.split())[:60]
-    count = (
-        len(text.encode("utf-8", "replace"))
-        if text
-        else memoryview(content).nbytes
-        if isinstance(content, bytes | memoryview)
-        else 0
-    )
     kept = {key: item[key] for key in ("index", "type", "title", "metadata", "id")}
     return {**kept, "bytes": count, "preview": preview}
 

@@ -13,7 +13,7 @@ import json
 import math
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -53,9 +53,7 @@ def _read(file: str) -> bytes:
 
 def plain(value: Any) -> Any:
     """`value` as JSON types. Every type that JSON lacks becomes `{"$type": NAME, …}`."""
-    if value is None or isinstance(value, bool | str):
-        return value
-    if type(value) is int:
+    if value is None or isinstance(value, bool | str) or type(value) is int:
         return value
     if type(value) is float:
         return value if math.isfinite(value) else {"$type": "float", "value": repr(value)}
@@ -119,8 +117,7 @@ def add_memorize(commands: argparse._SubParsersAction[Parser]) -> None:
     parser.add_argument(
         "--nickname", metavar="NAME", help="give the entry a nickname; its id follows from it"
     )
-    _common(parser)
-    parser.runs(_memorize)
+    _common(parser, _memorize)
 
 
 def add_remember(commands: argparse._SubParsersAction[Parser]) -> None:
@@ -136,8 +133,7 @@ def add_remember(commands: argparse._SubParsersAction[Parser]) -> None:
     parser.add_argument(
         "--bytes", action="store_true", help="write a bytes or text value as it is, without a newline"
     )
-    _common(parser)
-    parser.runs(_remember)
+    _common(parser, _remember)
 
 
 def add_forget(commands: argparse._SubParsersAction[Parser]) -> None:
@@ -149,8 +145,7 @@ def add_forget(commands: argparse._SubParsersAction[Parser]) -> None:
   laila forget --nickname answer""",
     )
     _which(parser, nargs="*")
-    _common(parser)
-    parser.runs(_forget)
+    _common(parser, _forget)
 
 
 def add_ls(commands: argparse._SubParsersAction[Parser]) -> None:
@@ -159,8 +154,7 @@ def add_ls(commands: argparse._SubParsersAction[Parser]) -> None:
         description="List the ids in a pool of a node.\n" + _WHERE,
         epilog="examples:\n  laila ls\n  laila ls --pool durable --at node3 --json",
     )
-    _common(parser)
-    parser.runs(_ls)
+    _common(parser, _ls)
 
 
 def _which(parser: Parser, *, nargs: str) -> None:
@@ -168,7 +162,7 @@ def _which(parser: Parser, *, nargs: str) -> None:
     parser.add_argument("--nickname", metavar="NAME", help="the entry's nickname, instead of its id")
 
 
-def _common(parser: Parser) -> None:
+def _common(parser: Parser, command: Callable[[argparse.Namespace], int]) -> None:
     parser.add_argument("--node", metavar="HOST:PORT", help="the node to ask")
     parser.add_argument(
         "--secret-file", metavar="FILE", help="file with the secret that the node listens with"
@@ -180,6 +174,7 @@ def _common(parser: Parser) -> None:
         "--at", metavar="PEER", help="work on this peer of the node (name or id), through the node"
     )
     add_timeout(parser, 10.0)
+    parser.runs(command)
 
 
 @contextlib.contextmanager
@@ -225,9 +220,8 @@ def _memorize(arguments: argparse.Namespace) -> int:
 
 def _remember(arguments: argparse.Namespace) -> int:
     with _peer(arguments) as peer:
-        future = peer.remember(**_chosen(arguments))
-        future.wait(arguments.timeout)
-        value = future.data[0] if isinstance(future.data, list) and not arguments.nickname else future.data
+        data = peer.remember(**_chosen(arguments)).wait(arguments.timeout)
+    value = data[0] if isinstance(data, list) and not arguments.nickname else data
     if arguments.bytes:
         _write_raw(value)
     else:
@@ -258,9 +252,7 @@ def _forget(arguments: argparse.Namespace) -> int:
 
 def _ls(arguments: argparse.Namespace) -> int:
     with _peer(arguments) as peer:
-        future = peer.keys(pool_nickname=arguments.pool)
-        future.wait(arguments.timeout)
-        keys = sorted(future.data)
+        keys = sorted(peer.keys(pool_nickname=arguments.pool).wait(arguments.timeout))
     if arguments.json:
         show({"pool": arguments.pool, "count": len(keys), "ids": keys})
     else:

@@ -88,12 +88,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     except LailaError as error:
         from laila.cli.output import fail
 
-        ours = (
-            words[: words.index("--")] if "--" in words else words
-        )  # arguments after `--` belong to another program
-        return fail(
-            error, code=2 if isinstance(error, BadConfig | WeakSecret) else 1, as_json="--json" in ours
-        )
+        # Arguments after `--` belong to another program.
+        ours = words[: words.index("--")] if "--" in words else words
+        code = 2 if isinstance(error, BadConfig | WeakSecret) else 1
+        return fail(error, code=code, as_json="--json" in ours)
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:  # the reader of the output has closed it, as in `laila ls | head`

@@ -7,11 +7,12 @@ import json
 import socket
 import sys
 import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from laila.cli.main import Parser
-from laila.cli.output import add_timeout, address_of, show, size, span, table
+from laila.cli.output import add_timeout, address_of, show, size, span, table, tell
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, ProtocolError, Unreachable
 from laila.node.settings import ListenAddress
 
@@ -95,52 +96,38 @@ def _health(arguments: argparse.Namespace) -> int:
 
 
 def _status(arguments: argparse.Namespace) -> int:
-    node = _snapshot(arguments)
-    if arguments.json:
-        show(node)
-        return 0
-    state = "ready" if node["ready"] else node["state"] if node["state"] != "ready" else "not ready"
-    print(
-        f"{node['name']}: {state}, up {span(node['now'] - node['started'])}, "
-        f"laila {node['version']}, id {node['id']}"
-    )
-    print(f"listening on {node['listen']}, advertised as {node['advertise'] or 'nothing'}")
-    for reason in node["reasons"]:
-        print(f"not ready: {reason}")
-    rows = [
-        [p["name"], p["kind"], str(p["count"]), size(p["bytes"]), p["error"] or "ok"] for p in node["pools"]
-    ]
-    print("\n" + table(["POOL", "KIND", "ENTRIES", "SIZE", "STATE"], rows) + "\n")
-    _print_links(node)
+    tell(arguments, _snapshot(arguments), _status_lines)
     return 0
 
 
 def _peers(arguments: argparse.Namespace) -> int:
     node = _snapshot(arguments)
-    if arguments.json:
-        show({"peers": node["peers"], "dialers": node["dialers"]})
-    else:
-        _print_links(node)
+    tell(arguments, {"peers": node["peers"], "dialers": node["dialers"]}, lambda _: _link_lines(node))
     return 0
 
 
-def _print_links(node: dict[str, Any]) -> None:
+def _status_lines(node: dict[str, Any]) -> Iterator[str]:
+    state = "ready" if node["ready"] else node["state"] if node["state"] != "ready" else "not ready"
+    up = span(node["now"] - node["started"])
+    yield f"{node['name']}: {state}, up {up}, laila {node['version']}, id {node['id']}"
+    yield f"listening on {node['listen']}, advertised as {node['advertise'] or 'nothing'}"
+    for reason in node["reasons"]:
+        yield f"not ready: {reason}"
+    rows = [
+        [p["name"], p["kind"], str(p["count"]), size(p["bytes"]), p["error"] or "ok"] for p in node["pools"]
+    ]
+    yield "\n" + table(["POOL", "KIND", "ENTRIES", "SIZE", "STATE"], rows) + "\n"
+    yield from _link_lines(node)
+
+
+def _link_lines(node: dict[str, Any]) -> Iterator[str]:
+    head = ["PEER", "STATE", "LINK", "ADDRESS", "CONTACT", "RTT", "ASKED", "SERVED", "SENT", "RECEIVED"]
     rows = [_link_row(link, node["now"]) for link in node["peers"]]
-    if rows:
-        print(
-            table(
-                ["PEER", "STATE", "LINK", "ADDRESS", "CONTACT", "RTT", "ASKED", "SERVED", "SENT", "RECEIVED"],
-                rows,
-            )
-        )
-    else:
-        print("no peer yet")
+    yield table(head, rows) if rows else "no peer yet"
     for dialer in node["dialers"]:
         if dialer["state"] != "up":
             reason = f": {dialer['last_error']}" if dialer["last_error"] else ""
-            print(
-                f"dialing {dialer['peer']} ({dialer['address'] or 'no address'}), {dialer['state']}{reason}"
-            )
+            yield f"dialing {dialer['peer']} ({dialer['address'] or 'no address'}), {dialer['state']}{reason}"
 
 
 def _link_row(link: dict[str, Any], now: float) -> list[str]:
