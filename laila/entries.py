@@ -37,12 +37,15 @@ _KINDS = {kind.value: kind for kind in Kind}
 class Entry:
     """A payload, its id, and for a variable how often it has evolved. Immutable; made by `constant` and `variable`."""
 
-    __slots__ = ("_data", "_record", "evolution", "global_id", "kind", "nickname")
+    __slots__ = ("_data", "evolution", "global_id", "kind", "nickname", "record")
 
     global_id: str
     kind: Kind
     nickname: str | None
     evolution: int
+    record: Encoded
+    """The encoded entry, as pools keep it."""
+    _data: Any
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         raise TypeError("entries are made by laila.constant(data), laila.variable(data) and remember")
@@ -72,8 +75,7 @@ class Entry:
         record = buffers.private(encoded) if copy else encoded
         if global_id is None:
             global_id = nickname_id(nickname) if nickname is not None else new_id()
-        scalar = data if type(data) in _SCALARS else _MISSING
-        return cls._build(global_id, kind, nickname, evolution, record, scalar)
+        return cls._build(global_id, kind, nickname, evolution, record, data)
 
     @classmethod
     def _build(
@@ -85,27 +87,21 @@ class Entry:
         put(entry, "kind", kind)
         put(entry, "nickname", nickname)
         put(entry, "evolution", evolution)
-        put(entry, "_record", record)
-        put(entry, "_data", data)
+        put(entry, "record", record)
+        put(entry, "_data", data if type(data) in _SCALARS else _MISSING)
         return entry
 
     @classmethod
     def from_record(cls, global_id: str, record: Encoded) -> Entry:
         """The entry that this record holds. Raises Corrupt. The buffers must not be written to afterwards."""
         kind, nickname, evolution, data = unpack_record(buffers.readonly(record))
-        scalar = data if type(data) in _SCALARS else _MISSING
-        return cls._build(global_id, _KINDS[kind], nickname, evolution, record, scalar)
-
-    @property
-    def record(self) -> Encoded:
-        """The encoded entry, as pools keep it."""
-        return self._record  # type: ignore[attr-defined,no-any-return]  # a slot set through object.__setattr__
+        return cls._build(global_id, _KINDS[kind], nickname, evolution, record, data)
 
     @property
     def data(self) -> Any:
         """The payload: a fresh copy each time, but arrays are read-only views of the entry's own memory."""
-        if self._data is not _MISSING:  # type: ignore[attr-defined]  # as above
-            return self._data  # type: ignore[attr-defined]  # as above
+        if self._data is not _MISSING:
+            return self._data
         return unpack_record(buffers.readonly(self.record))[3]
 
     @property

@@ -11,7 +11,7 @@ import contextlib
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from enum import Enum
 from typing import Any, Protocol, Self
@@ -92,18 +92,14 @@ class Future:
     @property
     def result(self) -> Any:
         """The entry or entries that were remembered, for other calls the same as `data`. Waits."""
-        if not self.done:
-            self.finish(None)
-        if self._error is not None:
-            self._looked = True
-            raise self._error
+        if (error := self.exception) is not None:
+            raise error
         return self._to_result(self._value)
 
     @property
     def exception(self) -> BaseException | None:
         """The error of the call, or None. Waits."""
-        if not self.done:
-            self.finish(None)
+        self.finish(None)
         self._looked = True
         return self._error
 
@@ -253,9 +249,6 @@ class FutureGroup(Sequence[Future]):
 
     def __len__(self) -> int:
         return len(self._futures)
-
-    def __iter__(self) -> Iterator[Future]:
-        return iter(self._futures)
 
     def __getitem__(self, index: Any) -> Any:
         return self._futures[index]
