@@ -16,7 +16,7 @@ import struct
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from laila.codec import Encoded
 from laila.common import buffers
@@ -28,11 +28,9 @@ from laila.pools.sqlite_database import Database
 CHUNK = 1 << 20
 """Bytes of a record in one row."""
 
-_INSERT = "INSERT INTO records VALUES (?, ?, ?, ?, ?) ON CONFLICT (key) DO "
-_INSERT_OR_KEEP = _INSERT + "NOTHING"
-_INSERT_OR_REPLACE = _INSERT + (
-    "UPDATE SET lengths = excluded.lengths, checksum = excluded.checksum, "
-    "size = excluded.size, content = excluded.content"
+_INSERT_OR_REPLACE = (
+    "INSERT INTO records VALUES (?, ?, ?, ?, ?) ON CONFLICT (key) DO UPDATE SET lengths = excluded.lengths, "
+    "checksum = excluded.checksum, size = excluded.size, content = excluded.content"
 )
 _SELECT = "SELECT lengths, checksum, size, content FROM records WHERE key = ?"
 _EXISTS = "SELECT 1 FROM records WHERE key = ?"
@@ -59,10 +57,8 @@ class SqlitePool(StoredPool):
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         def store(connection: sqlite3.Connection) -> None:
             for key, record in batch.items():
-                if replace:
+                if replace or connection.execute(_EXISTS, (key,)).fetchone() is None:
                     self._replace(connection, key, record)
-                elif connection.execute(_EXISTS, (key,)).fetchone() is None:
-                    self._insert(connection, _INSERT_OR_KEEP, key, record)
 
         self._database.write(store)
 
@@ -77,9 +73,6 @@ class SqlitePool(StoredPool):
 
     def _replace(self, connection: sqlite3.Connection, key: bytes, record: Encoded) -> None:
         connection.execute("DELETE FROM chunks WHERE key = ?", (key,))
-        self._insert(connection, _INSERT_OR_REPLACE, key, record)
-
-    def _insert(self, connection: sqlite3.Connection, statement: str, key: bytes, record: Encoded) -> None:
         views = [memoryview(record.head), *(memoryview(buffer) for buffer in record.buffers)]
         lengths = struct.pack(f"<{len(views)}Q", *(view.nbytes for view in views))
         checksum = zlib.crc32(lengths, zlib.crc32(key))
@@ -87,7 +80,7 @@ class SqlitePool(StoredPool):
             checksum = zlib.crc32(view, checksum)
         first, *others = chunks(views, CHUNK)
         size = sum(view.nbytes for view in views)
-        connection.execute(statement, (key, lengths, checksum, size, first))
+        connection.execute(_INSERT_OR_REPLACE, (key, lengths, checksum, size, first))
         for number, chunk in enumerate(others, 1):
             connection.execute("INSERT INTO chunks VALUES (?, ?, ?)", (key, number, chunk))
 
@@ -110,11 +103,7 @@ class SqlitePool(StoredPool):
         self._database.write(remove)
 
     def keys(self) -> Iterator[str]:
-        self._check_open()
-        rows = self._database.read(
-            lambda connection: connection.execute("SELECT key FROM records").fetchall()
-        )
-        return self._decoded(key for (key,) in rows)
+        return self._decoded(key for (key,) in self._rows("SELECT key FROM records"))
 
     def count(self) -> int:
         return self._totals()[0]
@@ -123,13 +112,14 @@ class SqlitePool(StoredPool):
         return self._totals()[1]
 
     def _totals(self) -> tuple[int, int]:
-        self._check_open()
-        row = self._database.read(
-            lambda connection: connection.execute("SELECT entries, bytes FROM totals").fetchone()
-        )
-        if row is None or not all(isinstance(total, int) for total in row):
+        rows = self._rows("SELECT entries, bytes FROM totals")
+        if not rows or not all(isinstance(total, int) for total in rows[0]):
             raise Corrupt(f"{self.path} is damaged: its totals are gone")
-        return row[0], row[1]
+        return rows[0][0], rows[0][1]
+
+    def _rows(self, sql: str) -> list[Any]:
+        self._check_open()
+        return self._database.read(lambda connection: connection.execute(sql).fetchall())
 
     # -- reading -----------------------------------------------------------------------------------------
 
