@@ -15,12 +15,12 @@ import math
 import os
 import select
 import time
-import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from ..errors import BadConfig
+from . import forks
 from .server_address import ServerAddress
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class PostgresSession:
             self._connection = psycopg.connect(**address.parameters, autocommit=True)
         except self._failures as error:
             raise Failed(error, getattr(error, "sqlstate", "") or "") from error
-        _open.add(self)
+        forks.connected.add(self)
         try:
             self.ask(*first)
         except BaseException:
@@ -225,6 +225,7 @@ class PostgresSession:
         """Close the copy of the parent's socket in a forked child, without sending anything through it."""
         self.broken = True
         _parents.add(self)
+        forks.connected.discard(self)  # after another fork, the number may belong to another file
         with contextlib.suppress(*self._failures):
             os.close(self._pg.socket)
 
@@ -312,15 +313,5 @@ class PostgresSessions:
         self._trim()
 
 
-_open: weakref.WeakSet[PostgresSession] = weakref.WeakSet()
 _parents: set[PostgresSession] = set()
 """Sessions of the parent process: kept, so that they are never closed or used in this one."""
-
-
-def _after_fork() -> None:
-    for session in list(_open):
-        session.leave_to_parent()
-    _open.clear()
-
-
-os.register_at_fork(after_in_child=_after_fork)

@@ -15,17 +15,15 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
-import os
 import secrets
 import threading
-import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from laila.codec import Encoded
-from laila.common import buffers
+from laila.common import buffers, forks
 from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities
 from laila.pools.record_format import (
@@ -111,7 +109,7 @@ class S3Pool(ServerPool):
             raise BadConfig(
                 "the endpoint of an S3 pool is like https://s3.example.org:9000; the key goes before the bucket"
             )
-        _everywhere.add(self)
+        forks.connected.add(self)
         where = f"{host.rstrip('/')}, bucket {self.bucket}"
         return PoolServer("S3", where, self._login[1] if self._login else "")
 
@@ -429,16 +427,7 @@ class S3Pool(ServerPool):
         self._made = {}
 
 
-_everywhere: weakref.WeakSet[S3Pool] = weakref.WeakSet()
 _parents: list[Any] = []
-
-
-def _after_fork() -> None:
-    for pool in list(_everywhere):
-        pool.leave_to_parent()
-
-
-os.register_at_fork(after_in_child=_after_fork)
 
 
 def _parts_of(url: str) -> tuple[tuple[str, str] | None, str, str]:

@@ -25,11 +25,11 @@ import sqlite3
 import stat
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
+from laila.common import forks
 from laila.common.durable_files import identity, make_directory, reported, share, sync_directory
 from laila.common.mounts import Disk, remember, require_mounted
 from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError
@@ -113,7 +113,7 @@ class Database:
             make_directory(path.parent)
             remember(path.parent)
         self._open()
-        _databases.add(self)
+        forks.connected.add(self)
 
     def read(self, operation: Callable[[sqlite3.Connection], Result]) -> Result:
         """Return the result of `operation`. Its statements see one snapshot only if it runs BEGIN and COMMIT."""
@@ -159,7 +159,7 @@ class Database:
     def close(self) -> None:
         """Close every connection; those in use are closed when their operation ends. The last one removes the log."""
         self._closed = True
-        _databases.discard(self)
+        forks.connected.discard(self)
         self._drop_idle()
 
     # -- connections -------------------------------------------------------------------------------------
@@ -326,16 +326,7 @@ class Database:
         self._writing = threading.Lock()
 
 
-_databases: weakref.WeakSet[Database] = weakref.WeakSet()
 _parents_connections: list[_Connection] = []
-
-
-def _after_fork() -> None:
-    for database in list(_databases):
-        database.leave_to_parent()
-
-
-os.register_at_fork(after_in_child=_after_fork)
 
 
 def _patiently(operation: Callable[[], object]) -> None:
