@@ -83,17 +83,20 @@ def _no_number(word: str) -> None:
     raise ValueError(f"{word} is no number of JSON")
 
 
+def load_object(raw: bytes, *, constant: Callable[[str], Any] | None = None) -> dict[str, Any]:
+    """As `load_json`, and raises ValueError when it is not a JSON object."""
+    value = load_json(raw, constant=constant)
+    if type(value) is not dict:
+        raise ValueError("it is no JSON object")
+    return value
+
+
 def parse_metadata(raw: bytes, *, constant: Callable[[str], Any] = float) -> dict[str, Any]:
     """Parse a block's metadata. Raises ValueError when it is not a JSON object.
 
     Python programs also write NaN and infinities there; `constant` converts these words to values.
     """
-    if not raw:
-        return {}
-    value = load_json(raw, constant=constant)
-    if type(value) is not dict:
-        raise ValueError("it is no JSON object")
-    return value
+    return load_object(raw, constant=constant) if raw else {}
 
 
 def content_hash(data: Any, metadata: bytes) -> bytes:

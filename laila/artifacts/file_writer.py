@@ -26,7 +26,7 @@ from typing import Any
 
 from ..codec import Buffer
 from ..common import buffers
-from ..common.durable_files import reported, sync_directory
+from ..common.durable_files import TEMPORARY, reported, sync_directory
 from ..common.mounts import mount_of
 from ..errors import ArtifactCorrupt, BadValue
 from . import layout
@@ -42,7 +42,6 @@ LARGE = 1 << 20
 """Blocks of at least this many bytes are signed in place."""
 TOGETHER = 16 << 20
 """Smaller blocks are joined in memory when together they have fewer bytes than this."""
-TEMPORARY_SUFFIX = ".tmp"
 _CHUNK = 8 << 20
 _MOST_PIECES = 512
 """The most pieces in one system call; the kernel accepts 1024."""
@@ -57,7 +56,7 @@ class FileOutput:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._temporary = path.with_name(f".{path.name}.{secrets.token_hex(6)}{TEMPORARY_SUFFIX}")
+        self._temporary = path.with_name(f".{path.name}.{secrets.token_hex(6)}{TEMPORARY}")
         self._descriptor = -1
         self._published = False
         self.signs_in_place = False
@@ -291,14 +290,13 @@ class FileWriter:
 
     def _provenance(self, now: int) -> bytes:
         sign = None if self.signer is None else self.signer.sign
-        agent = self._acting
         if self.old is None:
-            chain = Chain(agent, did_of(agent), sign)
+            chain = Chain(self._acting, sign)
             chain.genesis(self.identity.created, self.identity.file_id, self.identity.creator_id)
         else:
             try:
                 raw = resigned(self.old.provenance, sign) if self.again else self.old.provenance
-                chain = Chain(agent, did_of(agent), sign, raw)
+                chain = Chain(self._acting, sign, raw)
             except ValueError as error:
                 raise ArtifactCorrupt(
                     f"{self.old.path or 'the artifact'} must not be used: its provenance cannot be read: {error}",

@@ -15,10 +15,10 @@ from itertools import pairwise
 
 from ..errors import ArtifactCorrupt
 from . import layout, provenance
-from .canonical import content_hash
+from .canonical import content_hash, load_object
 from .input_buffer import regular
 from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, SIGNED_PART, Version
-from .reading import MAX_PROVENANCE, MAX_SECURITY, check_header, parse_security, public_key_of
+from .reading import MAX_PROVENANCE, MAX_SECURITY, check_header, public_key_of
 from .signing import holds
 from .trust import TrustSet
 from .verification import Finding, raise_for, untrusted
@@ -94,18 +94,16 @@ class Head:
     def _bound(self, key: bytes, front: layout.BlockFront) -> bool:
         """Whether the lineage block is the last block of the version that the header describes."""
         try:
-            *before, last = provenance.last_entries(self.end)
-            whole = all(provenance.entry_hash(entry) == entry["entry_hash"] for entry in (*before, last))
+            entries = provenance.last_entries(self.end)
+            last = entries[-1]
+            whole = all(provenance.entry_hash(entry) == entry["entry_hash"] for entry in entries)
             signature = bytes.fromhex(last["signature"])
-        except ValueError:
+        except (ValueError, IndexError):
             return False
-        linked = all(b["previous_entry_hash"] == a["entry_hash"] for a, b in pairwise((*before, last)))
+        linked = all(b["previous_entry_hash"] == a["entry_hash"] for a, b in pairwise(entries))
         ends = [
-            entry
-            for entry in (*before, last)
-            if entry["action"] != "finalize" or entry["block_hash"] != self.root
+            entry for entry in entries if entry["action"] != "finalize" or entry["block_hash"] != self.root
         ]
-        body = self.meta[BLOCK_HEADER : len(self.meta) - len(layout.LINEAGE)]
         return (
             whole
             and linked
@@ -114,7 +112,7 @@ class Head:
             and bool(ends)
             and (ends[-1]["action"], ends[-1]["block_hash"])
             == ("add_metadata_block", front.content_hash.hex())
-            and content_hash(body, layout.LINEAGE) == front.content_hash
+            and content_hash(_data_of(self.meta), layout.LINEAGE) == front.content_hash
             and holds(key, signature, last["entry_hash"].encode())
         )
 
@@ -134,8 +132,8 @@ def read_head(path: str | os.PathLike[str]) -> Head:
         tail = _end_of_provenance(descriptor, header)
         last = end[:INDEX_ENTRY] if header.blocks else b""
         meta = _lineage_block(descriptor, last, header) if last else b""
-        key = public_key_of(parse_security(section[4:]))
-        version = _version(meta, header.root.hex())
+        key = public_key_of(load_object(section[4:]))
+        version = layout.decode_version(_data_of(meta), header.root.hex()) if meta else None
     except (ValueError, struct.error) as error:  # also when the file is truncated during the read
         raise ArtifactCorrupt(f"{name} is damaged: its head cannot be read: {error}", path=name) from error
     finally:
@@ -167,7 +165,5 @@ def _lineage_block(descriptor: int, entry: bytes, header: layout.FileHeader) -> 
     return block if kind == b"META" and len(block) == size and block.endswith(layout.LINEAGE) else b""
 
 
-def _version(meta: bytes, root: str) -> Version | None:
-    if not meta:
-        return None
-    return layout.decode_version(meta[BLOCK_HEADER : len(meta) - len(layout.LINEAGE)], root)
+def _data_of(lineage_block: bytes) -> bytes:
+    return lineage_block[BLOCK_HEADER : len(lineage_block) - len(layout.LINEAGE)]

@@ -71,7 +71,10 @@ class InputBuffer:
                 if mount_of(name).one_kernel:
                     source._descriptor, descriptor = descriptor, -1
                 return source
-            return cls(_read(descriptor, size, name), name)
+            memory = buffers.read(descriptor, size)
+            if len(memory) < size:
+                raise _shortened(name)
+            return cls(memory, name)
         finally:
             if descriptor >= 0:
                 os.close(descriptor)
@@ -87,9 +90,7 @@ class InputBuffer:
         with reported(f"read {self.path}"):
             for begin in range(at, at + size, len(_scratch)):
                 if not os.preadv(self._descriptor, [_scratch[: at + size - begin]], begin):
-                    raise ArtifactCorrupt(
-                        f"{self.path} was shortened while it was read; load it again", path=self.path
-                    )
+                    raise _shortened(self.path)
 
     @property
     def mapped(self) -> bool:
@@ -169,7 +170,7 @@ def _mapped(descriptor: int, size: int, name: str) -> mmap.mmap:
         while done < size:
             count = os.sendfile(copy.fileno(), descriptor, done, min(size - done, 64 << 20))
             if not count:
-                raise ArtifactCorrupt(f"{name} was shortened while it was read; load it again", path=name)
+                raise _shortened(name)
             done += count
         return private_map(copy.fileno(), size)
 
@@ -188,8 +189,5 @@ def regular(descriptor: int, name: str) -> int:
     return status.st_size
 
 
-def _read(descriptor: int, size: int, name: str) -> memoryview:
-    memory = buffers.read(descriptor, size)
-    if len(memory) < size:
-        raise ArtifactCorrupt(f"{name} was shortened while it was read; load it again", path=name)
-    return memory
+def _shortened(name: str) -> ArtifactCorrupt:
+    return ArtifactCorrupt(f"{name} was shortened while it was read; load it again", path=name)

@@ -24,8 +24,8 @@ from .canonical import canonical, load_json
 MAGIC, END_MAGIC = b"MAIF", b"FIAM"
 MAJOR, MINOR = 2, 1
 
-FILE_SIGNED, FILE_FINAL, FILE_PROVENANCE, FILE_ENCRYPTED = 1, 2, 4, 8
-BLOCK_SIGNED, BLOCK_IMMUTABLE, BLOCK_ENCRYPTED, BLOCK_COMPRESSED = 1, 2, 4, 8
+FILE_SIGNED, FILE_FINAL, FILE_PROVENANCE = 1, 2, 4
+BLOCK_SIGNED, BLOCK_IMMUTABLE = 1, 2
 UNSIGNED_BITS = 0x33
 """Flags that are cleared before a block's header is signed."""
 
@@ -104,9 +104,7 @@ class BlockFront(NamedTuple):
     previous: bytes
     content_hash: bytes
 
-    def pack(self, *, for_signing: bool = False) -> bytes:
-        if for_signing:
-            return _FRONT.pack(*self._replace(flags=self.flags & ~UNSIGNED_BITS))
+    def pack(self) -> bytes:
         return _FRONT.pack(*self)
 
 
@@ -154,7 +152,7 @@ def unpack_footer(data: bytes) -> Footer:
 
 def message_front(front: BlockFront, metadata_size: int) -> bytes:
     """The 108 bytes before data and metadata in the message that a block's signature covers."""
-    return front.pack(for_signing=True) + struct.pack(">I", metadata_size)
+    return front._replace(flags=front.flags & ~UNSIGNED_BITS).pack() + struct.pack(">I", metadata_size)
 
 
 def signature_field(signature: bytes) -> bytes:

@@ -1,7 +1,6 @@
 """The provenance of a file: a signed chain of the agents' actions, from `genesis` to the last `finalize`.
 
 Existing entries stay as JSON text, and new ones are appended to it, so a long history is not encoded again.
-
 """
 
 from __future__ import annotations
@@ -13,8 +12,9 @@ from functools import partial
 from typing import Any
 
 from .canonical import MerkleTree, canonical, load_json
-from .layout import NO_HASH
-from .signing import SIGNATURE, in_parallel, shares
+from .layout import NO_HASH, FileHeader, word_of
+from .reading import Block, ParsedFile
+from .signing import SIGNATURE, did_of, in_parallel, shares
 
 FORMAT_VERSION = "2.1"
 _FIELDS = {
@@ -51,9 +51,8 @@ def parse(raw: bytes) -> list[dict[str, Any]]:
             raise ValueError(f"entry {position} has other fields than it must have")
         if wrong := [name for name, kind in _FIELDS.items() if type(entry[name]) is not kind]:
             raise ValueError(f"entry {position}: {wrong[0]} is of the wrong type")
-        "".join(
-            entry[name] for name in _TEXTS
-        ).encode()  # a lone surrogate raises UnicodeEncodeError, a ValueError
+        # A lone surrogate raises UnicodeEncodeError, a ValueError.
+        "".join(entry[name] for name in _TEXTS).encode()
         if not all(-_MOST < entry[name] < _MOST for name in ("timestamp", "chain_position")):
             raise ValueError(f"entry {position}: a number is out of range")
     return entries
@@ -79,9 +78,8 @@ def last_entry(raw: bytes) -> dict[str, Any]:
 class Chain:
     """Appends entries to a provenance. `sign` signs entry hashes; None leaves them unsigned."""
 
-    def __init__(self, agent_id: str, did: str, sign: Sign | None, raw: bytes = b"[]") -> None:
+    def __init__(self, agent_id: str, sign: Sign | None, raw: bytes = b"[]") -> None:
         self._agent_id = agent_id
-        self._did = did
         self._sign = sign
         self._before = raw[:-1]
         self._entries: list[dict[str, Any]] = []
@@ -125,7 +123,7 @@ class Chain:
         entry: dict[str, Any] = {
             "timestamp": at,
             "agent_id": self._agent_id,
-            "agent_did": self._did,
+            "agent_did": did_of(self._agent_id),
             "action": action,
             "block_hash": block_hash,
             "previous_entry_hash": self._previous,
@@ -163,15 +161,9 @@ def entry_hash(entry: dict[str, Any]) -> str:
     return hashlib.sha256(canonical(covered)).hexdigest()
 
 
-def faults(
-    entries: list[dict[str, Any]],
-    blocks: list[tuple[str, bytes, bytes, int]],
-    *,
-    created: int,
-    file_id: bytes,
-    creator_id: bytes,
-) -> Iterator[tuple[int, str]]:
-    """The errors of a chain, as (position, words). `blocks` are (word, content hash, block id, data size)."""
+def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tuple[int, str]]:
+    """The errors in the chain of this file, as (position, words)."""
+    blocks = document.blocks
     previous, added, tree = "", 0, MerkleTree()
     for position, entry in enumerate(entries):
         if entry["chain_position"] != position:
@@ -185,7 +177,7 @@ def faults(
         if (action == "genesis") != (position == 0):
             yield position, "genesis is the first entry, and the first entry only"
         elif action == "genesis":
-            yield from ((position, words) for words in _genesis_faults(entry, created, file_id, creator_id))
+            yield from ((position, words) for words in _genesis_faults(entry, document.header))
         elif action == "finalize":
             root = tree.root if added else NO_HASH
             if entry["block_hash"] != root.hex() or entry["metadata"].get("block_count") != added:
@@ -194,7 +186,7 @@ def faults(
             yield position, f"{action!r} is about another block than the file's block {added}"
             added += 1
         else:
-            tree.add(blocks[added][1])
+            tree.add(blocks[added].front.content_hash)
             added += 1
     if added != len(blocks):
         yield len(entries), f"it lists {added} blocks; the file has {len(blocks)}"
@@ -202,19 +194,21 @@ def faults(
         yield len(entries), "its last entry is not finalize"
 
 
-def _mismatch(entry: dict[str, Any], block: tuple[str, bytes, bytes, int]) -> bool:
-    word, content_hash, block_id, size = block
+def _mismatch(entry: dict[str, Any], block: Block) -> bool:
     return bool(
-        entry["action"] != f"add_{word}_block"
-        or entry["block_hash"] != content_hash.hex()
-        or entry["metadata"].get("block_id") != block_id.hex()
-        or entry["metadata"].get("size") != size
+        entry["action"] != f"add_{word_of(block.front.kind)}_block"
+        or entry["block_hash"] != block.front.content_hash.hex()
+        or entry["metadata"].get("block_id") != block.front.block_id.hex()
+        or entry["metadata"].get("size") != block.data_size
     )
 
 
-def _genesis_faults(entry: dict[str, Any], created: int, file_id: bytes, creator_id: bytes) -> Iterator[str]:
+def _genesis_faults(entry: dict[str, Any], header: FileHeader) -> Iterator[str]:
+    created, metadata = header.created, entry["metadata"]
     if entry["block_hash"] != genesis_hash(entry["agent_id"], created) or entry["timestamp"] != created:
         yield "genesis does not fit the time and agent of the file"
-    metadata = entry["metadata"]
-    if metadata.get("file_id") != file_id.hex() or metadata.get("creator_id") != creator_id.hex():
+    if [metadata.get("file_id"), metadata.get("creator_id")] != [
+        header.file_id.hex(),
+        header.creator_id.hex(),
+    ]:
         yield "genesis names another file or creator than the file header"

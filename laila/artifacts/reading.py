@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from ..errors import ArtifactCorrupt, ArtifactError, NotAnArtifact, UnsupportedVersion
 from . import layout
-from .canonical import MAX_ALL_METADATA, MerkleTree, load_json
+from .canonical import MAX_ALL_METADATA, MerkleTree, load_object
 from .contents import PendingBlock
 from .input_buffer import InputBuffer
 from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, BlockFront, FileHeader, Footer, Version
@@ -123,14 +123,6 @@ def public_key_of(security: dict[str, Any]) -> bytes | None:
     return raw if len(raw) == 32 else None
 
 
-def parse_security(raw: bytes) -> dict[str, Any]:
-    """Parse the security section. Raises ValueError."""
-    value = load_json(raw)
-    if type(value) is not dict:
-        raise ValueError("it is no JSON object")
-    return value
-
-
 def read(source: InputBuffer) -> ParsedFile:
     """Parse a file. Raises ArtifactError, or a subclass: NotAnArtifact, UnsupportedVersion, ArtifactCorrupt."""
     raw = source.read(0, FILE_HEADER)
@@ -138,7 +130,7 @@ def read(source: InputBuffer) -> ParsedFile:
     blocks = _blocks(source, header)
     provenance = _section(source, "provenance", header.provenance_at, header.security_at)
     try:
-        security = parse_security(_section(source, "security", header.security_at, header.index_at))
+        security = load_object(_section(source, "security", header.security_at, header.index_at))
     except ValueError as error:
         _fail(source.path, "the security section", header.security_at, f"cannot be read: {error}")
     index = source.read(header.index_at, INDEX_ENTRY * header.blocks)

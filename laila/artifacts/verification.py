@@ -15,7 +15,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Any
 
-from ..errors import ArtifactCorrupt, ArtifactError, Unsigned, UntrustedSigner
+from ..errors import ArtifactCorrupt, Unsigned, UntrustedSigner
 from . import layout, provenance
 from .canonical import MerkleTree, content_hash, parse_metadata
 from .input_buffer import JOINED_UP_TO
@@ -269,14 +269,7 @@ class Verification:
         except ValueError as error:
             self._find("provenance", "the provenance", f"cannot be read: {error}", at)
             return []
-        blocks = [
-            (layout.word_of(b.front.kind), b.front.content_hash, b.front.block_id, b.data_size)
-            for b in doc.blocks
-        ]
-        header = doc.header
-        for position, words in provenance.faults(
-            entries, blocks, created=header.created, file_id=header.file_id, creator_id=header.creator_id
-        ):
+        for position, words in provenance.faults(entries, doc):
             self._find("provenance", f"provenance entry {position}", words, at)
         signer = [doc.security.get(name) for name in ("signer_id", "signer_did")]
         if entries and self._signed and [entries[-1]["agent_id"], entries[-1]["agent_did"]] != signer:
@@ -338,20 +331,13 @@ def raise_for(findings: Sequence[Finding], path: str, public_key: bytes | None) 
         return
     name = path or "the artifact"
     broken = [finding for finding in findings if finding.kind not in (UNSIGNED, UNTRUSTED)]
-    error: ArtifactError
     if broken:
         more = f" and {len(broken) - 1} more" if len(broken) > 1 else ""
         words = f"{name} must not be used: {broken[0]}{more}; restore it from a replica or a copy"
-        error = ArtifactCorrupt(words, path=path, findings=tuple(map(str, broken[:20])))
-    elif any(finding.kind == UNSIGNED for finding in findings):
-        error = Unsigned(
+        raise ArtifactCorrupt(words, path=path, findings=tuple(map(str, broken[:20])))
+    if any(finding.kind == UNSIGNED for finding in findings):
+        raise Unsigned(
             f"{name} is not signed, so anybody may have changed it; have its author sign it", path=path
         )
-    else:
-        signer = "" if public_key is None else public_key.hex()
-        error = UntrustedSigner(
-            f"{name}: {findings[0].what}",
-            path=path,
-            signer=signer,
-        )
-    raise error
+    signer = "" if public_key is None else public_key.hex()
+    raise UntrustedSigner(f"{name}: {findings[0].what}", path=path, signer=signer)
