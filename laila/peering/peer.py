@@ -161,15 +161,13 @@ class RemoteMemory(MemoryApi):
     def ping(self, timeout: float = 5.0) -> float:
         """Round-trip time of one request in seconds. Raises PeerLost, DeadlineExceeded."""
         started = time.perf_counter()
-        future = CallFuture(Opcode.POOLS, (), True)
-        self._call(future, None, None)
-        future.wait(timeout)
+        self._ask(Opcode.POOLS, timeout)
         return time.perf_counter() - started
 
-    def _ask(self, op: Opcode) -> Any:
+    def _ask(self, op: Opcode, timeout: float | None = None) -> Any:
         future = CallFuture(op, (), True)
         self._call(future, None, None)
-        return future.wait()
+        return future.wait(timeout)
 
 
 class Peer(RemoteMemory):

@@ -225,10 +225,7 @@ class PeerReply:
 
     ids: tuple[str, ...] = ()
     """Empty: the asking node keeps the order of its own calls."""
-
-    @property
-    def what(self) -> str:
-        return "a relayed call"
+    what = "a relayed call"
 
     def answered(self, envelope: bytes, buffers: Sequence[Buffer]) -> None:
         self._link.reply(self._request_id, envelope, buffers, flush=threading.get_ident() != self._thread)

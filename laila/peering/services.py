@@ -99,10 +99,7 @@ class AccessRules:
 
     def check(self, caller: Caller, pool: str, *, write: bool) -> None:
         """Check one access of the caller, and of the node behind it. Raises AccessDenied."""
-        for peer_id, peer_name in (
-            (caller.node_id, caller.name),
-            *((caller.origin,) if caller.origin else ()),
-        ):
+        for peer_id, peer_name in filter(None, [(caller.node_id, caller.name), caller.origin]):
             if not self.allowed(peer_id, peer_name, pool, write):
                 verb = "write" if write else "read"
                 raise AccessDenied(
