@@ -130,14 +130,8 @@ class Services:
             raise BadValue(f"a service is named by a text, not by {name!r}")
         with self._lock:
             if name in self._handlers:
-                raise BadValue(f"service {name!r} is offered already; withdraw it first")
+                raise BadValue(f"service {name!r} is offered already; choose another name")
             self._handlers[name] = handler
-
-    def withdraw(self, name: str) -> None:
-        """Stop offering a service. Raises UnknownService."""
-        with self._lock:
-            self.find(name)
-            del self._handlers[name]
 
     def find(self, name: str | None) -> Handler:
         """The handler of a service. Raises UnknownService."""

@@ -44,11 +44,6 @@ def test_unknown_withdrawn_and_doubly_offered_services_are_refused() -> None:
             peer.ask("elsewhere", {})
         with pytest.raises(BadValue, match="already"):
             server.services.offer("here", lambda asker, q, buffers: {})
-        server.services.withdraw("here")
-        with pytest.raises(UnknownService):
-            peer.ask("here", {})
-        with pytest.raises(UnknownService):
-            server.services.withdraw("here")
 
 
 def test_what_a_service_raises_is_raised_here_by_class() -> None:
