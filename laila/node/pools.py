@@ -107,7 +107,8 @@ class PoolConfig:
 
 
 def pools(value: Any, base: Path) -> tuple[PoolConfig, ...]:
-    pairs = value.items() if isinstance(value, dict) else map(_from_text, _texts(value))
+    what = 'tables like [pools.scratch], or text like "scratch=memory,kept=sqlite:/data/kept.sqlite"'
+    pairs = value.items() if isinstance(value, dict) else map(_from_text, items(value, what))
     found = tuple(_pool(name, table, base) for name, table in pairs)
     distinct((pool.name for pool in found), "the pool {!r} is named twice; give each its own name")
     distinct(
@@ -152,11 +153,6 @@ def _bound(pool_name: str, key: str, value: Any) -> int:
             (pool_name, key),
         )
     return number
-
-
-_texts = items(
-    ",", 'tables like [pools.scratch], or text like "scratch=memory,kept=sqlite:/data/kept.sqlite"'
-)
 
 
 def _from_text(text: str) -> tuple[str, dict[str, str]]:

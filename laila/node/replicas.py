@@ -89,7 +89,8 @@ class ReplicaConfig:
 
 
 def replicas(value: Any, base: Path) -> tuple[ReplicaConfig, ...]:
-    pairs = value.items() if isinstance(value, dict) else map(_from_text, _texts(value))
+    what = 'a table like [replicas], or text like "store=/var/lib/laila/replica"'
+    pairs = value.items() if isinstance(value, dict) else map(_from_text, items(value, what))
     found = tuple(_replica(name, place, base) for name, place in pairs)
     distinct((replica.name for replica in found), "the replica {!r} is named twice; give each its own name")
     distinct(
@@ -97,9 +98,6 @@ def replicas(value: Any, base: Path) -> tuple[ReplicaConfig, ...]:
         "two replicas use the path {}; give each its own, or they fail together",
     )
     return found
-
-
-_texts = items(",", 'a table like [replicas], or text like "store=/var/lib/laila/replica"')
 
 
 def _from_text(text: str) -> tuple[str, str]:

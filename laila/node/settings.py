@@ -159,12 +159,12 @@ def path(value: Any, base: Path) -> Path:
 
 
 def paths(value: Any, base: Path) -> tuple[Path, ...]:
-    return tuple(path(text, base) for text in items(",", 'a list of paths, such as ["old-secret"]')(value))
+    return tuple(path(text, base) for text in items(value, 'a list of paths, such as ["old-secret"]'))
 
 
 def absolute_paths(value: Any, base: Path) -> tuple[Path, ...]:
     """Read absolute paths: peers name volumes by them, so they must not depend on a directory."""
-    found = items(",", 'a list of absolute paths, such as ["/mnt/shared"]')(value)
+    found = items(value, 'a list of absolute paths, such as ["/mnt/shared"]')
     for text in found:
         if not text.startswith("/") or "\0" in text:
             raise InvalidSetting(
@@ -175,7 +175,7 @@ def absolute_paths(value: Any, base: Path) -> tuple[Path, ...]:
 
 def node_ids(value: Any, base: Path) -> tuple[str, ...]:
     """Read node ids, as `laila status` shows them."""
-    found = items(",", "a list of node ids, as `laila status` shows them")(value)
+    found = items(value, "a list of node ids, as `laila status` shows them")
     for text in found:
         if not _NODE_ID.fullmatch(text.lower()):
             raise InvalidSetting(f"{text!r} is no node id; write ids as `laila status` shows them")
@@ -213,27 +213,23 @@ def seconds(low: float, high: float) -> Parser:
     return parse
 
 
-def items(separator: str, what: str) -> Callable[[Any], list[str]]:
-    """A parser for a list of texts: a TOML list, or text with separators. Empty items are dropped."""
-
-    def parse(value: Any) -> list[str]:
-        if isinstance(value, str):
-            value = value.split(separator)
-        if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
-            raise InvalidSetting(f"it must be {what}")
-        return [item.strip() for item in value if item.strip()]
-
-    return parse
+def items(value: Any, what: str, separator: str = ",") -> list[str]:
+    """Read a list of texts: a TOML list, or text with separators. Empty items are dropped."""
+    if isinstance(value, str):
+        value = value.split(separator)
+    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
+        raise InvalidSetting(f"it must be {what}")
+    return [item.strip() for item in value if item.strip()]
 
 
 def peers(value: Any, base: Path) -> tuple[PeerSource, ...]:
-    texts = items(",", 'a list of addresses, such as ["node2:7400", "dns:nodes:7400"]')(value)
+    texts = items(value, 'a list of addresses, such as ["node2:7400", "dns:nodes:7400"]')
     return tuple(dict.fromkeys(map(PeerSource.parse, texts)))
 
 
 def access(value: Any, base: Path) -> tuple[str, ...]:
     what = 'a list of one-line rules, such as ["deny * *", "allow node2 read,write durable"]'
-    return tuple(items(";", what)(value))
+    return tuple(items(value, what, ";"))
 
 
 def size(text: str) -> int:
@@ -249,7 +245,7 @@ def limits(value: Any, base: Path) -> Limits:
     if isinstance(value, dict):
         pairs = list(value.items())
     else:
-        texts = items(",", 'a table like [limits], or text like "max_links=100,max_body=64MiB"')(value)
+        texts = items(value, 'a table like [limits], or text like "max_links=100,max_body=64MiB"')
         pairs = [(text.partition("=")[0].strip(), text.partition("=")[2].strip()) for text in texts]
     defaults = dataclasses.asdict(Limits())
     chosen: dict[str, Any] = {}
