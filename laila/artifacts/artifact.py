@@ -15,8 +15,9 @@ import uuid
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -33,6 +34,7 @@ from .signing import Signer, ascii_agent_id, check_agent_id
 from .trust import TrustSet
 from .verification import UNSIGNED, UNTRUSTED, Finding, Verification, raise_for, untrusted
 
+T = TypeVar("T")
 Key = Signer | Identity | Ed25519PrivateKey
 
 
@@ -175,10 +177,7 @@ class Artifact:
         """The newest version in its lineage. Raises ArtifactCorrupt when the lineage cannot be read."""
         if self._document is None:
             return None
-        try:
-            return self._document.newest()
-        except ValueError as error:
-            raise self._unreadable("its lineage", error) from error
+        return self._parsed("its lineage", self._document.newest)
 
     @property
     def history(self) -> tuple[Version, ...]:
@@ -186,10 +185,7 @@ class Artifact:
         if self._document is None:
             return ()
         self._require_checked()
-        try:
-            return tuple(version for _, version in self._document.versions())
-        except ValueError as error:
-            raise self._unreadable("a lineage block", error) from error
+        return tuple(version for _, version in self._parsed("a lineage block", self._document.versions))
 
     @property
     def provenance(self) -> list[dict[str, Any]]:
@@ -197,10 +193,7 @@ class Artifact:
         if self._document is None:
             return []
         self._require_checked()
-        try:
-            return provenance.parse(self._document.provenance)
-        except ValueError as error:
-            raise self._unreadable("its provenance", error) from error
+        return self._parsed("its provenance", partial(provenance.parse, self._document.provenance))
 
     @property
     def weight(self) -> int:
@@ -222,10 +215,13 @@ class Artifact:
         changed = ", changed" if self._drafts else ""
         return f"<Artifact of {self.agent_id!r}{named}, {blocks + len(self._drafts)} blocks{changed}>"
 
-    def _unreadable(self, what: str, error: Exception) -> ArtifactCorrupt:
-        return ArtifactCorrupt(
-            f"{self.path or 'the artifact'}: {what} cannot be read: {error}", path=self.path or ""
-        )
+    def _parsed(self, what: str, parse: Callable[[], T]) -> T:
+        """The result of `parse`. Raises its ValueError as ArtifactCorrupt."""
+        try:
+            return parse()
+        except ValueError as error:
+            words = f"{self.path or 'the artifact'}: {what} cannot be read: {error}"
+            raise ArtifactCorrupt(words, path=self.path or "") from error
 
     # ---- adding ----
 
