@@ -108,9 +108,8 @@ def _unpack_time(data: bytes) -> time:
 def _unpack_decimal(data: bytes) -> Any:
     from decimal import Decimal
 
-    if not _DECIMAL_TEXT.fullmatch(
-        data
-    ):  # Decimal() would also accept underscores, spaces and non-ASCII digits
+    # Decimal() would also accept underscores, spaces and non-ASCII digits.
+    if not _DECIMAL_TEXT.fullmatch(data):
         raise Corrupt("a Decimal whose text is not a number")
     return Decimal(data.decode("ascii"))
 

@@ -107,9 +107,8 @@ def copy(buffer: Buffer) -> memoryview:
 
 def fill(target: memoryview, source: memoryview) -> None:
     """Copy `source` to the beginning of `target`."""
-    for at in range(
-        0, source.nbytes, _PIECE
-    ):  # other threads can run only between two pieces, not within one
+    # Other threads can run only between two pieces, not within one.
+    for at in range(0, source.nbytes, _PIECE):
         target[at : at + _PIECE] = source[at : at + _PIECE]
 
 

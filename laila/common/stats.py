@@ -37,7 +37,7 @@ class Stats:
 
     def __init__(self) -> None:
         self.requests: Counter[tuple[str, str]] = Counter()
-        self.latency: dict[str, list[int]] = {}
+        self.latency: defaultdict[str, list[int]] = defaultdict(lambda: [0] * (len(BOUNDS) + 1))
         self.seconds: defaultdict[str, float] = defaultdict(float)
         self.refused: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
@@ -49,10 +49,7 @@ class Stats:
 
     def served(self, op: str, seconds: float, error: BaseException | None) -> None:
         """Count a peer's request that was answered."""
-        buckets = self.latency.get(op)
-        if buckets is None:
-            buckets = self.latency[op] = [0] * (len(BOUNDS) + 1)
-        buckets[bisect_left(BOUNDS, seconds)] += 1
+        self.latency[op][bisect_left(BOUNDS, seconds)] += 1
         self.seconds[op] += seconds
         self.requests[op, "ok" if error is None else "error"] += 1
         if error is not None:

@@ -142,9 +142,8 @@ class FilesystemPool(StoredPool):
     def _settle(self, path: Path, changed: int) -> None:
         """Make another process's recent rename durable: an entry that was read once must survive a power failure."""
         if self._written.get(path.name) != changed and changed > self._synced.get(path.parent.name, -1):
-            with contextlib.suppress(
-                PermissionError
-            ):  # the directory may be unreadable, though its files are not
+            # The directory may be unreadable, though its files are not.
+            with contextlib.suppress(PermissionError):
                 self._sync(path.parent)
 
     def _sync(self, shard: Path, *written: Path) -> None:
