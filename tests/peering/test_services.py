@@ -36,7 +36,7 @@ def test_through_a_relay_both_must_be_allowed() -> None:
             via.at("far").ask("who", {})
 
 
-def test_unknown_withdrawn_and_doubly_offered_services_are_refused() -> None:
+def test_unknown_and_doubly_offered_services_are_refused() -> None:
     with node("server") as (server, protocol), node("client") as (client, _):
         peer = client.peers[client.communication.add_tcpip_peer("127.0.0.1", protocol.port, SECRET)]
         server.services.offer("here", lambda asker, q, buffers: {})
