@@ -58,9 +58,9 @@ class Route:
 
 @dataclass(slots=True)
 class _Client:
-    """One connection. `waiting`: for a slow answer."""
+    """One connection. `state` is "reading" the request, "waiting" for a slow answer, or "writing"."""
 
-    waiting: bool = False
+    state: str = "reading"
     head_only: bool = False
 
 
@@ -115,7 +115,7 @@ class HttpServer:
                 continue
             self._refusing = False
             if len(self._clients) >= self._limits.connections:
-                oldest = min(self._clients, key=lambda task: self._clients[task].waiting)
+                oldest = min(self._clients, key=lambda task: self._clients[task].state == "waiting")
                 del self._clients[oldest]
                 oldest.cancel()
             client = _Client()
@@ -132,7 +132,7 @@ class HttpServer:
         reader, writer = await asyncio.open_connection(sock=sock, limit=self._limits.request_bytes)
         try:
             response = await self._response(client, reader)
-            client.waiting = False
+            client.state = "writing"
             writer.transport.set_write_buffer_limits(0)  # `drain` waits until all is sent
             async with asyncio.timeout(self._limits.answer_seconds):
                 writer.write(_encode(response, head_only=client.head_only))
@@ -167,7 +167,7 @@ class HttpServer:
             return _text(404, f"known are {' '.join(sorted(self._routes))}")
         if not route.slow:
             return _guarded(path, route)
-        client.waiting = True
+        client.state = "waiting"
         return await self._computed(path, route)
 
     async def _computed(self, path: str, route: Route) -> Response:
