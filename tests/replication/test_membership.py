@@ -855,7 +855,7 @@ def test_a_change_of_the_same_program_is_refused_at_once(world: World) -> None:
     with world.program(ABC) as program:
 
         def change_again(view: Configuration) -> None:
-            with pytest.raises(MembershipBusy, match="this program is about to add /d"):
+            with pytest.raises(MembershipBusy, match="a change is under way: add /d"):
                 program.changes.remove("/a")
 
         program.changes._catch_up = change_again

@@ -22,7 +22,6 @@ the change (`resume`) or undo it (`cancel`). The result is number k+2, which is 
 from __future__ import annotations
 
 import contextlib
-import threading
 import uuid
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
@@ -61,7 +60,7 @@ _SHORTEST = 8
 
 
 class Reconfiguration:
-    """Changes the members of one store. Safe under threads; one change at a time.
+    """Changes the members of one store. Safe under threads; of two changes at the same time, one fails.
 
     `catch_up(view)` copies every name to a write quorum of `view.next`, by reading and writing under the given joint
     view, and raises when it fails. `by` names this program, for people.
@@ -85,32 +84,27 @@ class Reconfiguration:
         self._signer = signer
         self._catch_up = catch_up
         self._by = by
-        self._busy = threading.Lock()
-        self._doing = ""
 
     # -- what can be changed --
 
     def add(self, place: ReplicaPlace, *, progress: Progress | None = None) -> Configuration:
         """Add a replica: a blank one, or one that was a member before. It counts once it has all versions."""
-        text = where_of(place)
-        with self._one(f"add {text}", progress) as tell:
-            view = self._stable(tell)
-            with self._newcomer(view, place) as (member, opened):
-                return self._change(view, (*view.members, member), f"add {text}", opened, frozenset(), tell)
+        text, tell = where_of(place), progress or _quiet
+        view = self._stable(tell)
+        with self._newcomer(view, place) as (member, opened):
+            return self._change(view, (*view.members, member), f"add {text}", tell, opened)
 
     def remove(self, where: str, *, lost: bool = False, progress: Progress | None = None) -> Configuration:
         """Remove a replica, by location or id. `lost`: it is gone for ever and need not learn of the change."""
-        with self._one(f"remove {where}", progress) as tell:
-            view = self._stable(tell)
-            old = _find(view, where)
-            left = tuple(member for member in view.members if member != old)
-            if not left:
-                raise BadConfig(
-                    f"{old.where} is the last replica; add another one before, or remove the store's files"
-                )
-            return self._change(
-                view, left, f"remove {old.where}", {}, frozenset([old.id] if lost else []), tell
+        tell = progress or _quiet
+        view = self._stable(tell)
+        old = _find(view, where)
+        left = tuple(member for member in view.members if member != old)
+        if not left:
+            raise BadConfig(
+                f"{old.where} is the last replica; add another one before, or remove the store's files"
             )
+        return self._change(view, left, f"remove {old.where}", tell, lost=lost)
 
     def replace(
         self, where: str, place: ReplicaPlace, *, lost: bool = False, progress: Progress | None = None
@@ -118,39 +112,30 @@ class Reconfiguration:
         """Replace a replica by a new one. A member whose disk was exchanged needs no such change: repair rebuilds it.
         `lost`: as for `remove`.
         """
-        text = where_of(place)
-        with self._one(f"replace {where} by {text}", progress) as tell:
-            view = self._stable(tell)
-            gone = _find(view, where)
-            with self._newcomer(view, place) as (member, opened):
-                following = tuple(member if one == gone else one for one in view.members)
-                words = f"replace {gone.where} by {text}"
-                return self._change(
-                    view, following, words, opened, frozenset([gone.id] if lost else []), tell
-                )
+        text, tell = where_of(place), progress or _quiet
+        view = self._stable(tell)
+        gone = _find(view, where)
+        with self._newcomer(view, place) as (member, opened):
+            following = tuple(member if one == gone else one for one in view.members)
+            return self._change(view, following, f"replace {gone.where} by {text}", tell, opened, lost)
 
     def resume(self, *, lost: bool = False, progress: Progress | None = None) -> Configuration:
         """Finish a change that another program started, also one whose vote did not end. Does nothing when there is
         none. `lost`: as for `remove`.
         """
-        with self._one("resume a change", progress) as tell:
-            document = self._begun(tell)
-            view = document.view
-            if not view.next:
-                return view
-            stay = {member.id for member in view.next}
-            left = frozenset(member.id for member in view.members if member.id not in stay)
-            return self._finish(document, left if lost else frozenset(), tell)
+        tell = progress or _quiet
+        document = self._begun(tell)
+        return self._finish(document, lost, tell) if document.view.next else document.view
 
     def cancel(self, *, progress: Progress | None = None) -> Configuration:
         """Return to the old members during a change. Does nothing when there is none."""
-        with self._one("cancel a change", progress) as tell:
-            document = self._begun(tell)
-            view = document.view
-            if not view.next:
-                return view
-            tell("every name is on a quorum of the old members; going back to them")
-            return self._settle(document, view.members, f"cancel: {document.change}", tell)
+        tell = progress or _quiet
+        document = self._begun(tell)
+        view = document.view
+        if not view.next:
+            return view
+        tell("every name is on a quorum of the old members; going back to them")
+        return self._settle(document, view.members, f"cancel: {document.change}", tell)
 
     def renew(self, *, lost: bool = False, progress: Progress | None = None) -> Configuration:
         """Give a new vote to members that lost theirs with all their data, by one more membership with the same
@@ -161,21 +146,21 @@ class Reconfiguration:
         votes were lost. All members must answer then. If the remaining votes contain a membership that was being
         decided, it is completed.
         """
-        with self._one("renew the membership", progress) as tell:
-            view = self._stable(tell)
-            answers = self._votes(view)
-            silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
-            if not silent:
-                return view
-            if lost:
-                self._believe(view, answers, silent, tell)
-            again = replace(view, number=view.number + 1)
-            where = ", ".join(member.where for member in view if member.id in silent)
-            document, _ = self._decide(again, f"give {where} a vote again", {}, tell)
-            self._tell_all(document, tell)
-            if document.view.next:
-                raise self._overtaken(document, f"give {where} a vote again")
-            return self._members.view
+        tell = progress or _quiet
+        view = self._stable(tell)
+        answers = self._votes(view)
+        silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
+        if not silent:
+            return view
+        if lost:
+            self._believe(view, answers, silent, tell)
+        again = replace(view, number=view.number + 1)
+        where = ", ".join(member.where for member in view if member.id in silent)
+        document, _ = self._decide(again, f"give {where} a vote again", tell)
+        self._tell_all(document, tell)
+        if document.view.next:
+            raise self._overtaken(document, f"give {where} a vote again")
+        return self._members.view
 
     # -- how --
 
@@ -215,18 +200,6 @@ class Reconfiguration:
             raise no_quorum(
                 "lost votes are given again only when all members answer", reasons, len(view.members)
             )
-
-    @contextlib.contextmanager
-    def _one(self, what: str, progress: Progress | None) -> Iterator[Progress]:
-        if not self._busy.acquire(blocking=False):
-            raise MembershipBusy(
-                f"cannot {what}: this program is about to {self._doing}; wait until it is done"
-            )
-        try:
-            self._doing = what
-            yield progress or (lambda words: None)
-        finally:
-            self._busy.release()
 
     def _refresh(self, tell: Progress) -> SignedMembership:
         tell("asking the members which membership is the newest")
@@ -307,16 +280,16 @@ class Reconfiguration:
         view: Configuration,
         following: tuple[Member, ...],
         words: str,
-        opened: dict[str, Replica],
-        lost: frozenset[str],
         tell: Progress,
+        opened: dict[str, Replica] | None = None,
+        lost: bool = False,
     ) -> Configuration:
         try:
             view.quorums.check(len(following))
         except BadConfig as error:
             raise BadConfig(f"cannot {words}, which leaves {len(following)} replicas: {error}") from error
         joint = replace(view, number=view.number + 1, next=following)
-        document, mine = self._decide(joint, words, opened, tell)
+        document, mine = self._decide(joint, words, tell, opened)
         if not mine:
             # The program that made it may be dead, and the members would not learn of it.
             with contextlib.suppress(QuorumLost):
@@ -324,10 +297,10 @@ class Reconfiguration:
             raise self._overtaken(document, words)
         return self._finish(document, lost, tell)
 
-    def _finish(self, document: SignedMembership, lost: frozenset[str], tell: Progress) -> Configuration:
+    def _finish(self, document: SignedMembership, lost: bool, tell: Progress) -> Configuration:
         """Go from the joint membership to the new members."""
         view = document.view
-        self._tell_all(document, tell, self._barrier(view, lost))
+        self._tell_all(document, tell, partial(_old_quorums_ended, view, lost))
         tell(f"bringing every name to a quorum of {names(view.next)}")
         self._catch_up(view)
         return self._settle(document, view.next, document.change, tell)
@@ -338,7 +311,7 @@ class Reconfiguration:
         """Go from the joint membership to one of its groups."""
         view = document.view
         stable = replace(view, number=view.number + 1, members=members, next=())
-        settled, _ = self._decide(stable, words, {}, tell)
+        settled, _ = self._decide(stable, words, tell)
         self._tell_all(settled, tell)
         if settled.view.members != members:
             raise self._overtaken(settled, words)
@@ -346,7 +319,7 @@ class Reconfiguration:
         return self._members.view
 
     def _decide(
-        self, view: Configuration, words: str, opened: dict[str, Replica], tell: Progress
+        self, view: Configuration, words: str, tell: Progress, opened: dict[str, Replica] | None = None
     ) -> tuple[SignedMembership, bool]:
         """Decide on this number and adopt the document. Return it, and whether it is this program's."""
         before = self._members.document
@@ -403,18 +376,6 @@ class Reconfiguration:
                 else "; try again",
             )
 
-    def _barrier(self, view: Configuration, lost: frozenset[str]) -> Callable[[Ids], bool]:
-        """Return the check that the old members without the joint view contain no quorum."""
-        count = len(view.members)
-        smallest = min(view.quorums.of(READ, count), view.quorums.of(WRITE, count))
-        least = 0 if view.quorums.stale else count - smallest + 1
-
-        def need(ids: Ids) -> bool:
-            told = sum(member.id in ids or member.id in lost for member in view.members)
-            return majority(view.acceptors, ids) and told >= least
-
-        return need
-
     def _overtaken(self, document: SignedMembership, words: str) -> MembershipBusy:
         going = "is under way: resume() finishes it if its program is gone"
         state = going if document.view.next else "holds now"
@@ -423,6 +384,10 @@ class Reconfiguration:
             f"{document.by}), which {state}. The members are {names(document.view.everybody)}; look at them, and try "
             "again if it is still to be done"
         )
+
+
+def _quiet(step: str) -> None:
+    """The default of `progress`."""
 
 
 def _admit(view: Configuration, replica: Replica) -> str:
@@ -454,6 +419,16 @@ def _admit(view: Configuration, replica: Replica) -> str:
     if not stamp.store:
         replica.mark(ReplicaIdentity(view.store, id))
     return id
+
+
+def _old_quorums_ended(view: Configuration, lost: bool, told: Ids) -> bool:
+    """Return whether a majority was told the joint view, and the other old members contain no quorum. `lost`: the
+    members that leave count as told.
+    """
+    count = len(view.members)
+    smallest = min(view.quorums.of(READ, count), view.quorums.of(WRITE, count))
+    others = [one for one in view.members if one.id not in told and (one in view.next or not lost)]
+    return majority(view.acceptors, told) and (view.quorums.stale or len(others) < smallest)
 
 
 def _may_not(state: Acceptor | None, id: str, number: int) -> bool:
