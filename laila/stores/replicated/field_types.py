@@ -67,6 +67,7 @@ def record(make: Callable[..., Any], **kinds: FieldType) -> FieldType:
 
 
 FLAG = exact(bool, "truth value")
+STRING = exact(str, "text")
 NUMBER = exact(int, "number from 0 on", lambda value: 0 <= value < 1 << 63)
 TIME = exact(float, "time", lambda value: value == value)
 HASH = exact(str, "hash", re.compile(r"[0-9a-f]{64}", re.ASCII).fullmatch)

@@ -28,12 +28,13 @@ import random
 import time
 import uuid
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
-from typing import Any, Self, TypeVar
+from dataclasses import astuple, dataclass, replace
+from typing import Self, TypeVar
 
 import msgpack
 
 from ...errors import Busy, Corrupt, MembershipStale, QuorumLost
+from .field_types import FLAG, STRING, exact, perhaps, row
 from .quorum_call import ReplicaGroup, Responses, no_quorum
 from .replica import Replica
 
@@ -153,29 +154,16 @@ class Acceptor:
         return after, Accepted(ballot)
 
     def encode(self) -> bytes:
-        fields = [
-            _SCHEME,
-            self.number,
-            self.replica,
-            self.silent,
-            _listed(self.promised),
-            _listed(self.accepted),
-            self.document,
-        ]
-        encoded: bytes = msgpack.packb(fields)
+        encoded: bytes = msgpack.packb(_STATE.encode(self))
         return encoded
 
     @classmethod
-    def decode(cls, raw: bytes) -> Self:
+    def decode(cls, raw: bytes) -> Acceptor:
         """Read the output of `encode`. Raises Corrupt for any other bytes."""
         try:
             fields = msgpack.unpackb(raw, max_bin_len=MOST_BYTES, max_str_len=256, max_array_len=8)
-            scheme, number, replica_id, silent, promised, accepted, document = fields
-            state = cls(number, replica_id, silent, _ballot(promised), _ballot(accepted), document)
-            types = [type(one) for one in (scheme, number, replica_id, silent, document)]
-            if types != [int, int, str, bool, bytes] or scheme != _SCHEME or not 0 <= number < _MOST:
-                raise ValueError("a field cannot be one")
-            if (accepted is None) != (not document):
+            state: Acceptor = _STATE.decode(fields)
+            if (state.accepted is None) != (not state.document):
                 raise ValueError("it accepted a document without a ballot, or nothing in one")
             if state.accepted is not None and (state.promised is None or state.promised < state.accepted):
                 raise ValueError("it accepted in a ballot that it was not in")
@@ -184,6 +172,17 @@ class Acceptor:
         except Exception as error:  # msgpack raises many kinds of errors for invalid bytes
             raise Corrupt(f"a replica's vote on its membership cannot be read: {error}") from error
         return state
+
+
+_NUMBER = exact(int, "number of a membership", lambda number: 0 <= number < _MOST)
+_ROUND = exact(int, "round", lambda round: 0 < round < _MOST)
+_BALLOT = perhaps(row(Ballot, astuple, _ROUND, STRING))
+_STATE = row(
+    lambda scheme, *fields: Acceptor(*fields),
+    lambda one: (_SCHEME, one.number, one.replica, one.silent, one.promised, one.accepted, one.document),
+    exact(int, "known scheme", lambda scheme: scheme == _SCHEME),
+    *(_NUMBER, STRING, FLAG, _BALLOT, _BALLOT, exact(bytes, "document")),
+)
 
 
 def respond(state: Acceptor | None, id: str, request: Request) -> tuple[Acceptor | None, Answer]:
@@ -402,16 +401,3 @@ def reset(replica: Replica, before: bytes | None, state: Acceptor) -> None:
     """Replace a replica's state that is lost or had no owner. Raises Busy when it changed meanwhile."""
     if not replica.cast(before, state.encode()) and replica.ballot() != state.encode():
         raise Busy("another program is giving it a vote just now; try again")
-
-
-def _listed(ballot: Ballot | None) -> list[Any] | None:
-    return None if ballot is None else [ballot.round, ballot.proposer]
-
-
-def _ballot(listed: Any) -> Ballot | None:
-    if listed is None:
-        return None
-    round_, proposer = listed
-    if type(round_) is not int or type(proposer) is not str or not 0 < round_ < _MOST:
-        raise ValueError("a ballot cannot be one")
-    return Ballot(round_, proposer)

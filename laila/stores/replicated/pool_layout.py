@@ -20,7 +20,7 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from itertools import islice
 from typing import Any, Self
 
@@ -29,6 +29,7 @@ from ...codec import Encoded
 from ...common.name_rules import check_name
 from ...errors import ArtifactCorrupt, BadName, Corrupt, StorageError
 from ...pools import Pool
+from .field_types import STRING, exact, perhaps, row
 from .known_names import Slot
 from .version_file import IncomingVersion, VersionFile
 from .versions import VERSION, Suspect
@@ -40,6 +41,9 @@ _BATCH = 5000
 """Slots in one request."""
 UNREADABLE = Encoded(b"unreadable")
 """Stands for the entry of a slot that the pool cannot return."""
+_MARK = row(Suspect, astuple, STRING, STRING)
+_FIELDS = {"stand": perhaps(VERSION), "body": STRING, "parts": exact(int, "number"), "fear": perhaps(_MARK)}
+"""The entry of a slot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +60,7 @@ class NameRecord(Slot):
         return replace(self, fear=Suspect(reason, secrets.token_hex(8)), trouble="")
 
     def record(self) -> Encoded:
-        stand = None if self.stand is None else self.stand.words()
-        fear = None if self.fear is None else [self.fear.reason, self.fear.mark]
-        words = {"stand": stand, "body": self.body, "parts": self.parts, "fear": fear}
-        return Encoded(json.dumps(words).encode())
+        return written({key: kind.encode(getattr(self, key)) for key, kind in _FIELDS.items()})
 
     @classmethod
     def of(cls, entry: Encoded | None) -> Self:
@@ -68,18 +69,12 @@ class NameRecord(Slot):
             return cls()
         try:
             words = parsed(entry)
-            stand = None if words["stand"] is None else VERSION.decode(words["stand"])
-            body, parts, fear = words["body"], words["parts"], words["fear"]
-            if fear is not None:
-                reason, mark = fear
-                if type(reason) is not str or type(mark) is not str:
-                    raise ValueError("a mark is a reason and an id")
-                fear = Suspect(reason, mark)
-            if type(body) is not str or type(parts) is not int or (stand is None) != (not body):
+            slot = cls(entry=entry, **{key: kind.decode(words[key]) for key, kind in _FIELDS.items()})
+            if (slot.stand is None) != (not slot.body):
                 raise ValueError("a version has a body")
         except (Corrupt, KeyError, ValueError, TypeError):
             return cls(trouble="its record is damaged", entry=entry)
-        return cls(stand, fear, body=body, parts=parts, entry=entry)
+        return slot
 
 
 def parsed(record: Encoded) -> dict[str, Any]:
