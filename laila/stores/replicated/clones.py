@@ -28,6 +28,8 @@ from .replica import Health, Replica, ReplicaIdentity
 from .versions import Suspect
 
 _PROBE = "clone-"
+_IDENTITY = ("ballot", "membership", "stamp")
+"""The records that detaching removes. The stamp is the last: until then the replica remains a clone."""
 
 
 def is_probe(name: str) -> bool:
@@ -51,7 +53,8 @@ def is_clone(replica: Replica, original: Replica, number: int) -> bool:
     except StorageError:  # read-only or full: without a mark it cannot be proved that it is the same place
         return True
     try:
-        return not _marked(replica.check(name, number), name)
+        found = replica.check(name, number).found
+        return not (isinstance(found, Suspect) and name in found.reason)
     finally:
         with contextlib.suppress(StorageError):  # otherwise the next repair clears the mark
             mark = _check(original, name, number).found
@@ -84,32 +87,21 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
                         f"{member.where}` takes it out of its store. A snapshot of a whole disk looks like the replica "
                         "itself, and so does a copy at the same path of another machine: detach them with --copy"
                     )
-    stripes = Stripes(layout.locks, layout.root)
-    try:
-        with reported(f"detach {layout.root}"), contextlib.ExitStack() as held:
-            layout.make_housekeeping()
-            for record in ("stamp", "membership", "ballot"):
-                held.enter_context(stripes.record(record))
-            for file in (
-                layout.ballot,
-                layout.membership,
-                layout.stamp,
-            ):  # the stamp last: until then it remains a clone
-                file.unlink(missing_ok=True)
-            sync_directory(layout.housekeeping)
-    finally:
-        stripes.close()
+    with reported(f"detach {layout.root}"), contextlib.ExitStack() as held:
+        stripes = held.enter_context(contextlib.closing(Stripes(layout.locks, layout.root)))
+        layout.make_housekeeping()
+        for record in reversed(_IDENTITY):
+            held.enter_context(stripes.record(record))
+        for record in _IDENTITY:
+            getattr(layout, record).unlink(missing_ok=True)
+        sync_directory(layout.housekeeping)
 
 
 def detach_pool(pool: Pool, store: str = "store") -> None:
     """`detach` for a copied pool, such as a copied SQLite file. Raises StorageError."""
     layout = PoolLayout(pool, store)
-    for key in (
-        layout.ballot,
-        layout.membership,
-        layout.stamp,
-    ):  # the stamp last: until then it remains a clone
-        pool.delete(key)
+    for record in _IDENTITY:
+        pool.delete(getattr(layout, record))
 
 
 def _same_directory(one: Replica, other: Replica) -> bool:
@@ -126,10 +118,6 @@ def _check(replica: Replica, name: str, number: int) -> Health:
         return replica.check(name, number)
     except MembershipStale as error:
         return replica.check(name, error.number)
-
-
-def _marked(health: Health, reason: str) -> bool:
-    return isinstance(health.found, Suspect) and reason in health.found.reason
 
 
 # -- stamps, and the places where they were written --
@@ -156,9 +144,9 @@ def stamp_in(record: bytes, home: str | os.PathLike[str]) -> ReplicaIdentity:
         raise Corrupt("it is no stamp") from error
     if [type(value) for value in (store, replica, rebuilding, life)] != [str, str, bool, str]:
         raise Corrupt("a field is of the wrong type")
-    if type(written) is not list or [type(part) for part in written] != [str, str]:
-        return ReplicaIdentity(store, replica, rebuilding, life)
-    return ReplicaIdentity(store, replica, rebuilding, life, at_home=written[1:] == _home_of(home)[1:])
+    known = type(written) is list and [type(part) for part in written] == [str, str]
+    at_home = written[1:] == _home_of(home)[1:] if known else None
+    return ReplicaIdentity(store, replica, rebuilding, life, at_home)
 
 
 def original_of(record: bytes, home: str | os.PathLike[str]) -> str:

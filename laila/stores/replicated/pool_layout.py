@@ -26,8 +26,8 @@ from typing import Any, Self
 
 from ...artifacts import TrustSet
 from ...codec import Encoded
-from ...common.name_rules import check_name
-from ...errors import ArtifactCorrupt, BadName, Corrupt, StorageError
+from ...common.name_rules import check_name, is_name
+from ...errors import ArtifactCorrupt, Corrupt, StorageError
 from ...pools import Pool
 from .field_types import STRING, exact, perhaps, row
 from .known_names import Slot
@@ -128,14 +128,7 @@ class PoolLayout:
 
     def names(self) -> list[str]:
         """Return the names of all slots, unsorted."""
-        found = []
-        for key in self.pool.keys():  # noqa: SIM118  # a pool
-            if key.startswith(self._heads):
-                try:
-                    found.append(check_name("artifact", key.removeprefix(self._heads)))
-                except BadName:  # not a slot of an artifact
-                    continue
-        return found
+        return [name for name in self._below(self._heads) if is_name(name)]
 
     def heads(self, names: Iterable[str]) -> Iterator[tuple[str, Encoded | None]]:
         """Yield each name with its slot's entry, or UNREADABLE."""
@@ -231,12 +224,11 @@ class PoolLayout:
 
     def noted(self) -> list[str]:
         """Return the names with something in quarantine, sorted."""
-        found = {
-            key.removeprefix(self._notes).rpartition("/")[0]
-            for key in self.pool.keys()  # noqa: SIM118  # a pool
-            if key.startswith(self._notes)
-        }
-        return sorted(found)
+        return sorted({note.rpartition("/")[0] for note in self._below(self._notes)})
+
+    def _below(self, prefix: str) -> list[str]:
+        """Return the keys with this prefix, without it."""
+        return [key.removeprefix(prefix) for key in self.pool.keys() if key.startswith(prefix)]  # noqa: SIM118  # a pool
 
     # -- records --
 
