@@ -155,7 +155,6 @@ def test_a_question_that_makes_no_sense_is_refused_in_words(
     assert replica.ballot() is None
     assert service.under_way == 0
     assert service.counts.refusals == 1
-    assert service.counts.last_error.startswith("BadValue")
 
 
 KEYS = sorted({key for operation in OPERATIONS.values() for key in operation.question} - {BUFFERS})
@@ -421,7 +420,6 @@ def test_counts_tell_what_was_done(service: ReplicaService) -> None:
         counts = service.counts
         assert (counts.questions, counts.puts, counts.fetches, counts.refusals) == (3, 1, 1, 1)
         assert (counts.bytes_taken, counts.bytes_served) == (copy.size, copy.size)
-        assert counts.last_error_at is not None
 
 
 # ---- what is under way ----

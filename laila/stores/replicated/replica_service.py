@@ -78,9 +78,6 @@ class ServiceCounts:
     bytes_served: int = 0
     refusals: int = 0
     """Questions that ended in an error."""
-    last_error: str = ""
-    last_error_at: float | None = None
-    """Seconds of the epoch."""
 
 
 class ReplicaService:
@@ -125,7 +122,8 @@ class ReplicaService:
                 raise BadValue(f"a replica has no operation {str(do)[:32]!r}; it has {', '.join(OPERATIONS)}")
             values = decode(operation.question, words, buffers, f"the question {do!r}", BadValue).values()
             if operation.method.startswith("_"):
-                answer = getattr(self, operation.method)(_who(asker), *values)
+                who = asker.node_id, asker.origin[0] if asker.origin is not None else ""
+                answer = getattr(self, operation.method)(who, *values)
             else:
                 answer = getattr(self.replica, operation.method)(*values)
             if len(operation.answer) < 2:
@@ -286,12 +284,8 @@ class ReplicaService:
                 )
             with told("serve this replica"):
                 yield
-        except Exception as error:
-            with self._counting:
-                self.counts.questions += 1
-                self.counts.refusals += 1
-                self.counts.last_error = f"{type(error).__name__}: {error}"[:1000]
-                self.counts.last_error_at = time.time()
+        except Exception:
+            self._note(questions=1, refusals=1)
             raise
         finally:
             with self._counting:
@@ -309,10 +303,6 @@ class ReplicaService:
             raise Closed(f"the file of {copy.name!r} was cut while it was read; begin again")
         self._note(bytes_served=count)
         return data
-
-
-def _who(asker: Caller) -> Who:
-    return (asker.node_id, asker.origin[0] if asker.origin is not None else "")
 
 
 def _page(names: Sequence[str], after: str) -> tuple[Sequence[str], bool]:
