@@ -279,7 +279,7 @@ def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureF
     def broken(*values: Any, **named: Any) -> NoReturn:
         raise RuntimeError("nobody expected this")
 
-    repair = worker._repair
+    repair = worker.repair
     run = repair.run
     with caplog.at_level(logging.WARNING, "laila.stores.replicated"):
         repair.run = broken  # type: ignore[method-assign]

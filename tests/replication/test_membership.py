@@ -729,7 +729,7 @@ def test_old_members_know_before_anything_is_caught_up(world: World) -> None:
     seen: list[dict[str, int]] = []
     world.disks["/a"].away = True
     with world.program(ABC, differs=True) as program:  # /a is silent from the beginning
-        program.changes._catch_up = lambda view: seen.append(world.numbers())
+        program.changes.catch_up = lambda view: seen.append(world.numbers())
         program.changes.add("/d")
     assert [seen[0][where] for where in ("/b", "/c", "/d")] == [2, 2, 2]
 
@@ -858,7 +858,7 @@ def test_a_change_of_the_same_program_is_refused_at_once(world: World) -> None:
             with pytest.raises(MembershipBusy, match="a change is under way: add /d"):
                 program.changes.remove("/a")
 
-        program.changes._catch_up = change_again
+        program.changes.catch_up = change_again
         assert program.changes.add("/d").number == 3
 
 

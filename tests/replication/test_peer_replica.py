@@ -415,7 +415,7 @@ def test_a_node_that_goes_in_the_middle_is_named_and_found_again(tmp_path: Path)
 
 
 def test_a_node_that_serves_no_such_replica_says_what_to_set(link: Served) -> None:
-    other = PeerReplica("laila://server/other", link.peer._connect, "replica/other", trust=TRUST)
+    other = PeerReplica("laila://server/other", link.peer.connect, "replica/other", trust=TRUST)
     with pytest.raises(StorageError, match=r"laila://server/other.*LAILA_REPLICAS.*other=/"):
         other.stamp()
 
@@ -636,6 +636,6 @@ def test_errors_that_make_no_sense_are_not_handed_on_as_they_are(liar: Served) -
 def test_who_is_trusted_is_the_reader_s_own_affair(link: Served) -> None:
     with version("a") as copy:
         link.replica.put(copy, 0)
-    careful = PeerReplica(WHERE, link.peer._connect, SERVICE, trust=TrustSet([Identity.ephemeral()]))
+    careful = PeerReplica(WHERE, link.peer.connect, SERVICE, trust=TrustSet([Identity.ephemeral()]))
     with pytest.raises(UntrustedSigner):
         careful.fetch("a", 0)

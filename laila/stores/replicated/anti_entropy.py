@@ -23,6 +23,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +62,7 @@ _COUNTED = ("comparisons", "scrubs", "repairs", "failures", "quorum_failures")
 _random = random.SystemRandom()
 
 
+@dataclass(eq=False, repr=False)
 class AntiEntropyWorker:
     """Repairs the replicas of one store; starts at once. Close it.
 
@@ -68,24 +70,17 @@ class AntiEntropyWorker:
     `state`: a directory that keeps the time of the last scrub over restarts.
     """
 
-    def __init__(
-        self,
-        repair: Repair,
-        hints: Hints,
-        *,
-        mine: Collection[str] = (),
-        interval: float = INTERVAL,
-        scrub_every: float = SCRUB_EVERY,
-        state: str | os.PathLike[str] | None = None,
-    ) -> None:
-        self._repair = repair
-        self._hints = hints
-        self._mine = frozenset(mine)
-        self._interval = interval
-        self._scrub_every = scrub_every
+    repair: Repair
+    hints: Hints
+    mine: Collection[str] = ()
+    interval: float = INTERVAL
+    scrub_every: float = SCRUB_EVERY
+    state: str | os.PathLike[str] | None = None
+
+    def __post_init__(self) -> None:
         self._rate = RateLimit(RATE)
         self._scrub_rate = RateLimit(SCRUB_RATE)
-        self._scrubbed = None if state is None else Path(state) / _SCRUBBED
+        self._scrubbed = None if self.state is None else Path(self.state) / _SCRUBBED
         self._over = threading.Event()
         self._woken = threading.Event()
         self._mutex = threading.Lock()
@@ -101,7 +96,7 @@ class AntiEntropyWorker:
         now = time.monotonic()
         self._due = {
             _HINTS: now,
-            _COMPARISON: now + _random.uniform(0, min(2.0, interval / 10)),
+            _COMPARISON: now + _random.uniform(0, min(2.0, self.interval / 10)),
             _SCRUB: now + self._scrub_in(),
         }
         self._thread = threading.Thread(target=self._run, name="laila-anti-entropy", daemon=True)
@@ -111,7 +106,7 @@ class AntiEntropyWorker:
 
     def record_hint(self, replica: str, name: str) -> None:
         """Record that a replica (member id) missed the newest version of a name. Raises BadName for an invalid name."""
-        self._hints.record_hint(replica, name)
+        self.hints.record_hint(replica, name)
         if replica not in self._tries:  # else the next attempt has its time already
             self._hasten(_HINTS, SOON)
             self._woken.set()
@@ -123,7 +118,7 @@ class AntiEntropyWorker:
                 self._tries.pop(id, None)
             self._haste = 0.0
         self._hasten(_HINTS, 0.0)
-        self._hasten(_COMPARISON, _random.uniform(0, min(1.0, self._interval)))
+        self._hasten(_COMPARISON, _random.uniform(0, min(1.0, self.interval)))
         self._woken.set()
 
     def note_quorum_lost(self) -> None:
@@ -136,10 +131,8 @@ class AntiEntropyWorker:
         """
         owed: dict[str, list[str]] = {}
         with contextlib.suppress(OSError):
-            owed = self._hints.pending()
-        replicas = [
-            {"id": one.id, "owed": _amount(owed.get(one.id, []))} for one in self._repair.members.view
-        ]
+            owed = self.hints.pending()
+        replicas = [{"id": one.id, "owed": _amount(owed.get(one.id, []))} for one in self.repair.members.view]
         with self._mutex:
             return {
                 **{name: self._counts[name] for name in _COUNTED},
@@ -159,8 +152,8 @@ class AntiEntropyWorker:
     def _run(self) -> None:
         works: dict[str, tuple[Callable[[], str | None], float]] = {
             _HINTS: (self._deliver, POLL),
-            _COMPARISON: (self._compare, self._interval),
-            _SCRUB: (self._scrub_some, self._interval),
+            _COMPARISON: (self._compare, self.interval),
+            _SCRUB: (self._scrub_some, self.interval),
         }
         while not self._over.is_set():
             for name, (work, pause) in works.items():
@@ -184,12 +177,12 @@ class AntiEntropyWorker:
 
     def _deliver(self) -> str | None:
         """Deliver the hints of each replica whose next attempt is due."""
-        members = self._repair.members.view.where
-        for id in self._hints.pending():
+        members = self.repair.members.view.where
+        for id in self.hints.pending():
             if self._over.is_set():
                 return None
             if id not in members:
-                self._hints.drop(id)
+                self.hints.drop(id)
                 self._tries.pop(id, None)
             elif time.monotonic() >= self._tries.get(id, (0.0, 0.0))[1]:
                 self._try(id, members[id])
@@ -198,45 +191,45 @@ class AntiEntropyWorker:
         return ""
 
     def _try(self, id: str, where: str) -> None:
-        answers = self._repair.crowd.ask(
+        answers = self.repair.crowd.ask(
             [id],
             lambda id, replica: replica.stamp(),
             lambda answers: self._over.is_set(),
-            min(PING, self._repair.timeout),
+            min(PING, self.repair.timeout),
         )
         delivered = bool(answers.got) and self._deliver_all(id, where)
         with self._mutex:
             last, _ = self._tries.pop(id, (FIRST_TRY / 2, 0.0))
             if not delivered and not self._over.is_set():
-                pause = min(last * 2, LONGEST_TRY, self._interval)
+                pause = min(last * 2, LONGEST_TRY, self.interval)
                 self._tries[id] = (pause, time.monotonic() + _about(pause))
 
     def _deliver_all(self, id: str, where: str) -> bool:
         """Deliver all hints of one replica. Return False when some are left."""
-        while batch := self._hints.take(id, _AT_ONCE):
+        while batch := self.hints.take(id, _AT_ONCE):
             whole = any(hint.everything for hint in batch)
             report = self._mend(None if whole else [hint.name for hint in batch], {id})
             failed = {one.name for one in report.failed if one.replica == where}
             bad = report.cancelled or where in report.unreachable or report.left.get(where, 0) > len(failed)
             for hint in batch:
                 if bad or hint.name in failed or (hint.everything and failed):
-                    self._hints.hint_failed(hint)
+                    self.hints.hint_failed(hint)
                 else:
-                    self._hints.hint_delivered(hint)
+                    self.hints.hint_delivered(hint)
             if bad or failed:
                 return False
         return True
 
     def _compare(self) -> str | None:
         neighbours = self._counts["comparisons"] % NEIGHBOURS == NEIGHBOURS - 1
-        report = self._mend(None, None if neighbours else self._mine or None)
+        report = self._mend(None, None if neighbours else self.mine or None)
         if report.cancelled:
             return None
         self._count(comparisons=1)
         if report.ok:
             self._haste = 0.0
             return ""
-        self._haste = min(self._interval, self._haste * 2 or POLL)
+        self._haste = min(self.interval, self._haste * 2 or POLL)
         self._hasten(_COMPARISON, _about(self._haste))
         words = [said_of(where, reason) for where, reason in report.unreachable.items()]
         words += [f"{one.name!r} on {one.replica or 'none'}: {one.reason}" for one in report.failed[:3]]
@@ -246,33 +239,33 @@ class AntiEntropyWorker:
     def _scrub_some(self) -> str | None:
         run, self._scrub = self._scrub, None  # after an error, the next turn begins another scrub
         if run is None:
-            view = self._repair.members.view
-            where = {id: where for id, where in view.where.items() if not self._mine or id in self._mine}
+            view = self.repair.members.view
+            where = {id: where for id, where in view.where.items() if not self.mine or id in self.mine}
             self._scrubbing = ScrubReport()
-            run = scrubbing(self._repair.crowd, where, self._scrub_rate, self._scrubbing, self._over)
+            run = scrubbing(self.repair.crowd, where, self._scrub_rate, self._scrubbing, self._over)
         damaged, _, pause = next(run, (None, "", 0.0))
         if damaged:
             log.warning("damaged files were found", extra={"names": damaged[:10], "count": len(damaged)})
-            self._mend(damaged, self._mine or None)
+            self._mend(damaged, self.mine or None)
         if damaged is not None or self._over.is_set():
             self._scrub = run
             self._put_off(_SCRUB, pause)
             return None
         self._count(scrubs=1)
         if unreachable := self._scrubbing.unreachable:
-            self._put_off(_SCRUB, min(LONGEST_SCRUB_PAUSE, self._scrub_every))
+            self._put_off(_SCRUB, min(LONGEST_SCRUB_PAUSE, self.scrub_every))
             return f"not everything could be read in a scrub: {listed(unreachable)}"
         if self._scrubbed is not None:
             with contextlib.suppress(OSError):
                 self._scrubbed.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 self._scrubbed.touch()
-        self._put_off(_SCRUB, self._scrub_every * _random.uniform(0.9, 1.0))
+        self._put_off(_SCRUB, self.scrub_every * _random.uniform(0.9, 1.0))
         return ""
 
     # -- parts -------------------------------------------------------------------------------------------
 
     def _mend(self, names: Iterable[str] | None, targets: Collection[str] | None) -> RepairReport:
-        report = self._repair.run(names, targets, rate=self._rate, cancel=self._over)
+        report = self.repair.run(names, targets, rate=self._rate, cancel=self._over)
         self._count(repairs=report.repairs, failures=report.failures, quorum_failures=report.quorum_failures)
         if report.repairs:
             words = {"repairs": report.repairs, "bytes": report.bytes, "seconds": round(report.seconds, 3)}
@@ -283,7 +276,7 @@ class AntiEntropyWorker:
 
     def _scrub_in(self) -> float:
         """Seconds until the first scrub; random, so that not all nodes read their disks at the same time."""
-        every, past = self._scrub_every, -1.0
+        every, past = self.scrub_every, -1.0
         if self._scrubbed is not None:
             with contextlib.suppress(OSError):
                 past = time.time() - self._scrubbed.stat().st_mtime

@@ -64,16 +64,14 @@ class IndexEntry(Slot):
         )
 
 
+@dataclass(eq=False, repr=False)
 class Index:
     """The names of one directory. Safe under threads; notices changes by other processes. Raises OSError."""
 
-    def __init__(
-        self, layout: DirectoryLayout, trust: TrustSet, suspects: Suspects, known: KnownNames[IndexEntry]
-    ) -> None:
-        self._layout = layout
-        self._trust = trust
-        self._suspects = suspects
-        self._known = known
+    _layout: DirectoryLayout
+    _trust: TrustSet
+    _suspects: Suspects
+    _known: KnownNames[IndexEntry]
 
     def changed(self) -> list[str]:
         """Return the names whose files or marks may have changed since their state was kept."""

@@ -24,6 +24,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TypeVar
 
 from ...artifacts import Artifact, TrustSet
@@ -48,23 +49,19 @@ TRIED = 3
 """Maximum versions per signer that are read to verify its key."""
 
 
+@dataclass(eq=False, repr=False)
 class MemberConnections:
     """The membership, and its replicas in `crowd`, by member id. `open(where)` opens a replica. Thread-safe.
 
     A program that knows a newer membership never returns to an older one.
     """
 
-    def __init__(
-        self,
-        document: SignedMembership,
-        open: Callable[[ReplicaPlace], Replica],
-        trust: TrustSet,
-        timeout: float = 30.0,
-    ) -> None:
-        self.document = document
-        self.open = open
-        self.trust = trust
-        self.timeout = timeout
+    document: SignedMembership
+    open: Callable[[ReplicaPlace], Replica]
+    trust: TrustSet
+    timeout: float = 30.0
+
+    def __post_init__(self) -> None:
         self.crowd = ReplicaGroup({})
         self._taught: dict[str, int] = {}
         self._lock = threading.Lock()

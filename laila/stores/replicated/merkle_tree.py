@@ -26,7 +26,7 @@ import bisect
 import hashlib
 import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ...errors import BadValue, DeadlineExceeded, ProtocolError
@@ -199,6 +199,7 @@ class _Open:
     """Approximate number of names in the answer."""
 
 
+@dataclass(eq=False, repr=False)
 class TreeWalk:
     """One comparison of the replicas `ids`; iterate over it once, in one thread at a time.
 
@@ -207,20 +208,14 @@ class TreeWalk:
     true when all names were compared, on the replicas that answered.
     """
 
-    def __init__(
-        self,
-        crowd: ReplicaGroup,
-        ids: Iterable[str],
-        *,
-        timeout: float = 30.0,
-        stop: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._crowd = crowd
-        self._ids = list(ids)
-        self._timeout = timeout
-        self._stop = stop
+    crowd: ReplicaGroup
+    ids: Collection[str]
+    timeout: float = 30.0
+    stop: Callable[[], bool] = lambda: False
+
+    def __post_init__(self) -> None:
         self.unreachable: dict[str, Exception] = {}
-        self.exchanges: dict[str, int] = dict.fromkeys(self._ids, 0)
+        self.exchanges: dict[str, int] = dict.fromkeys(self.ids, 0)
         self.counts: dict[str, int] = {}
         self.entries = 0
         self.share = 0.0
@@ -233,11 +228,11 @@ class TreeWalk:
     @property
     def asked(self) -> set[str]:
         """The replicas that have answered every request so far."""
-        return set(self._ids) - set(self.unreachable)
+        return set(self.ids) - set(self.unreachable)
 
     def __iter__(self) -> Iterator[TreeDifference]:
         parts = [_Open("")]
-        while parts and not self._stop():
+        while parts and not self.stop():
             now = self._next(parts)
             answers = self._ask(now)
             for place, part in enumerate(now):
@@ -251,7 +246,7 @@ class TreeWalk:
                 yield from different
         if not parts:
             self.share = 1.0
-            self.ended = not self._stop()
+            self.ended = not self.stop()
 
     def _next(self, parts: list[_Open]) -> list[_Open]:
         """Remove from the end as many parts as fit into one exchange."""
@@ -263,19 +258,19 @@ class TreeWalk:
 
     def _ask(self, parts: Sequence[_Open]) -> dict[str, list[MerkleNode]]:
         """Return the answers for these parts, by id. Parts that are known already are not requested."""
-        ids = [id for id in self._ids if id not in self.unreachable]
+        ids = [id for id in self.ids if id not in self.unreachable]
         wanted = {id: [part.prefix for part in parts if id not in part.known] for id in ids}
         asked = [id for id in ids if wanted[id]]
-        answers = self._crowd.ask(
+        answers = self.crowd.ask(
             asked,
             lambda id, replica: replica.branches(wanted[id]),
-            lambda answers: self._stop(),
-            self._timeout,
+            lambda answers: self.stop(),
+            self.timeout,
         )
         for id in asked:
             self.exchanges[id] += 1
         self.unreachable.update(answers.failed)
-        why = "not waited for" if self._stop() else f"no answer within {self._timeout:g} s"
+        why = "not waited for" if self.stop() else f"no answer within {self.timeout:g} s"
         self.unreachable.update(dict.fromkeys(answers.silent, DeadlineExceeded(why)))
         for id, branches in answers.got.items():
             if wrong := wrong_parts(branches, wanted[id]):

@@ -15,7 +15,7 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import chain
 from operator import ge
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -95,6 +95,7 @@ def _question(do: str) -> Any:
     return lambda self, *values: self._ask(do, *values)
 
 
+@dataclass(eq=False, repr=False)
 class PeerReplica(Replica):
     """The replica that a node serves as `service`. Safe under threads. Closing it does not close the link.
 
@@ -105,20 +106,13 @@ class PeerReplica(Replica):
 
     remote = True
 
-    def __init__(
-        self,
-        where: str,
-        connect: Callable[[], ServingNode],
-        service: str,
-        *,
-        timeout: float = 30.0,
-        trust: TrustSet,
-    ) -> None:
-        self.where = where
-        self._connect = connect
-        self._service = service
-        self._timeout = timeout
-        self._trust = trust
+    where: str
+    connect: Callable[[], ServingNode]
+    service: str
+    trust: TrustSet
+    timeout: float = 30.0
+
+    def __post_init__(self) -> None:
         self._closed = False
         self._book: tuple[str, list[Pair]] = ("", [])
         self._their_book: str | None = None
@@ -158,8 +152,8 @@ class PeerReplica(Replica):
                 found += page
                 if len(found) > MOST:
                     raise ProtocolError(f"{self.where} sent more than {MOST} key certificates")
-            self._trust.learn(found)
-            self._book = digest(found), [pair for pair in found if pair in self._trust.learned]
+            self.trust.learn(found)
+            self._book = digest(found), [pair for pair in found if pair in self.trust.learned]
         return self._book[1]
 
     def vouch(self, vouchers: Collection[Pair]) -> None:
@@ -244,7 +238,7 @@ class PeerReplica(Replica):
         check_size(stand.size)
         first = self._piece(answer[BUFFERS], min(stand.size, CHUNK))
         if stand.size <= CHUNK:
-            return self._believed(lambda: VersionFile.of_bytes(name, first, self._trust), stand)
+            return self._believed(lambda: VersionFile.of_bytes(name, first, self.trust), stand)
         token = self._required(answer, "loan")
         with self._dropped(token), told(f"keep a copy of {name!r}"):
             arrival = IncomingVersion(name, stand.size)
@@ -254,7 +248,7 @@ class PeerReplica(Replica):
             for (at, count), piece in zip(pieces, answers, strict=True):
                 arrival.write(at, self._piece(piece, count))
             self._ask("return", token, number)
-            return self._believed(lambda: arrival.seal(self._trust), stand)
+            return self._believed(lambda: arrival.seal(self.trust), stand)
 
     def _send(self, copy: VersionFile, number: int) -> VersionInfo:
         answer = self._ask("begin", copy.name, number, copy.stand)
@@ -332,7 +326,7 @@ class PeerReplica(Replica):
 
     def _ask(self, do: str, *values: Any) -> Any:
         """Ask one question; while the other node is busy, repeat it until the timeout. Return the decoded answer."""
-        deadline = time.monotonic() + self._timeout
+        deadline = time.monotonic() + self.timeout
         pauses = iter(_PAUSES)
         while True:
             try:
@@ -341,7 +335,7 @@ class PeerReplica(Replica):
                 pause = next(pauses, _PAUSES[-1])
                 if time.monotonic() + pause > deadline:
                     raise DeadlineExceeded(
-                        f"{self.where} was busy for {self._timeout:g} s: {error}"
+                        f"{self.where} was busy for {self.timeout:g} s: {error}"
                     ) from error
             time.sleep(pause)
 
@@ -351,9 +345,9 @@ class PeerReplica(Replica):
         for values in questions:
             window.append(self._invoke(do, *values))
             if len(window) == WINDOW:
-                yield self._wait(do, window.popleft(), time.monotonic() + self._timeout)
+                yield self._wait(do, window.popleft(), time.monotonic() + self.timeout)
         while window:
-            yield self._wait(do, window.popleft(), time.monotonic() + self._timeout)
+            yield self._wait(do, window.popleft(), time.monotonic() + self.timeout)
 
     def _invoke(self, do: str, *values: Any) -> CallFuture:
         if self._closed:
@@ -361,7 +355,7 @@ class PeerReplica(Replica):
         question = OPERATIONS[do].question
         words, buffers = encode(question, dict(zip(question, values, strict=False)))
         with self._told():
-            return self._connect().invoke(self._service, {"do": do, **words}, buffers)
+            return self.connect().invoke(self.service, {"do": do, **words}, buffers)
 
     def _wait(self, do: str, future: CallFuture, deadline: float) -> Any:
         """Return the value of an answer that has one, else a dict with its values."""
@@ -384,7 +378,7 @@ class PeerReplica(Replica):
         except UnknownService as error:
             raise StorageError(
                 f"{self.where}: that node serves no replica of this name; set LAILA_REPLICAS there, as in "
-                f"{self._service.rpartition('/')[2]}=/var/lib/laila/replica ({error})",
+                f"{self.service.rpartition('/')[2]}=/var/lib/laila/replica ({error})",
                 reason="UnknownService",
             ) from error
         except UnknownPeer as error:
@@ -394,7 +388,7 @@ class PeerReplica(Replica):
         except PeerLost as error:
             raise PeerLost(f"{self.where}: {error}", executed=error.executed) from error
         except DeadlineExceeded as error:
-            raise DeadlineExceeded(f"{self.where} gave no answer within {self._timeout:g} s") from error
+            raise DeadlineExceeded(f"{self.where} gave no answer within {self.timeout:g} s") from error
         except RemoteError as error:
             raise StorageError(f"{self.where} failed: {error}", reason=error.kind) from error
         except MembershipStale as error:

@@ -24,6 +24,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 from weakref import WeakSet
@@ -335,7 +336,7 @@ class QuorumRegister:
     def _write(self, view: Configuration, copy: VersionFile, have: set[str], deadline: float) -> None:
         """Put the copy to all replicas except those in `have`. Return when a write quorum has it."""
         name, tag = copy.name, copy.stand.tag
-        quorum = _Quorum[Tag](view, WRITE, have=have)
+        quorum = _Quorum[Tag](view, WRITE, have=frozenset(have))
         with self._mutex:
             self._under_way.add(copy)
 
@@ -538,33 +539,27 @@ def _versions(answers: Responses[Found], ids: Collection[str]) -> dict[str, Vers
     return {id: one for id, one in answers.got.items() if id in ids and isinstance(one, VersionInfo)}
 
 
+@dataclass(eq=False, repr=False)
 class _Quorum(Generic[T]):
     """When a call has enough answers: a quorum of this kind counts, or none is possible any more, and the silent
     replicas had LAST_WORDS seconds to answer with their reasons. `have` count without an answer.
     """
 
-    def __init__(
-        self,
-        view: Configuration,
-        kind: str,
-        counts: Callable[[str, T], bool] = lambda id, answer: True,
-        have: Collection[str] = (),
-    ) -> None:
-        self.view = view
-        self._kind = kind
-        self._counts = counts
-        self._have = frozenset(have)
-        self._hopeless_since = 0.0
+    view: Configuration
+    kind: str
+    counts: Callable[[str, T], bool] = lambda id, answer: True
+    have: frozenset[str] = frozenset()
+    _hopeless_since: float = 0.0
 
     def of(self, answers: Responses[T]) -> frozenset[str]:
         """Return the replicas that count."""
-        return self._have.union(id for id, answer in answers.got.items() if self._counts(id, answer))
+        return self.have.union(id for id, answer in answers.got.items() if self.counts(id, answer))
 
     def __call__(self, answers: Responses[T]) -> bool:
         have = self.of(answers)
-        if self.view.enough(self._kind, have):
+        if self.view.enough(self.kind, have):
             return True
-        if self.view.enough(self._kind, have | answers.silent):
+        if self.view.enough(self.kind, have | answers.silent):
             return False
         now = time.monotonic()
         self._hopeless_since = self._hopeless_since or now

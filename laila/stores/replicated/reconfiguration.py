@@ -24,7 +24,7 @@ from __future__ import annotations
 import contextlib
 import uuid
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from ...artifacts import Signer
@@ -59,6 +59,7 @@ _SHORTEST = 8
 """Minimum digits of an id that name a member."""
 
 
+@dataclass(eq=False, repr=False)
 class Reconfiguration:
     """Changes the members of one store. Safe under threads; of two changes at the same time, one fails.
 
@@ -71,19 +72,10 @@ class Reconfiguration:
     named by its location or id.
     """
 
-    def __init__(
-        self,
-        members: MemberConnections,
-        *,
-        signer: Signer,
-        catch_up: Callable[[Configuration], None],
-        by: str = "",
-    ) -> None:
-        self._members = members
-        self._crowd = members.crowd
-        self._signer = signer
-        self._catch_up = catch_up
-        self._by = by
+    members: MemberConnections
+    signer: Signer
+    catch_up: Callable[[Configuration], None]
+    by: str = ""
 
     # -- what can be changed --
 
@@ -160,14 +152,14 @@ class Reconfiguration:
         self._tell_all(document, tell)
         if document.view.next:
             raise self._overtaken(document, f"give {where} a vote again")
-        return self._members.view
+        return self.members.view
 
     # -- how --
 
     def _votes(self, view: Configuration) -> Responses[Acceptor | None]:
         """Return the votes of the members that answer within GRACE seconds."""
         return ask_all(
-            self._crowd, view.where, lambda id, replica: read_vote(replica)[1], self._members.timeout
+            self.members.crowd, view.where, lambda id, replica: read_vote(replica)[1], self.members.timeout
         )
 
     def _believe(
@@ -194,7 +186,7 @@ class Reconfiguration:
                 reset(replica, raw, Acceptor(number, id, False, promised, ballot, document))
 
         if not answers.failed and not answers.silent:
-            answers = ask_all(self._crowd, silent, call, self._members.timeout)
+            answers = ask_all(self.members.crowd, silent, call, self.members.timeout)
         if answers.failed or answers.silent:
             reasons = answers.reasons(view.where)
             raise no_quorum(
@@ -203,7 +195,7 @@ class Reconfiguration:
 
     def _refresh(self, tell: Progress) -> SignedMembership:
         tell("asking the members which membership is the newest")
-        return self._members.refresh()
+        return self.members.refresh()
 
     def _begun(self, tell: Progress) -> SignedMembership:
         """Return the newest membership, after completing an unfinished vote on the next one."""
@@ -221,8 +213,8 @@ class Reconfiguration:
             return document
         tell(f"bringing a vote on membership {view.number + 1} to its end")
         data = max(begun)[1]
-        self._vote(document, data, SignedMembership.read(data, self._members.trust).change, tell)
-        document = self._members.document
+        self._vote(document, data, SignedMembership.read(data, self.members.trust).change, tell)
+        document = self.members.document
         self._tell_all(document, tell)
         return document
 
@@ -245,13 +237,13 @@ class Reconfiguration:
         """Open a replica that can become a member, with its own vote. It is closed again unless it became a member."""
         if known := _at(view, where_of(place)):
             raise BadConfig(f"{where_of(place)} is a member already (replica {known.id[:8]}…)")
-        new = self._members.open(place)
+        new = self.members.open(place)
         id = ""
         try:
             id = self._admitted(view, new)
             yield Member(id, new.where), {id: new}
         finally:
-            if new is not place and self._crowd.replicas.get(id) is not new:
+            if new is not place and self.members.crowd.replicas.get(id) is not new:
                 close_quietly([new])
 
     def _admitted(self, view: Configuration, new: Replica) -> str:
@@ -262,7 +254,7 @@ class Reconfiguration:
                 replica.prepare()
                 return _admit(view, replica)
 
-            answers = crowd.ask(["new"], call, lambda answers: False, self._members.timeout)
+            answers = crowd.ask(["new"], call, lambda answers: False, self.members.timeout)
         finally:
             let_go(crowd)
         for error in answers.failed.values():
@@ -302,7 +294,7 @@ class Reconfiguration:
         view = document.view
         self._tell_all(document, tell, partial(_old_quorums_ended, view, lost))
         tell(f"bringing every name to a quorum of {names(view.next)}")
-        self._catch_up(view)
+        self.catch_up(view)
         return self._settle(document, view.next, document.change, tell)
 
     def _settle(
@@ -316,18 +308,18 @@ class Reconfiguration:
         if settled.view.members != members:
             raise self._overtaken(settled, words)
         tell(f"the members are {names(members)} (membership {settled.view.number})")
-        return self._members.view
+        return self.members.view
 
     def _decide(
         self, view: Configuration, words: str, tell: Progress, opened: dict[str, Replica] | None = None
     ) -> tuple[SignedMembership, bool]:
         """Decide on this number and adopt the document. Return it, and whether it is this program's."""
-        before = self._members.document
+        before = self.members.document
         if before.view.number == view.number:  # another thread learned it meanwhile
             return before, False
         if before.view.number != view.number - 1:
             raise self._overtaken(before, words)
-        data = encode(view, self._signer, self._members.trust, by=self._by, change=words, parent=before.root)
+        data = encode(view, self.signer, self.members.trust, by=self.by, change=words, parent=before.root)
         tell(f"deciding on membership {view.number}: {words}")
         chosen = self._vote(before, data, words, tell, opened)
         return chosen, chosen.data == data
@@ -343,17 +335,17 @@ class Reconfiguration:
         """Decide on the successor of `before` and adopt it: this document, unless another one is chosen. The members
         that leave learn it before they are closed.
         """
-        view, timeout = before.view, self._members.timeout
+        view, timeout = before.view, self.members.timeout
         try:
             chosen = decide(
-                self._crowd, view.acceptors, view.number + 1, data, timeout=timeout, where=view.where
+                self.members.crowd, view.acceptors, view.number + 1, data, timeout=timeout, where=view.where
             )
         except MembershipStale as error:
             raise self._overtaken(self._refresh(tell), words) from error
-        document = SignedMembership.read(chosen, self._members.trust)
-        left = self._crowd.replicas.keys() - document.view.where.keys()
-        ask_all(self._crowd, left, lambda id, replica: replica.learn(chosen), timeout)
-        self._members.take(document, opened)
+        document = SignedMembership.read(chosen, self.members.trust)
+        left = self.members.crowd.replicas.keys() - document.view.where.keys()
+        ask_all(self.members.crowd, left, lambda id, replica: replica.learn(chosen), timeout)
+        self.members.take(document, opened)
         return document
 
     def _tell_all(
@@ -365,7 +357,7 @@ class Reconfiguration:
         view = document.view
         need = need or partial(majority, view.acceptors)
         tell(f"telling membership {view.number} to {names(view.everybody)}")
-        answers = ask_all(self._crowd, view.where, self._members.enrol, self._members.timeout, need)
+        answers = ask_all(self.members.crowd, view.where, self.members.enrol, self.members.timeout, need)
         if not need(answers.got):
             raise no_quorum(
                 f"membership {view.number} ({document.change}) holds, and too few members have learned it",

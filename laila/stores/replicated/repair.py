@@ -24,7 +24,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeVar
 
@@ -78,7 +78,7 @@ class Repair:
 
         `rate` in bytes per second. Failures are not raised but listed in the report.
         """
-        run = _Pass(self, targets, rate or RateLimit(), progress, cancel or threading.Event())
+        run = _Pass(self.register, targets, rate or RateLimit(), progress, cancel or threading.Event())
         report = run.run(None if names is None else list(dict.fromkeys(names)))
         if report.rebuilt:
             self._rebuilt()
@@ -92,26 +92,21 @@ class Repair:
         come back, or who has restored files by hand, can accept what is left. Raises QuorumLost when no majority
         answers: the missing replicas may have a newer version.
         """
-        run = _Pass(self, None, RateLimit(), None, threading.Event())
+        run = _Pass(self.register, None, RateLimit(), None, threading.Event())
         return self.register.under_the_view(partial(run.accept_loss, name), pauses=())
 
 
+@dataclass(eq=False, repr=False)
 class _Pass:
     """One pass of a repair."""
 
-    def __init__(
-        self,
-        repair: Repair,
-        targets: Collection[str] | None,
-        rate: RateLimit,
-        progress: Callable[[Progress], None] | None,
-        cancel: threading.Event,
-    ) -> None:
-        self._repair = repair
-        self._targets = targets
-        self._rate = rate
-        self._progress = progress
-        self._cancel = cancel
+    _register: QuorumRegister
+    _targets: Collection[str] | None
+    _rate: RateLimit
+    _progress: Callable[[Progress], None] | None
+    _cancel: threading.Event
+
+    def __post_init__(self) -> None:
         self._started = time.monotonic()
         self._mutex = threading.Lock()
         self._turn = threading.Lock()  # held while a thread takes the next name
@@ -123,7 +118,7 @@ class _Pass:
         self._strikes: Counter[tuple[str, str]] = Counter()
         self._answered: set[str] = set()
         self._hopeless = False
-        self._view = repair.members.view
+        self._view = self._register.members.view
         self._members = self._view.where
         self._report = RepairReport(self._view.number)
         self._stamps: dict[str, ReplicaIdentity] = {}
@@ -144,15 +139,15 @@ class _Pass:
         return self._result()
 
     def _compare_all(self) -> None:
-        crowd, report = self._repair.crowd, self._report
-        walk = TreeWalk(crowd, self._reachable(self._view), timeout=self._repair.timeout, stop=self._over)
+        crowd, report = self._register.crowd, self._report
+        walk = TreeWalk(crowd, self._reachable(self._view), timeout=self._register.timeout, stop=self._over)
         self._work(self._differences(walk))
         self._leave_out({id: str(error) for id, error in walk.unreachable.items()})
         report.looked = round(walk.names * walk.share)
         self._answered = walk.asked
         if not self._over():
             asked = self._unchanged(walk.asked & self._stamps.keys())
-            complete = walk.ended and self._repair.members.view.number == report.number
+            complete = walk.ended and self._register.members.view.number == report.number
             if complete and not report.unknown:
                 self._complete(asked)
             report.asked = frozenset(asked)
@@ -233,7 +228,7 @@ class _Pass:
         (found,), _ = self._stat([name], view, found)
         if (best := _newest(found)) is None:
             return None
-        copy = self._repair.crowd.replicas[best[1]].fetch(name, view.number)
+        copy = self._register.crowd.replicas[best[1]].fetch(name, view.number)
         if copy is None:
             raise QuorumLost(f"version {best[0]} of {name!r} went away while it was accepted; try again")
         self._put(view, name, copy, found, marks)
@@ -295,7 +290,7 @@ class _Pass:
             tags = {id: one.tag for id, one in found.items() if isinstance(one, VersionInfo)}
             holders = [id for id, tag in tags.items() if tag == max(tags.values())]
             try:
-                return self._repair.register.read(name, spread=False, holders=holders), {}
+                return self._register.read(name, spread=False, holders=holders), {}
             except QuorumLost as error:
                 lost = error
         (there,), _ = self._stat([name], view, asked)
@@ -312,7 +307,7 @@ class _Pass:
         members = tuple(member for member in view if member.id in sure)
         everyone = Quorums(write=len(members), read=len(members))
         among = replace(view, members=members, next=(), quorums=everyone)
-        return self._repair.register.read(name, spread=False, among=among), doubted
+        return self._register.read(name, spread=False, among=among), doubted
 
     def _covered(self, view: Configuration, sure: Collection[str], id: str) -> bool:
         """Return whether every write that this replica acknowledged is also on one of `sure`.
@@ -401,7 +396,7 @@ class _Pass:
             if id in marks:
                 replica.clear_suspect(name, tag, marks[id])
 
-        seconds = self._repair.timeout + (0 if copy is None else copy.size) / SLOWEST
+        seconds = self._register.timeout + (0 if copy is None else copy.size) / SLOWEST
         return self._ask({*lacking, *marks}, call, seconds, "put")[1]
 
     def _ask(
@@ -416,8 +411,8 @@ class _Pass:
         Failures are counted per `kind` of call, because a full disk can still be read. An error about one name does
         not count. Raises MembershipStale when a replica does.
         """
-        seconds = seconds or self._repair.timeout
-        answers = self._repair.crowd.ask(ids, call, lambda answers: self._cancel.is_set(), seconds)
+        seconds = seconds or self._register.timeout
+        answers = self._register.crowd.ask(ids, call, lambda answers: self._cancel.is_set(), seconds)
         if answers.outdated is not None:
             raise answers.outdated
         errors = dict(answers.failed)
@@ -435,7 +430,7 @@ class _Pass:
         return answers.got, dict.fromkeys(answers.silent, _GIVEN_UP) | failed
 
     def _under_the_view(self, work: Callable[[Configuration], T]) -> T:
-        return self._repair.register.under_the_view(work, pauses=())
+        return self._register.under_the_view(work, pauses=())
 
     def _reachable(self, view: Configuration) -> list[str]:
         return [id for id in view.where if id not in self._unreachable]

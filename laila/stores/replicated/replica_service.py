@@ -80,6 +80,7 @@ class ServiceCounts:
     """Questions that ended in an error."""
 
 
+@dataclass(eq=False, repr=False)
 class ReplicaService:
     """The handler of the service `replica/NAME`. Close it before the replica, which its owner closes.
 
@@ -87,22 +88,18 @@ class ReplicaService:
     dropped early.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        trust: TrustSet,
-        *,
-        idle: float = IDLE,
-        alive: Callable[[str], bool] = lambda peer: True,
-    ) -> None:
-        self.replica = replica
+    replica: Replica
+    trust: TrustSet
+    idle: float = IDLE
+    alive: Callable[[str], bool] = lambda peer: True
+
+    def __post_init__(self) -> None:
         self.counts = ServiceCounts()
-        self._trust = trust
         self._book: tuple[list[Pair] | None, str] = (None, "")
         self._counting = threading.Lock()
         self._inside: dict[int, float] = {}
         self._looks = threading.BoundedSemaphore(LOOKS)
-        self._open = UnderWay(idle=idle, alive=alive)
+        self._open = UnderWay(self.idle, self.alive)
         self.taken: Callable[[str], None] = lambda name: None
         """Called with the name of each version that was stored."""
 
@@ -181,7 +178,7 @@ class ReplicaService:
                 allowed=CHUNK,
                 got=size,
             )
-        return self._given(VersionFile.of_bytes(name, data, self._trust), stand, number, came=size)
+        return self._given(VersionFile.of_bytes(name, data, self.trust), stand, number, came=size)
 
     def _begin(self, who: Who, name: str, number: int, stand: VersionInfo) -> dict[str, Any]:
         check_size(stand.size)
@@ -201,7 +198,7 @@ class ReplicaService:
     def _end(self, who: Who, token: str, number: int) -> VersionInfo:
         with self._open.use(who, UPLOADS, token, alone=True) as (arriving, stand):
             self._open.drop(who, token)
-            return self._given(arriving.seal(self._trust), stand, number, came=0)
+            return self._given(arriving.seal(self.trust), stand, number, came=0)
 
     def _drop(self, who: Who, token: str) -> None:
         self._open.drop(who, token)
@@ -328,19 +325,15 @@ class _Item:
     """Whether its user lets no other call use it."""
 
 
+@dataclass(eq=False, repr=False)
 class UnderWay:
     """The open transfers and scrubs of all peers. Close it."""
 
-    def __init__(
-        self,
-        *,
-        idle: float = IDLE,
-        alive: Callable[[str], bool] = lambda peer: True,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._idle = idle
-        self._alive = alive
-        self._clock = clock
+    idle: float = IDLE
+    alive: Callable[[str], bool] = lambda peer: True
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
         self._items: dict[str, _Item] = {}
         self._lock = threading.Lock()
         self._timer: threading.Timer | None = None
@@ -368,7 +361,7 @@ class UnderWay:
                 )
             if sum(item.size for item in own) + size > BYTES:
                 raise Busy(f"{kind} of more than {BYTES} bytes of this peer would be under way; try later")
-            self._items[token] = _Item(kind, thing, who, size, self._clock())
+            self._items[token] = _Item(kind, thing, who, size, self.clock())
             self._watch_locked()
         return token
 
@@ -388,7 +381,7 @@ class UnderWay:
         finally:
             with self._lock:
                 item.users -= 1
-                item.last = self._clock()
+                item.last = self.clock()
 
     def drop(self, who: Who, token: str) -> None:
         """Remove an item, if it still exists."""
@@ -400,13 +393,13 @@ class UnderWay:
     def sweep(self) -> None:
         """Drop items that were not used for too long, and those of peers that are gone."""
         peers = {item.who[0] for item in list(self._items.values())}
-        gone = {peer for peer in peers if not self._alive(peer)}
-        now = self._clock()
+        gone = {peer for peer in peers if not self.alive(peer)}
+        now = self.clock()
         with self._lock:
             self._items = {
                 token: item
                 for token, item in self._items.items()
-                if item.users or (now - item.last <= self._idle and item.who[0] not in gone)
+                if item.users or (now - item.last <= self.idle and item.who[0] not in gone)
             }
 
     def close(self) -> None:
@@ -420,7 +413,7 @@ class UnderWay:
 
     def _watch_locked(self) -> None:
         if self._timer is None and not self._closed:
-            self._timer = threading.Timer(self._idle / _LOOKS, self._turn)
+            self._timer = threading.Timer(self.idle / _LOOKS, self._turn)
             self._timer.daemon = True
             self._timer.start()
 
