@@ -238,7 +238,7 @@ class PeerReplica(Replica):
         check_size(stand.size)
         first = self._piece(answer[BUFFERS], min(stand.size, CHUNK))
         if stand.size <= CHUNK:
-            return self._believed(lambda: VersionFile.of_bytes(name, first, self.trust), stand)
+            return self._verified(lambda: VersionFile.of_bytes(name, first, self.trust), stand)
         token = self._required(answer, "loan")
         with self._dropped(token), told(f"keep a copy of {name!r}"):
             arrival = IncomingVersion(name, stand.size)
@@ -248,7 +248,7 @@ class PeerReplica(Replica):
             for (at, count), piece in zip(pieces, answers, strict=True):
                 arrival.write(at, self._piece(piece, count))
             self._ask("return", token, number)
-            return self._believed(lambda: arrival.seal(self.trust), stand)
+            return self._verified(lambda: arrival.seal(self.trust), stand)
 
     def _send(self, copy: VersionFile, number: int) -> VersionInfo:
         answer = self._ask("begin", copy.name, number, copy.stand)
@@ -263,9 +263,9 @@ class PeerReplica(Replica):
             stand = self._ask("end", token, number)
             return stand
 
-    def _believed(self, verified: Callable[[], VersionFile], stand: VersionInfo) -> VersionFile:
+    def _verified(self, verify: Callable[[], VersionFile], stand: VersionInfo) -> VersionFile:
         try:
-            copy = verified()
+            copy = verify()
         except ArtifactError as error:
             raise _Torn(error) from error
         if same_file(copy.stand, stand):

@@ -94,12 +94,14 @@ class ReplicaAddresses:
         if isinstance(place, Replica):
             return place
         where = where_of(place)
-        if isinstance(place, Pool):
-            return self._pool(where, place)
         if where.startswith(SCHEME):
             return self._peer(where)
         if where.startswith(POOL):
-            return self._pool(where, self._policy_of(where).memory.pool(where.removeprefix(POOL)))
+            from .pool_replica import PoolReplica
+
+            if not isinstance(place, Pool):
+                place = self._policy_of(where).memory.pool(where.removeprefix(POOL))
+            return PoolReplica(place, self._trust, where=where, store=STORE)
         from .directory_replica import DirectoryReplica
 
         return DirectoryReplica(where, self._trust, where=where, create=False)
@@ -117,11 +119,6 @@ class ReplicaAddresses:
                 self._policy.communication.forget_dialer(dialer)
         if lanes is not None:
             lanes.close()
-
-    def _pool(self, where: str, pool: Pool) -> Replica:
-        from .pool_replica import PoolReplica
-
-        return PoolReplica(pool, self._trust, where=where, store=STORE)
 
     def _peer(self, where: str) -> Replica:
         from .peer_replica import PeerReplica

@@ -36,7 +36,8 @@ class VersionFile:
         self, name: str, stand: VersionInfo, data: Buffer | None = None, descriptor: int = -1
     ) -> None:
         self._mutex = threading.Lock()
-        self._descriptor = descriptor
+        self.descriptor = descriptor
+        """The descriptor of its file; -1 when it is in memory."""
         self.name = name
         self.stand = stand
         self._data = None if data is None else memoryview(data).cast("B").toreadonly()
@@ -55,18 +56,15 @@ class VersionFile:
         return copy
 
     @classmethod
-    def of_descriptor(cls, name: str, descriptor: int, trust: TrustSet | None) -> Self:
-        """Make a copy from an open file. The copy owns the descriptor, and closes it also when this raises.
-
-        Without `trust` only its head is read, and it is not verified yet.
-        """
+    def of_descriptor(cls, name: str, descriptor: int, trust: TrustSet) -> Self:
+        """As `of_bytes`, from an open file. The copy owns the descriptor, and closes it also when this raises."""
         try:
             artifact = _load(descriptor, trust)
             copy = cls(name, stand_of(artifact, os.fstat(descriptor).st_size, name), descriptor=descriptor)
         except BaseException:
             os.close(descriptor)
             raise
-        copy._verified_by, copy._verified = trust, artifact if trust is not None else None
+        copy._verified_by, copy._verified = trust, artifact
         return copy
 
     @classmethod
@@ -95,20 +93,15 @@ class VersionFile:
         return self.stand.size
 
     @property
-    def descriptor(self) -> int:
-        """The descriptor of its file; -1 when it is in memory."""
-        return self._descriptor
-
-    @property
     def private(self) -> bool:
         """Whether no other process can change its bytes: they are in memory, or in a file without a name."""
-        return self._data is not None or os.fstat(self._descriptor).st_nlink == 0
+        return self._data is not None or os.fstat(self.descriptor).st_nlink == 0
 
     def read(self, at: int, count: int) -> Buffer:
         """Return up to `count` bytes from offset `at`."""
         if self._data is not None:
             return self._data[at : at + count]
-        return os.pread(self._descriptor, count, at)
+        return os.pread(self.descriptor, count, at)
 
     def chunks(self, size: int = CHUNK) -> Iterator[tuple[int, Buffer]]:
         """Yield offset and bytes, in order."""
@@ -137,7 +130,7 @@ class VersionFile:
         if self._data is not None:
             artifact = Artifact.from_bytes(self._data, path=self.name)
         else:
-            artifact = _load(self._descriptor)
+            artifact = _load(self.descriptor)
         if trust is not None and trust is not self._verified_by:
             artifact.require(trust)
         if stand_of(artifact, self.size, self.name) != self.stand:
@@ -149,7 +142,7 @@ class VersionFile:
     def close(self) -> None:
         """Close the file. Idempotent."""
         with self._mutex:
-            descriptor, self._descriptor = self._descriptor, -1
+            descriptor, self.descriptor = self.descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
 
