@@ -23,13 +23,13 @@ import contextlib
 import threading
 import time
 import uuid
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
 from ...artifacts import Artifact, TrustSet
 from ...artifacts.signing import certify
-from ...artifacts.trust import Pair
 from ...errors import ArtifactError, LailaError, MembershipStale, MixedReplicas, StorageError
 from .configuration import Configuration, SignedMembership, verify_identity
 from .merkle_tree import every_name
@@ -291,57 +291,38 @@ def renew(replica: Replica, trust: TrustSet, secrets: Sequence[str], number: int
     """Certify, under each of the secrets, the trusted keys that signed something here and lack a certificate.
     Return how many keys. `number`: of the membership. Raises what the replica raises.
     """
-    known: dict[bytes, int] = {}
-    for key, _ in replica.vouchers():
-        known[key] = known.get(key, 0) + 1
-    made: list[Pair] = []
-    keys = 0
-    for key in _believed(
-        replica, trust, {key for key, count in known.items() if count >= len(secrets)}, number
-    ):
-        made += [(key, certify(secret, key)) for secret in secrets]
-        keys += 1
-    replica.vouch(made)
-    return keys
+    certificates = Counter(key for key, _ in replica.vouchers())
+    certified = {key.hex() for key, count in certificates.items() if count >= len(secrets)}
+    signers = _document_signers(replica, trust)
+    signers |= _version_signers(replica, trust, certified | signers, number)
+    keys = [bytes.fromhex(key) for key in signers - certified]
+    replica.vouch([(key, certify(secret, key)) for key in keys for secret in secrets])
+    return len(keys)
 
 
-def _believed(replica: Replica, trust: TrustSet, known: Collection[bytes], number: int) -> Iterator[bytes]:
-    """Yield each trusted key that signed something here, except the known ones."""
-    told = {key.hex() for key in known}
-    for document in _documents(replica):
-        signer = _signer(document, trust)
-        if signer and signer not in told:
-            told.add(signer)
-            yield bytes.fromhex(signer)
-    tried: dict[str, int] = {}
+def _document_signers(replica: Replica, trust: TrustSet) -> set[str]:
+    """Return the trusted keys that signed the membership, or the one that is being voted on."""
+    membership, (_, vote) = replica.membership(), read_vote(replica)
+    signers = set()
+    for document in filter(None, (membership, None if vote is None else vote.document)):
+        with contextlib.suppress(ArtifactError):
+            signers.add(Artifact.from_bytes(document, trust=trust).signer)
+    return set(filter(None, signers))
+
+
+def _version_signers(replica: Replica, trust: TrustSet, known: set[str], number: int) -> set[str]:
+    """Return the known keys, and the trusted ones that signed a version here."""
+    signers, tried = set(known), Counter[str]()
     for name, stand in every_name(replica):
         writer = stand.tag.writer if isinstance(stand, VersionInfo) else ""
-        if not writer or writer in told or tried.get(writer, 0) >= TRIED:
+        if not writer or writer in signers or tried[writer] >= TRIED:
             continue
-        tried[writer] = tried.get(writer, 0) + 1
+        tried[writer] += 1
         try:
             copy = replica.fetch(name, number)
         except ArtifactError:
             continue
-        if copy is None:
-            continue
-        copy.require(trust)
-        if copy.stand.tag.writer not in told:
-            told.add(copy.stand.tag.writer)
-            yield bytes.fromhex(copy.stand.tag.writer)
-
-
-def _documents(replica: Replica) -> Iterator[bytes]:
-    """Yield the membership, and the one that is being voted on."""
-    if document := replica.membership():
-        yield document
-    _, vote = read_vote(replica)
-    if vote is not None and vote.document:
-        yield vote.document
-
-
-def _signer(document: bytes, trust: TrustSet) -> str | None:
-    try:
-        return Artifact.from_bytes(document, trust=trust).signer
-    except ArtifactError:
-        return None
+        if copy is not None:
+            copy.require(trust)
+            signers.add(copy.stand.tag.writer)
+    return signers
