@@ -645,8 +645,8 @@ def test_a_replica_that_hangs_holds_few_bytes(three: Cluster) -> None:
     text = "x" * (3 << 20)
     for number in range(40):
         client.save(f"plan-{number % 4}", text + str(number))
-    desk = client.register.crowd._desks[C]
-    assert sum(weight for _, weight, _ in list(desk._work)) <= HEAVIEST
+    queue = client.register.crowd._queues[C]
+    assert sum(weight for _, weight, _ in list(queue._work)) <= HEAVIEST
     assert any(id == C for id, _ in client.owed)
     three.replicas[C].release()
 

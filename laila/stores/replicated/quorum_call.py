@@ -77,30 +77,30 @@ class ReplicaGroup:
 
     def __init__(self, replicas: Mapping[str, Replica]) -> None:
         self._lock = threading.Lock()
-        self._desks = {id: _ReplicaQueue(id, replica) for id, replica in replicas.items()}
+        self._queues = {id: _ReplicaQueue(id, replica) for id, replica in replicas.items()}
         self._closed = False
 
     @property
     def replicas(self) -> dict[str, Replica]:
         """The replicas that can be called, by member id."""
         with self._lock:
-            return {id: desk.replica for id, desk in self._desks.items()}
+            return {id: queue.replica for id, queue in self._queues.items()}
 
     def admit(self, id: str, replica: Replica) -> None:
         """Add a replica."""
         with self._lock:
             if self._closed:
                 raise Closed("this store was closed; open it again")
-            self._desks[id] = _ReplicaQueue(id, replica)
+            self._queues[id] = _ReplicaQueue(id, replica)
 
     def dismiss(self, id: str) -> Replica | None:
         """Remove a replica and return it. Running calls continue. The caller closes it."""
         with self._lock:
-            desk = self._desks.pop(id, None)
-        if desk is None:
+            queue = self._queues.pop(id, None)
+        if queue is None:
             return None
-        desk.close()
-        return desk.replica
+        queue.close()
+        return queue.replica
 
     def ask(
         self,
@@ -117,16 +117,16 @@ class ReplicaGroup:
         round = _Round[T](ids)
         for id in list(round.answers.silent):
             with self._lock:
-                desk = None if self._closed else self._desks.get(id)
-            if desk is None:
+                queue = None if self._closed else self._queues.get(id)
+            if queue is None:
                 round.end(id, None, Closed("it is not open here"))
             else:
-                desk.take(partial(round.run, id, desk.replica, call), round, weight)
+                queue.take(partial(round.run, id, queue.replica, call), round, weight)
         found = round.wait(enough, timeout)
         for id in list(found.silent):
             with self._lock:
-                desk = self._desks.get(id)
-            if desk is not None and (refusal := desk.relieve(round)) is not None:
+                queue = self._queues.get(id)
+            if queue is not None and (refusal := queue.relieve(round)) is not None:
                 found.silent.discard(id)
                 found.failed[id] = refusal
         return found
@@ -135,12 +135,12 @@ class ReplicaGroup:
         """Refuse new calls and wait up to GRACE seconds for running ones. Idempotent. Does not close the replicas."""
         with self._lock:
             self._closed = True
-            desks = list(self._desks.values())
-        for desk in desks:
-            desk.close()
+            queues = list(self._queues.values())
+        for queue in queues:
+            queue.close()
         deadline = time.monotonic() + GRACE
-        for desk in desks:
-            desk.join(deadline)
+        for queue in queues:
+            queue.join(deadline)
 
 
 class _Round(Generic[T]):

@@ -125,7 +125,7 @@ class QuorumRegister:
         """
         until = self._until(deadline)
         self.under_the_view(lambda view: self._write(view, copy, set(), until), until)
-        self._note(copy.name, copy.stand.tag)
+        self._remember(self._seen, copy.name, copy.stand.tag)
 
     def names(self, *, settled: bool = True) -> list[str]:
         """Return live names, sorted; with `settled` false, all that any replica lists. Raises QuorumLost."""
@@ -185,11 +185,11 @@ class QuorumRegister:
         newest = max(stands.values(), key=lambda stand: stand.tag, default=None)
         if agreed:
             same = len(stands) == len(counting) and len({one.tag for one in stands.values()}) == 1
-            believed = newest is None or (same and view.enough(WRITE, stands))
+            confirmed = newest is None or (same and view.enough(WRITE, stands))
         else:
             highest, second = [*sorted((one.sequence for one in stands.values()), reverse=True), 0, 0][:2]
-            believed = highest <= second + FAR
-        if not believed:
+            confirmed = highest <= second + FAR
+        if not confirmed:
             copy = self._read(view, name, deadline)
             newest = None if copy is None else copy.stand
         self._refuse_older(name, floor, newest)
@@ -324,7 +324,7 @@ class QuorumRegister:
                     self._write(view, copy, have, deadline)
                 except QuorumLost as error:
                     raise _not_shown(name, copy, error) from error
-            self._note(name, tag)
+            self._remember(self._seen, name, tag)
             lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
         # Only these marks may be cleared: a later loss has its own.
         marks = {id: one.mark for id, one in found.items() if isinstance(one, Suspect) and one.mark}
@@ -377,10 +377,7 @@ class QuorumRegister:
         except Exception:
             self._record_hint(id, name)
             raise
-        with self._mutex:
-            self._acknowledged[id, name] = max(there, self._acknowledged.pop((id, name), there))
-            if len(self._acknowledged) > _REMEMBERED:
-                self._acknowledged.popitem(last=False)
+        self._remember(self._acknowledged, (id, name), there)
         return there
 
     def _heal(
@@ -395,18 +392,13 @@ class QuorumRegister:
         need the result of a quorum read that begins after that.
         """
 
-        def heal(id: str, replica: Replica) -> None:
-            if copy is not None and id in lacking:
-                self._put(view, id, replica, copy)
-                return
-            fresh = self._read(view, name, self._until(None), spread=False)
-            if fresh is not None:
-                self._put(view, id, replica, fresh)
-            replica.clear_suspect(name, None if fresh is None else fresh.stand.tag, marks[id])
-
         def call(id: str, replica: Replica) -> None:
             try:
-                heal(id, replica)
+                newest = copy if id in lacking else self._read(view, name, self._until(None), spread=False)
+                if newest is not None:
+                    self._put(view, id, replica, newest)
+                if id in marks:
+                    replica.clear_suspect(name, None if newest is None else newest.stand.tag, marks[id])
             except LailaError as error:  # a later read or repair does it
                 log.info("a replica could not be healed", extra={"replica": id, "reason": str(error)})
 
@@ -518,11 +510,12 @@ class QuorumRegister:
             path=name,
         )
 
-    def _note(self, name: str, tag: Tag) -> None:
+    def _remember(self, newest: OrderedDict[T, Tag], key: T, tag: Tag) -> None:
+        """Keep the greater tag of a key, and bound the table: the oldest key is dropped."""
         with self._mutex:
-            self._seen[name] = max(tag, self._seen.pop(name, tag))
-            if len(self._seen) > _REMEMBERED:
-                self._seen.popitem(last=False)
+            newest[key] = max(tag, newest.pop(key, tag))
+            if len(newest) > _REMEMBERED:
+                newest.popitem(last=False)
 
     def _quickest(self, ids: Iterable[str], received: Collection[str] = ()) -> str:
         """Choose a replica for the bytes: one that sent them, then one on this machine, then the fastest."""

@@ -329,7 +329,6 @@ class ReplicatedStore:
         names are first read byte by byte on each replica. Damaged files are kept in quarantine. The report lists the
         failures.
         """
-        self._require_open()
         self._verify_identity()
         if names:
             self._distrust_damaged([self._name(name) for name in names])
@@ -337,7 +336,6 @@ class ReplicatedStore:
 
     def compare(self) -> Comparison:
         """Compare all names on all replicas, by digests: no content is read."""
-        self._require_open()
         self._verify_identity()
         return compare_all(self._members, self._label)
 
@@ -358,7 +356,6 @@ class ReplicatedStore:
         Every running program and node follows within seconds. Return the names. All members must answer: one that
         still has newer versions would bring them back. Raises QuorumLost, StorageError.
         """
-        self._require_open()
         self._verify_identity()
         life = f"{RESTORED}{uuid.uuid4().hex[:16]}"
 
@@ -387,7 +384,6 @@ class ReplicatedStore:
         cancel: threading.Event | None = None,
     ) -> ScrubReport:
         """Let every replica read and verify all its bytes at rest, and repair damaged versions."""
-        self._require_open()
         self._verify_identity()
         return scrub(self._repair, rate=RateLimit(rate), progress=progress, cancel=cancel)
 
@@ -408,10 +404,7 @@ class ReplicatedStore:
                 raise Closed("this store was closed; open it again")
             if self._anti_entropy is None:
                 self._anti_entropy = AntiEntropyWorker(
-                    self._repair,
-                    self._hints(),
-                    mine=self._maintain,
-                    state=self._private(),
+                    self._repair, self._hints(), mine=self._maintain, state=self._private()
                 )
             return self._anti_entropy
 
@@ -507,7 +500,8 @@ class ReplicatedStore:
         self._members.ask(call)
 
     def _verify_identity(self) -> None:
-        """Check the identity of all members, which enrols blank ones, before a repair."""
+        """Check the identity of all members, which enrols blank ones, before a repair. Raises Closed."""
+        self._require_open()
         self._members.ask(lambda id, replica: None)
 
     def _label(self, member: Member) -> str:
@@ -519,9 +513,8 @@ class ReplicatedStore:
         try:
             yield
         except QuorumLost:
-            worker = self._anti_entropy
-            if worker is not None:
-                worker.note_quorum_lost()
+            if self._anti_entropy is not None:
+                self._anti_entropy.note_quorum_lost()
             raise
 
     def _record_hint(self, id: str, name: str) -> None:
