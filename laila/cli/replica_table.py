@@ -10,15 +10,8 @@ from laila.cli.output import plain, size, span, table, when
 if TYPE_CHECKING:
     from laila.stores.replicated.configuration import Configuration
 
-WORDS = {
-    "ok": "ok",
-    "behind": "behind",
-    "rebuilding": "being rebuilt",
-    "blank": "blank",
-    "unreachable": "unreachable",
-    "foreign": "another store's",
-}
-"""The texts for the states of a replica."""
+WORDS = {"rebuilding": "being rebuilt", "foreign": "another store's"}
+"""The texts for the states of a replica that are not shown by their names."""
 _MOST = 50
 
 

@@ -27,7 +27,6 @@ from laila.cli.replica_table import (
 from laila.errors import BadConfig, MembershipBusy, NotFound
 
 if TYPE_CHECKING:
-    from laila.artifacts import TrustSet
     from laila.stores.replicated.reports import Progress
     from laila.stores.replicated.store import ReplicatedStore
 
@@ -139,10 +138,7 @@ def _scrub(arguments: argparse.Namespace) -> int:
 
 
 def _shown(bar: ProgressBar) -> Callable[[Progress], None]:
-    def progress(now: Progress) -> None:
-        bar.turn(now.done, now.total or None, now.bytes)
-
-    return progress
+    return lambda now: bar.turn(now.done, now.total or None, now.bytes)
 
 
 def _history(arguments: argparse.Namespace) -> int:
@@ -202,11 +198,12 @@ def _change(words: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | 
 def _opened(arguments: argparse.Namespace) -> Iterator[ReplicatedStore]:
     """Open the store of the given replicas for the block. It creates no store and no directory."""
     wheres = _wheres(arguments)
+    from laila.artifacts import TrustSet
     from laila.common.secret import command_secret, is_known
 
     named = arguments.secret_file
     secret = command_secret(named) if any(map(_remote, wheres)) or is_known(named) else None
-    trust = _trust(arguments, secret)
+    trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
     from laila.stores.replicated.bootstrap import MembershipDiffers, NoStore
     from laila.stores.replicated.store import ReplicatedStore
 
@@ -252,12 +249,6 @@ def _where(text: str, source: str) -> str:
 
 def _remote(where: str) -> bool:
     return where.startswith("laila://")
-
-
-def _trust(arguments: argparse.Namespace, secret: str | None) -> TrustSet:
-    from laila.artifacts import TrustSet
-
-    return (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
 
 
 def _rate(text: str | None) -> float | None:

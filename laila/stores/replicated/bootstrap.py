@@ -22,6 +22,7 @@ from dataclasses import InitVar, dataclass
 from pathlib import Path
 
 from ...artifacts import Signer, TrustSet
+from ...common.durable_files import identity
 from ...errors import (
     ArtifactError,
     BadConfig,
@@ -214,11 +215,7 @@ class _Opening:
     def _prepare(self, answers: Responses[Said]) -> bool:
         """Create missing directories, because no replica knows a store. Return whether any replica was prepared."""
         missing = [key for key in self.listed if key not in answers.got]
-
-        def call(key: str, replica: Replica) -> None:
-            replica.prepare()
-
-        return bool(ask_all(self.crowd, missing, call, self._left()).got)
+        return bool(ask_all(self.crowd, missing, lambda key, replica: replica.prepare(), self._left()).got)
 
     def _create(self, answers: Responses[Said]) -> SignedMembership | None:
         """Decide on membership number 1; None when others changed the store since. Raises QuorumLost."""
@@ -262,8 +259,7 @@ class _Opening:
             if not where.is_absolute():
                 continue
             with contextlib.suppress(OSError):  # the path exists only on a peer
-                status = where.stat()
-                other = seen.setdefault((status.st_dev, status.st_ino), key)
+                other = seen.setdefault(identity(where), key)
                 if other != key:
                     raise MixedReplicas(
                         f"{self._where[other]} and {where} are two names of one place; each replica has to be a place "

@@ -145,7 +145,7 @@ class Reconfiguration:
         if not silent:
             return view
         if lost:
-            self._believe(view, answers, silent, tell)
+            self._restore_votes(view, answers, silent, tell)
         again = replace(view, number=view.number + 1)
         where = ", ".join(member.where for member in view if member.id in silent)
         document, _ = self._decide(again, f"give {where} a vote again", tell)
@@ -162,7 +162,7 @@ class Reconfiguration:
             self.members.crowd, view.where, lambda id, replica: read_vote(replica)[1], self.members.timeout
         )
 
-    def _believe(
+    def _restore_votes(
         self, view: Configuration, answers: Responses[Acceptor | None], silent: Ids, tell: Progress
     ) -> None:
         """On the caller's word, give lost votes back, with the content of the other votes for that number."""
@@ -249,12 +249,12 @@ class Reconfiguration:
     def _admitted(self, view: Configuration, new: Replica) -> str:
         crowd = ReplicaGroup({"new": new})
         try:
-
-            def call(id: str, replica: Replica) -> str:
-                replica.prepare()
-                return _admit(view, replica)
-
-            answers = crowd.ask(["new"], call, lambda answers: False, self.members.timeout)
+            answers = crowd.ask(
+                ["new"],
+                lambda id, replica: _admit(view, replica),
+                lambda answers: False,
+                self.members.timeout,
+            )
         finally:
             let_go(crowd)
         for error in answers.failed.values():
@@ -388,6 +388,7 @@ def _admit(view: Configuration, replica: Replica) -> str:
     It is marked before it becomes a member. It has lost nothing, because it was never used under this id. So it does
     not look later like a member that lost its data. Raises MixedReplicas, BadConfig.
     """
+    replica.prepare()
     stamp = replica.stamp()
     if stamp.store and stamp.store != view.store:
         raise MixedReplicas(

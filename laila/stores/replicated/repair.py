@@ -389,9 +389,9 @@ class _Pass:
         tag = None if copy is None else copy.stand.tag
 
         def call(id: str, replica: Replica) -> None:
-            if copy is not None and tag is not None and id in lacking:
+            if copy is not None and id in lacking:
                 there = replica.put(copy, view.number).tag
-                if there < tag:
+                if there < copy.stand.tag:
                     raise ArtifactError(f"it acknowledged version {tag} and says that it has {there}")
             if id in marks:
                 replica.clear_suspect(name, tag, marks[id])
