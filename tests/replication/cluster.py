@@ -105,7 +105,7 @@ class Cluster:
     def settle_down(self) -> None:
         """Wait for what goes on in the background."""
         for crowd in self._crowds:
-            crowd.ask([], lambda id, replica: None, lambda answers: True, 0)
+            crowd.ask([], lambda id, replica: None, 0)
             crowd.close()
         self._crowds.clear()
 

@@ -19,9 +19,9 @@ def test_a_replica_answers_again_when_threads_can_be_started_again(monkeypatch: 
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", refuse)
         for _ in range(THREADS):
-            answers = crowd.ask("a", lambda id, _: id, lambda _: False, 60)
+            answers = crowd.ask("a", lambda id, _: id, 60)
             assert isinstance(answers.failed["a"], Busy)
-    assert crowd.ask("a", lambda id, _: id, lambda _: False, 60).got == {"a": "a"}
+    assert crowd.ask("a", lambda id, _: id, 60).got == {"a": "a"}
     crowd.close()
 
 
@@ -39,7 +39,7 @@ def test_an_error_that_is_the_cause_of_its_context_ends_the_call() -> None:
     ended = threading.Event()
 
     def ask() -> None:
-        assert isinstance(crowd.ask("a", fail, lambda _: False, 60).failed["a"], ValueError)
+        assert isinstance(crowd.ask("a", fail, 60).failed["a"], ValueError)
         ended.set()
 
     threading.Thread(target=ask, daemon=True).start()

@@ -191,11 +191,9 @@ class AntiEntropyWorker:
         return ""
 
     def _try(self, id: str, where: str) -> None:
+        seconds = min(PING, self.repair.timeout)
         answers = self.repair.crowd.ask(
-            [id],
-            lambda id, replica: replica.stamp(),
-            lambda answers: self._over.is_set(),
-            min(PING, self.repair.timeout),
+            [id], lambda id, replica: replica.stamp(), seconds, lambda _: self._over.is_set()
         )
         delivered = bool(answers.got) and self._deliver_all(id, where)
         with self._mutex:
@@ -348,7 +346,7 @@ def scrubbing(
         return healths, None if ended else names
 
     while going and not cancel.is_set():
-        answers = crowd.ask(going, some, lambda answers: cancel.is_set(), PATIENCE)
+        answers = crowd.ask(going, some, PATIENCE, lambda answers: cancel.is_set())
         damaged, last, size = dict[str, None](), "", 0
         for id, (healths, names) in answers.got.items():
             going[id] = names
@@ -381,9 +379,7 @@ def scrub(
     started = time.monotonic()
     where = repair.members.view.where
     report, damaged = ScrubReport(), dict[str, None]()
-    counts = repair.crowd.ask(
-        where, lambda id, replica: replica.branches([""])[0].count, lambda answers: False, repair.timeout
-    )
+    counts = repair.crowd.ask(where, lambda id, replica: replica.branches([""])[0].count, repair.timeout)
     total = sum(counts.got.values())  # approximate, for the progress
     for found, last, pause in scrubbing(repair.crowd, where, rate or RateLimit(), report, cancel):
         damaged |= dict.fromkeys(found)

@@ -399,7 +399,7 @@ class _Opening:
             replica.learn(members.document.data)
 
         ask_all(members.crowd, there, learn, self._left())
-        answers = members.crowd.ask(there, members.enrol, lambda answers: False, min(2 * GRACE, self._left()))
+        answers = members.crowd.ask(there, members.enrol, min(2 * GRACE, self._left()))
         for key, error in answers.failed.items():
             if isinstance(error, MixedReplicas) and replicas[key] in self.listed.values():
                 raise MixedReplicas(

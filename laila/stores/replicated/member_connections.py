@@ -122,7 +122,7 @@ class MemberConnections:
             self.verify_identity(view, id, replica)
             return call(id, replica)
 
-        return self.crowd.ask(view.where, checked, lambda answers: False, timeout or self.timeout)
+        return self.crowd.ask(view.where, checked, timeout or self.timeout)
 
     def refresh(self) -> SignedMembership:
         """Find and adopt the newest membership, confirmed by a majority of its own members. Raises QuorumLost."""
@@ -155,7 +155,7 @@ class MemberConnections:
         def enough(answers: Responses[SignedMembership | None]) -> bool:
             return majority(groups, answers.got) or not majority(groups, set(answers.got) | answers.silent)
 
-        answers = crowd.ask(view.where, call, enough, timeout)
+        answers = crowd.ask(view.where, call, timeout, enough)
         if not majority(groups, answers.got):
             reasons = because(answers, groups, view.where)
             needed = max(len(group) // 2 + 1 for group in groups)
@@ -269,7 +269,7 @@ def ask_all(
 ) -> Responses[T]:
     """Call all these replicas. Do not wait longer than GRACE seconds once `need` is true of the ids that answered."""
     soon = time.monotonic() + GRACE
-    return crowd.ask(ids, call, lambda answers: time.monotonic() >= soon and need(answers.got), timeout)
+    return crowd.ask(ids, call, timeout, lambda answers: time.monotonic() >= soon and need(answers.got))
 
 
 def let_go(crowd: ReplicaGroup) -> None:

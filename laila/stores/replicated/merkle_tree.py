@@ -262,10 +262,7 @@ class TreeWalk:
         wanted = {id: [part.prefix for part in parts if id not in part.known] for id in ids}
         asked = [id for id in ids if wanted[id]]
         answers = self.crowd.ask(
-            asked,
-            lambda id, replica: replica.branches(wanted[id]),
-            lambda answers: self.stop(),
-            self.timeout,
+            asked, lambda id, replica: replica.branches(wanted[id]), self.timeout, lambda answers: self.stop()
         )
         for id in asked:
             self.exchanges[id] += 1

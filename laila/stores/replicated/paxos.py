@@ -336,7 +336,7 @@ def _phase(
         return majority(proposer.groups, useful) or not majority(proposer.groups, useful | answers.silent)
 
     left = max(0.0, deadline - time.monotonic())
-    answers = crowd.ask(ids, lambda id, replica: vote(replica, id, request), enough, left)
+    answers = crowd.ask(ids, lambda id, replica: vote(replica, id, request), left, enough)
     event: Accept | Chosen | None = None
     for id, answer in answers.got.items():
         proposer, follows = proposer.hear(id, answer)

@@ -106,8 +106,8 @@ class ReplicaGroup:
         self,
         ids: Iterable[str],
         call: Callable[[str, Replica], T],
-        enough: Callable[[Responses[T]], bool],
         timeout: float,
+        enough: Callable[[Responses[T]], bool] = lambda answers: False,
         weight: int = 0,
     ) -> Responses[T]:
         """Run `call(id, replica)` for each id, until `enough` is true, all have ended, or `timeout` seconds.

@@ -297,9 +297,7 @@ class QuorumRegister:
 
     def _fetch(self, view: Configuration, id: str, name: str, deadline: float) -> VersionFile | None:
         left = max(0.0, deadline - time.monotonic())
-        answers = self.crowd.ask(
-            [id], lambda id, replica: replica.fetch(name, view.number), lambda answers: False, left
-        )
+        answers = self.crowd.ask([id], lambda id, replica: replica.fetch(name, view.number), left)
         if id in answers.silent:
             raise DeadlineExceeded(f"its bytes did not come within {left:.1f} s")
         if id in answers.failed:
@@ -402,7 +400,7 @@ class QuorumRegister:
             except LailaError as error:  # a later read or repair does it
                 log.info("a replica could not be healed", extra={"replica": id, "reason": str(error)})
 
-        self.crowd.ask([*lacking, *marks], call, lambda answers: True, 0.0, 0 if copy is None else copy.size)
+        self.crowd.ask([*lacking, *marks], call, 0.0, weight=0 if copy is None else copy.size)
 
     # -- parts -------------------------------------------------------------------------------------------
 
@@ -442,8 +440,8 @@ class QuorumRegister:
         answers = self.crowd.ask(
             view.where if ids is None else ids,
             call,
-            lambda answers: answers.outdated is not None or enough(answers),
             max(0.0, deadline - time.monotonic()),
+            lambda answers: answers.outdated is not None or enough(answers),
             weight,
         )
         if answers.outdated is not None:

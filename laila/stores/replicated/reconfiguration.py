@@ -249,12 +249,7 @@ class Reconfiguration:
     def _admitted(self, view: Configuration, new: Replica) -> str:
         crowd = ReplicaGroup({"new": new})
         try:
-            answers = crowd.ask(
-                ["new"],
-                lambda id, replica: _admit(view, replica),
-                lambda answers: False,
-                self.members.timeout,
-            )
+            answers = crowd.ask(["new"], lambda id, replica: _admit(view, replica), self.members.timeout)
         finally:
             let_go(crowd)
         for error in answers.failed.values():

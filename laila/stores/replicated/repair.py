@@ -412,7 +412,7 @@ class _Pass:
         not count. Raises MembershipStale when a replica does.
         """
         seconds = seconds or self._register.timeout
-        answers = self._register.crowd.ask(ids, call, lambda answers: self._cancel.is_set(), seconds)
+        answers = self._register.crowd.ask(ids, call, seconds, lambda answers: self._cancel.is_set())
         if answers.outdated is not None:
             raise answers.outdated
         errors = dict(answers.failed)
