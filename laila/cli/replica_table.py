@@ -195,6 +195,10 @@ def _number(value: int | None) -> str:
     return "-" if value is None else f"{value:,}"
 
 
+def _problem(one: Mapping[str, Any]) -> str:
+    return f"{plain(one['name'])}: {plain(one['replica'] or 'no replica')}: {plain(one['reason'])}"
+
+
 def repair_lines(found: Mapping[str, Any]) -> list[str]:
     """The results of a repair, and its failures."""
     lines = [
@@ -204,10 +208,7 @@ def repair_lines(found: Mapping[str, Any]) -> list[str]:
     lines += [f"{plain(where)}: was rebuilt, and counts again" for where in found["rebuilt"]]
     lines += [_said_of(where, reason) for where, reason in found["unreachable"].items()]
     failed = found["failed"]
-    lines += [
-        f"{plain(one['name'])}: {plain(one['replica'] or 'no replica')}: {plain(one['reason'])}"
-        for one in failed[:_MOST]
-    ]
+    lines += map(_problem, failed[:_MOST])
     if (more := found["failures"] - min(len(failed), _MOST)) > 0:
         lines.append(f"and {more:,} more that failed")
     lines += [
@@ -225,8 +226,6 @@ def scrub_lines(found: Mapping[str, Any]) -> list[str]:
         f"{found['looked']:,} files read ({size(found['bytes'])}) in {span(found['seconds'])}, "
         f"{f'{len(damaged):,} damaged' if damaged else 'none damaged'}"
     ]
-    lines += [
-        f"{plain(one['name'])}: {plain(one['replica'])}: {plain(one['reason'])}" for one in damaged[:_MOST]
-    ]
+    lines += map(_problem, damaged[:_MOST])
     lines += [_said_of(where, reason) for where, reason in found["unreachable"].items()]
     return [*lines, *(repair_lines(found["repair"]) if found["repair"] else [])]

@@ -167,7 +167,7 @@ class Daemon:
             with _blamed(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
                 opened = open_replica(replica, trust, policy)
                 service = ReplicaService(opened, trust, alive=policy.communication.is_connected)
-                self._replicas.append(ServedReplica(replica.name, replica.where, opened, service))
+                self._replicas.append(ServedReplica(replica.name, service))
                 undo.callback(self._replicas[-1].close)
                 opened.stamp()  # an unusable replica must fail here, not at the first request of a peer
                 policy.services.offer(f"{SERVICE}{replica.name}", service)

@@ -171,10 +171,9 @@ def trust_of(identity: Identity, secrets: Sequence[str]) -> TrustSet:
 class ServedReplica:
     """One served replica: its state, and from `maintain` on its maintenance."""
 
-    def __init__(self, name: str, where: str, replica: Replica, service: ReplicaService) -> None:
+    def __init__(self, name: str, service: ReplicaService) -> None:
         self.name = name
-        self.where = where
-        self.replica = replica
+        self.replica = service.replica
         self.service = service
         self._gauge = CachedGauge()
         self._renew: Callable[[Replica, int], int] | None = None
@@ -215,7 +214,7 @@ class ServedReplica:
         counts = self.service.counts
         view: dict[str, Any] = {
             "store": self.name,
-            "where": self.where,
+            "where": self.replica.where,
             "state": UNREACHABLE,
             **dict.fromkeys(
                 ("error", "number", "quorum", "names", "suspect", "quarantined", "lag", "compared")
@@ -241,7 +240,9 @@ class ServedReplica:
         if store is None or found is None:
             return view | {"error": view["error"] or self._trouble}
         here = {
-            one["id"] for one in found["replicas"] if one["id"] == self._own or one["where"] == self.where
+            one["id"]
+            for one in found["replicas"]
+            if one["id"] == self._own or one["where"] == self.replica.where
         }
         return completed(view, found, store.anti_entropy.status(), here, dict(self._reached))
 

@@ -10,21 +10,20 @@ from __future__ import annotations
 
 import os
 import stat
-import sys
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from typing import Self
 
-from ...artifacts import Head, TrustSet, read_head
+from ...artifacts import TrustSet, read_head
 from ...artifacts.layout import unpack_file_header
 from ...common.durable_files import sync_directory, sync_file
 from ...errors import ArtifactError, LailaError, StorageError, UntrustedSigner
 from ..shared.store_directory import Fingerprint
 from .directory_layout import SUFFIX, DirectoryLayout, Suspects, name_in
 from .known_names import KnownNames, Slot
-from .versions import Suspect, Tag, VersionInfo
+from .versions import Suspect, VersionInfo
 
 _ATTEMPTS = 20
 _BATCH = 1000
@@ -154,7 +153,7 @@ class Index:
             return Suspect(f"{path} is no regular file"), None
         try:
             head = read_head(path)
-            stand = _stand(head)
+            stand = VersionInfo.of(head, head.size, unpack_file_header(head.header)[3].modified / 1e6)
             if known is not None and known.found == stand:
                 return known.found, None  # read again only because the file is so new
             head.require(self._trust)
@@ -169,14 +168,6 @@ class Index:
         if head.version is None:  # written in place by a program that does not sync
             sync_file(path)
         return stand, None
-
-
-def _stand(head: Head) -> VersionInfo:
-    stand = VersionInfo.of(head, head.size, unpack_file_header(head.header)[3].modified / 1e6)
-    tag = stand.tag  # one string per writer, not one per file
-    return VersionInfo(
-        Tag(tag.sequence, sys.intern(tag.writer), tag.digest), stand.root, stand.gone, stand.size, stand.at
-    )
 
 
 def _listed(directory: Path, known: Container[str]) -> dict[str, os.stat_result]:

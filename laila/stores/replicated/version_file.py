@@ -127,10 +127,8 @@ class VersionFile:
             verified, self._verified = self._verified, None
         if verified is not None and trust is not None and self._verified_by is trust:
             return verified
-        if self._data is not None:
-            artifact = Artifact.from_bytes(self._data, path=self.name)
-        else:
-            artifact = _load(self.descriptor)
+        data = self._data
+        artifact = _load(self.descriptor) if data is None else Artifact.from_bytes(data, path=self.name)
         if trust is not None and trust is not self._verified_by:
             artifact.require(trust)
         if stand_of(artifact, self.size, self.name) != self.stand:

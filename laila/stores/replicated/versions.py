@@ -7,6 +7,7 @@ still make two versions with one number. Then the greater tag is the newest, as 
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
 from typing import Any, Self
 
@@ -58,7 +59,8 @@ class VersionInfo:
         version = found.version
         gone = version is not None and version.gone
         at = version.at if version is not None else at
-        return cls(Tag(found.sequence, found.signer or "", found.digest), found.root, gone, size, at)
+        writer = sys.intern(found.signer or "")  # one string per writer, not one per file
+        return cls(Tag(found.sequence, writer, found.digest), found.root, gone, size, at)
 
 
 VERSION = row(
