@@ -174,6 +174,7 @@ class ServedReplica:
     def __init__(self, name: str, service: ReplicaService) -> None:
         self.name = name
         self.replica = service.replica
+        self.where = self.replica.where
         self.service = service
         self._gauge = CachedGauge()
         self._renew: Callable[[Replica, int], int] | None = None
@@ -214,7 +215,7 @@ class ServedReplica:
         counts = self.service.counts
         view: dict[str, Any] = {
             "store": self.name,
-            "where": self.replica.where,
+            "where": self.where,
             "state": UNREACHABLE,
             **dict.fromkeys(
                 ("error", "number", "quorum", "names", "suspect", "quarantined", "lag", "compared")
@@ -240,9 +241,7 @@ class ServedReplica:
         if store is None or found is None:
             return view | {"error": view["error"] or self._trouble}
         here = {
-            one["id"]
-            for one in found["replicas"]
-            if one["id"] == self._own or one["where"] == self.replica.where
+            one["id"] for one in found["replicas"] if one["id"] == self._own or one["where"] == self.where
         }
         return completed(view, found, store.anti_entropy.status(), here, dict(self._reached))
 

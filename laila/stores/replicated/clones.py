@@ -28,8 +28,6 @@ from .replica import Health, Replica, ReplicaIdentity
 from .versions import Suspect
 
 _PROBE = "clone-"
-_IDENTITY = ("ballot", "membership", "stamp")
-"""The records that detaching removes. The stamp is the last: until then the replica remains a clone."""
 
 
 def is_probe(name: str) -> bool:
@@ -90,18 +88,19 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
     with reported(f"detach {layout.root}"), contextlib.ExitStack() as held:
         stripes = held.enter_context(contextlib.closing(Stripes(layout.locks, layout.root)))
         layout.make_housekeeping()
-        for record in reversed(_IDENTITY):
+        for record in ("stamp", "membership", "ballot"):
             held.enter_context(stripes.record(record))
-        for record in _IDENTITY:
-            getattr(layout, record).unlink(missing_ok=True)
+        # The stamp is the last: until then the replica remains a clone.
+        for file in (layout.ballot, layout.membership, layout.stamp):
+            file.unlink(missing_ok=True)
         sync_directory(layout.housekeeping)
 
 
 def detach_pool(pool: Pool, store: str = "store") -> None:
     """`detach` for a copied pool, such as a copied SQLite file. Raises StorageError."""
     layout = PoolLayout(pool, store)
-    for record in _IDENTITY:
-        pool.delete(getattr(layout, record))
+    for key in (layout.ballot, layout.membership, layout.stamp):  # in the order of `detach`
+        pool.delete(key)
 
 
 def _same_directory(one: Replica, other: Replica) -> bool:

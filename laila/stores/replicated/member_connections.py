@@ -302,12 +302,16 @@ def renew(replica: Replica, trust: TrustSet, secrets: Sequence[str], number: int
 
 def _document_signers(replica: Replica, trust: TrustSet) -> set[str]:
     """Return the trusted keys that signed the membership, or the one that is being voted on."""
-    membership, (_, vote) = replica.membership(), read_vote(replica)
+    documents = [replica.membership()]
+    _, vote = read_vote(replica)
+    if vote is not None:
+        documents.append(vote.document)
     signers = set()
-    for document in filter(None, (membership, None if vote is None else vote.document)):
+    for document in filter(None, documents):
         with contextlib.suppress(ArtifactError):
-            signers.add(Artifact.from_bytes(document, trust=trust).signer)
-    return set(filter(None, signers))
+            if signer := Artifact.from_bytes(document, trust=trust).signer:
+                signers.add(signer)
+    return signers
 
 
 def _version_signers(replica: Replica, trust: TrustSet, known: set[str], number: int) -> set[str]:

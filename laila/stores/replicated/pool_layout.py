@@ -29,7 +29,7 @@ from ...codec import Encoded
 from ...common.name_rules import check_name, is_name
 from ...errors import ArtifactCorrupt, Corrupt, StorageError
 from ...pools import Pool
-from .field_types import STRING, exact, perhaps, row
+from .field_types import STRING, perhaps, row
 from .known_names import Slot
 from .version_file import IncomingVersion, VersionFile
 from .versions import VERSION, Suspect
@@ -41,9 +41,8 @@ _BATCH = 5000
 """Slots in one request."""
 UNREADABLE = Encoded(b"unreadable")
 """Stands for the entry of a slot that the pool cannot return."""
-_MARK = row(Suspect, astuple, STRING, STRING)
-_FIELDS = {"stand": perhaps(VERSION), "body": STRING, "parts": exact(int, "number"), "fear": perhaps(_MARK)}
-"""The entry of a slot."""
+_STAND = perhaps(VERSION)
+_MARK = perhaps(row(Suspect, astuple, STRING, STRING))
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +59,8 @@ class NameRecord(Slot):
         return replace(self, fear=Suspect(reason, secrets.token_hex(8)), trouble="")
 
     def record(self) -> Encoded:
-        return written({key: kind.encode(getattr(self, key)) for key, kind in _FIELDS.items()})
+        stand, fear = _STAND.encode(self.stand), _MARK.encode(self.fear)
+        return written({"stand": stand, "body": self.body, "parts": self.parts, "fear": fear})
 
     @classmethod
     def of(cls, entry: Encoded | None) -> Self:
@@ -69,12 +69,13 @@ class NameRecord(Slot):
             return cls()
         try:
             words = parsed(entry)
-            slot = cls(entry=entry, **{key: kind.decode(words[key]) for key, kind in _FIELDS.items()})
-            if (slot.stand is None) != (not slot.body):
+            stand, fear = _STAND.decode(words["stand"]), _MARK.decode(words["fear"])
+            body, parts = words["body"], words["parts"]
+            if type(body) is not str or type(parts) is not int or (stand is None) != (not body):
                 raise ValueError("a version has a body")
         except (Corrupt, KeyError, ValueError, TypeError):
             return cls(trouble="its record is damaged", entry=entry)
-        return slot
+        return cls(stand, fear, body=body, parts=parts, entry=entry)
 
 
 def parsed(record: Encoded) -> dict[str, Any]:
@@ -216,10 +217,8 @@ class PoolLayout:
         if not slot.body:
             return ""
         key = f"{self._notes}{name}/{secrets.token_hex(8)}"
-        stand = None if slot.stand is None else slot.stand.words()
-        self.pool.put(
-            key, written({"body": slot.body, "parts": slot.parts, "stand": stand, "reason": reason})
-        )
+        words = {"body": slot.body, "parts": slot.parts, "stand": _STAND.encode(slot.stand), "reason": reason}
+        self.pool.put(key, written(words))
         return key
 
     def noted(self) -> list[str]:
@@ -228,7 +227,8 @@ class PoolLayout:
 
     def _below(self, prefix: str) -> list[str]:
         """Return the keys with this prefix, without it."""
-        return [key.removeprefix(prefix) for key in self.pool.keys() if key.startswith(prefix)]  # noqa: SIM118  # a pool
+        keys = self.pool.keys()
+        return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
 
     # -- records --
 
