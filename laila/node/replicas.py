@@ -169,10 +169,10 @@ def trust_of(identity: Identity, secrets: Sequence[str]) -> TrustSet:
 class ServedReplica:
     """One served replica: its state, and from `maintain` on its maintenance."""
 
-    def __init__(self, name: str, where: str, replica: Replica, service: ReplicaService) -> None:
+    def __init__(self, name: str, service: ReplicaService) -> None:
         self.name = name
-        self.where = where
-        self.replica = replica
+        self.replica = service.replica
+        self.where = self.replica.where
         self.service = service
         self._gauge = CachedGauge()
         self._renew: Callable[[Replica, int], int] | None = None

@@ -23,12 +23,13 @@ import contextlib
 import threading
 import time
 import uuid
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import TypeVar
 
 from ...artifacts import Artifact, TrustSet
 from ...artifacts.signing import certify
-from ...artifacts.trust import Pair
 from ...errors import ArtifactError, LailaError, MembershipStale, MixedReplicas, StorageError
 from .configuration import Configuration, SignedMembership, verify_identity
 from .merkle_tree import every_name
@@ -48,23 +49,19 @@ TRIED = 3
 """Maximum versions per signer that are read to verify its key."""
 
 
+@dataclass(eq=False, repr=False)
 class MemberConnections:
     """The membership, and its replicas in `crowd`, by member id. `open(where)` opens a replica. Thread-safe.
 
     A program that knows a newer membership never returns to an older one.
     """
 
-    def __init__(
-        self,
-        document: SignedMembership,
-        open: Callable[[ReplicaPlace], Replica],
-        trust: TrustSet,
-        timeout: float = 30.0,
-    ) -> None:
-        self.document = document
-        self.open = open
-        self.trust = trust
-        self.timeout = timeout
+    document: SignedMembership
+    open: Callable[[ReplicaPlace], Replica]
+    trust: TrustSet
+    timeout: float = 30.0
+
+    def __post_init__(self) -> None:
         self.crowd = ReplicaGroup({})
         self._taught: dict[str, int] = {}
         self._lock = threading.Lock()
@@ -125,7 +122,7 @@ class MemberConnections:
             self.verify_identity(view, id, replica)
             return call(id, replica)
 
-        return self.crowd.ask(view.where, checked, lambda answers: False, timeout or self.timeout)
+        return self.crowd.ask(view.where, checked, timeout or self.timeout)
 
     def refresh(self) -> SignedMembership:
         """Find and adopt the newest membership, confirmed by a majority of its own members. Raises QuorumLost."""
@@ -158,7 +155,7 @@ class MemberConnections:
         def enough(answers: Responses[SignedMembership | None]) -> bool:
             return majority(groups, answers.got) or not majority(groups, set(answers.got) | answers.silent)
 
-        answers = crowd.ask(view.where, call, enough, timeout)
+        answers = crowd.ask(view.where, call, timeout, enough)
         if not majority(groups, answers.got):
             reasons = because(answers, groups, view.where)
             needed = max(len(group) // 2 + 1 for group in groups)
@@ -272,7 +269,7 @@ def ask_all(
 ) -> Responses[T]:
     """Call all these replicas. Do not wait longer than GRACE seconds once `need` is true of the ids that answered."""
     soon = time.monotonic() + GRACE
-    return crowd.ask(ids, call, lambda answers: time.monotonic() >= soon and need(answers.got), timeout)
+    return crowd.ask(ids, call, timeout, lambda answers: time.monotonic() >= soon and need(answers.got))
 
 
 def let_go(crowd: ReplicaGroup) -> None:
@@ -294,57 +291,42 @@ def renew(replica: Replica, trust: TrustSet, secrets: Sequence[str], number: int
     """Certify, under each of the secrets, the trusted keys that signed something here and lack a certificate.
     Return how many keys. `number`: of the membership. Raises what the replica raises.
     """
-    known: dict[bytes, int] = {}
-    for key, _ in replica.vouchers():
-        known[key] = known.get(key, 0) + 1
-    made: list[Pair] = []
-    keys = 0
-    for key in _believed(
-        replica, trust, {key for key, count in known.items() if count >= len(secrets)}, number
-    ):
-        made += [(key, certify(secret, key)) for secret in secrets]
-        keys += 1
-    replica.vouch(made)
-    return keys
+    certificates = Counter(key for key, _ in replica.vouchers())
+    certified = {key.hex() for key, count in certificates.items() if count >= len(secrets)}
+    signers = _document_signers(replica, trust)
+    signers |= _version_signers(replica, trust, certified | signers, number)
+    keys = [bytes.fromhex(key) for key in signers - certified]
+    replica.vouch([(key, certify(secret, key)) for key in keys for secret in secrets])
+    return len(keys)
 
 
-def _believed(replica: Replica, trust: TrustSet, known: Collection[bytes], number: int) -> Iterator[bytes]:
-    """Yield each trusted key that signed something here, except the known ones."""
-    told = {key.hex() for key in known}
-    for document in _documents(replica):
-        signer = _signer(document, trust)
-        if signer and signer not in told:
-            told.add(signer)
-            yield bytes.fromhex(signer)
-    tried: dict[str, int] = {}
+def _document_signers(replica: Replica, trust: TrustSet) -> set[str]:
+    """Return the trusted keys that signed the membership, or the one that is being voted on."""
+    documents = [replica.membership()]
+    _, vote = read_vote(replica)
+    if vote is not None:
+        documents.append(vote.document)
+    signers = set()
+    for document in filter(None, documents):
+        with contextlib.suppress(ArtifactError):
+            if signer := Artifact.from_bytes(document, trust=trust).signer:
+                signers.add(signer)
+    return signers
+
+
+def _version_signers(replica: Replica, trust: TrustSet, known: set[str], number: int) -> set[str]:
+    """Return the known keys, and the trusted ones that signed a version here."""
+    signers, tried = set(known), Counter[str]()
     for name, stand in every_name(replica):
         writer = stand.tag.writer if isinstance(stand, VersionInfo) else ""
-        if not writer or writer in told or tried.get(writer, 0) >= TRIED:
+        if not writer or writer in signers or tried[writer] >= TRIED:
             continue
-        tried[writer] = tried.get(writer, 0) + 1
+        tried[writer] += 1
         try:
             copy = replica.fetch(name, number)
         except ArtifactError:
             continue
-        if copy is None:
-            continue
-        copy.require(trust)
-        if copy.stand.tag.writer not in told:
-            told.add(copy.stand.tag.writer)
-            yield bytes.fromhex(copy.stand.tag.writer)
-
-
-def _documents(replica: Replica) -> Iterator[bytes]:
-    """Yield the membership, and the one that is being voted on."""
-    if document := replica.membership():
-        yield document
-    _, vote = read_vote(replica)
-    if vote is not None and vote.document:
-        yield vote.document
-
-
-def _signer(document: bytes, trust: TrustSet) -> str | None:
-    try:
-        return Artifact.from_bytes(document, trust=trust).signer
-    except ArtifactError:
-        return None
+        if copy is not None:
+            copy.require(trust)
+            signers.add(copy.stand.tag.writer)
+    return signers

@@ -20,15 +20,16 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import astuple, dataclass, field, replace
 from itertools import islice
 from typing import Any, Self
 
 from ...artifacts import TrustSet
 from ...codec import Encoded
-from ...common.name_rules import check_name
-from ...errors import ArtifactCorrupt, BadName, Corrupt, StorageError
+from ...common.name_rules import check_name, is_name
+from ...errors import ArtifactCorrupt, Corrupt, StorageError
 from ...pools import Pool
+from .field_types import STRING, perhaps, row
 from .known_names import Slot
 from .version_file import IncomingVersion, VersionFile
 from .versions import VERSION, Suspect
@@ -40,6 +41,8 @@ _BATCH = 5000
 """Slots in one request."""
 UNREADABLE = Encoded(b"unreadable")
 """Stands for the entry of a slot that the pool cannot return."""
+_STAND = perhaps(VERSION)
+_MARK = perhaps(row(Suspect, astuple, STRING, STRING))
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +59,8 @@ class NameRecord(Slot):
         return replace(self, fear=Suspect(reason, secrets.token_hex(8)), trouble="")
 
     def record(self) -> Encoded:
-        stand = None if self.stand is None else self.stand.words()
-        fear = None if self.fear is None else [self.fear.reason, self.fear.mark]
-        words = {"stand": stand, "body": self.body, "parts": self.parts, "fear": fear}
-        return Encoded(json.dumps(words).encode())
+        stand, fear = _STAND.encode(self.stand), _MARK.encode(self.fear)
+        return written({"stand": stand, "body": self.body, "parts": self.parts, "fear": fear})
 
     @classmethod
     def of(cls, entry: Encoded | None) -> Self:
@@ -68,13 +69,8 @@ class NameRecord(Slot):
             return cls()
         try:
             words = parsed(entry)
-            stand = None if words["stand"] is None else VERSION.decode(words["stand"])
-            body, parts, fear = words["body"], words["parts"], words["fear"]
-            if fear is not None:
-                reason, mark = fear
-                if type(reason) is not str or type(mark) is not str:
-                    raise ValueError("a mark is a reason and an id")
-                fear = Suspect(reason, mark)
+            stand, fear = _STAND.decode(words["stand"]), _MARK.decode(words["fear"])
+            body, parts = words["body"], words["parts"]
             if type(body) is not str or type(parts) is not int or (stand is None) != (not body):
                 raise ValueError("a version has a body")
         except (Corrupt, KeyError, ValueError, TypeError):
@@ -133,14 +129,7 @@ class PoolLayout:
 
     def names(self) -> list[str]:
         """Return the names of all slots, unsorted."""
-        found = []
-        for key in self.pool.keys():  # noqa: SIM118  # a pool
-            if key.startswith(self._heads):
-                try:
-                    found.append(check_name("artifact", key.removeprefix(self._heads)))
-                except BadName:  # not a slot of an artifact
-                    continue
-        return found
+        return [name for name in self._below(self._heads) if is_name(name)]
 
     def heads(self, names: Iterable[str]) -> Iterator[tuple[str, Encoded | None]]:
         """Yield each name with its slot's entry, or UNREADABLE."""
@@ -228,20 +217,18 @@ class PoolLayout:
         if not slot.body:
             return ""
         key = f"{self._notes}{name}/{secrets.token_hex(8)}"
-        stand = None if slot.stand is None else slot.stand.words()
-        self.pool.put(
-            key, written({"body": slot.body, "parts": slot.parts, "stand": stand, "reason": reason})
-        )
+        words = {"body": slot.body, "parts": slot.parts, "stand": _STAND.encode(slot.stand), "reason": reason}
+        self.pool.put(key, written(words))
         return key
 
     def noted(self) -> list[str]:
         """Return the names with something in quarantine, sorted."""
-        found = {
-            key.removeprefix(self._notes).rpartition("/")[0]
-            for key in self.pool.keys()  # noqa: SIM118  # a pool
-            if key.startswith(self._notes)
-        }
-        return sorted(found)
+        return sorted({note.rpartition("/")[0] for note in self._below(self._notes)})
+
+    def _below(self, prefix: str) -> list[str]:
+        """Return the keys with this prefix, without it."""
+        keys = self.pool.keys()
+        return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
 
     # -- records --
 

@@ -24,6 +24,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar
 from weakref import WeakSet
@@ -124,7 +125,7 @@ class QuorumRegister:
         """
         until = self._until(deadline)
         self.under_the_view(lambda view: self._write(view, copy, set(), until), until)
-        self._note(copy.name, copy.stand.tag)
+        self._remember(self._seen, copy.name, copy.stand.tag)
 
     def names(self, *, settled: bool = True) -> list[str]:
         """Return live names, sorted; with `settled` false, all that any replica lists. Raises QuorumLost."""
@@ -184,11 +185,11 @@ class QuorumRegister:
         newest = max(stands.values(), key=lambda stand: stand.tag, default=None)
         if agreed:
             same = len(stands) == len(counting) and len({one.tag for one in stands.values()}) == 1
-            believed = newest is None or (same and view.enough(WRITE, stands))
+            confirmed = newest is None or (same and view.enough(WRITE, stands))
         else:
             highest, second = [*sorted((one.sequence for one in stands.values()), reverse=True), 0, 0][:2]
-            believed = highest <= second + FAR
-        if not believed:
+            confirmed = highest <= second + FAR
+        if not confirmed:
             copy = self._read(view, name, deadline)
             newest = None if copy is None else copy.stand
         self._refuse_older(name, floor, newest)
@@ -296,9 +297,7 @@ class QuorumRegister:
 
     def _fetch(self, view: Configuration, id: str, name: str, deadline: float) -> VersionFile | None:
         left = max(0.0, deadline - time.monotonic())
-        answers = self.crowd.ask(
-            [id], lambda id, replica: replica.fetch(name, view.number), lambda answers: False, left
-        )
+        answers = self.crowd.ask([id], lambda id, replica: replica.fetch(name, view.number), left)
         if id in answers.silent:
             raise DeadlineExceeded(f"its bytes did not come within {left:.1f} s")
         if id in answers.failed:
@@ -323,7 +322,7 @@ class QuorumRegister:
                     self._write(view, copy, have, deadline)
                 except QuorumLost as error:
                     raise _not_shown(name, copy, error) from error
-            self._note(name, tag)
+            self._remember(self._seen, name, tag)
             lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
         # Only these marks may be cleared: a later loss has its own.
         marks = {id: one.mark for id, one in found.items() if isinstance(one, Suspect) and one.mark}
@@ -335,7 +334,7 @@ class QuorumRegister:
     def _write(self, view: Configuration, copy: VersionFile, have: set[str], deadline: float) -> None:
         """Put the copy to all replicas except those in `have`. Return when a write quorum has it."""
         name, tag = copy.name, copy.stand.tag
-        quorum = _Quorum[Tag](view, WRITE, have=have)
+        quorum = _Quorum[Tag](view, WRITE, have=frozenset(have))
         with self._mutex:
             self._under_way.add(copy)
 
@@ -376,10 +375,7 @@ class QuorumRegister:
         except Exception:
             self._record_hint(id, name)
             raise
-        with self._mutex:
-            self._acknowledged[id, name] = max(there, self._acknowledged.pop((id, name), there))
-            if len(self._acknowledged) > _REMEMBERED:
-                self._acknowledged.popitem(last=False)
+        self._remember(self._acknowledged, (id, name), there)
         return there
 
     def _heal(
@@ -394,22 +390,17 @@ class QuorumRegister:
         need the result of a quorum read that begins after that.
         """
 
-        def heal(id: str, replica: Replica) -> None:
-            if copy is not None and id in lacking:
-                self._put(view, id, replica, copy)
-                return
-            fresh = self._read(view, name, self._until(None), spread=False)
-            if fresh is not None:
-                self._put(view, id, replica, fresh)
-            replica.clear_suspect(name, None if fresh is None else fresh.stand.tag, marks[id])
-
         def call(id: str, replica: Replica) -> None:
             try:
-                heal(id, replica)
+                newest = copy if id in lacking else self._read(view, name, self._until(None), spread=False)
+                if newest is not None:
+                    self._put(view, id, replica, newest)
+                if id in marks:
+                    replica.clear_suspect(name, None if newest is None else newest.stand.tag, marks[id])
             except LailaError as error:  # a later read or repair does it
                 log.info("a replica could not be healed", extra={"replica": id, "reason": str(error)})
 
-        self.crowd.ask([*lacking, *marks], call, lambda answers: True, 0.0, 0 if copy is None else copy.size)
+        self.crowd.ask([*lacking, *marks], call, 0.0, weight=0 if copy is None else copy.size)
 
     # -- parts -------------------------------------------------------------------------------------------
 
@@ -449,8 +440,8 @@ class QuorumRegister:
         answers = self.crowd.ask(
             view.where if ids is None else ids,
             call,
-            lambda answers: answers.outdated is not None or enough(answers),
             max(0.0, deadline - time.monotonic()),
+            lambda answers: answers.outdated is not None or enough(answers),
             weight,
         )
         if answers.outdated is not None:
@@ -517,11 +508,12 @@ class QuorumRegister:
             path=name,
         )
 
-    def _note(self, name: str, tag: Tag) -> None:
+    def _remember(self, newest: OrderedDict[T, Tag], key: T, tag: Tag) -> None:
+        """Keep the greater tag of a key, and bound the table: the oldest key is dropped."""
         with self._mutex:
-            self._seen[name] = max(tag, self._seen.pop(name, tag))
-            if len(self._seen) > _REMEMBERED:
-                self._seen.popitem(last=False)
+            newest[key] = max(tag, newest.pop(key, tag))
+            if len(newest) > _REMEMBERED:
+                newest.popitem(last=False)
 
     def _quickest(self, ids: Iterable[str], received: Collection[str] = ()) -> str:
         """Choose a replica for the bytes: one that sent them, then one on this machine, then the fastest."""
@@ -538,33 +530,27 @@ def _versions(answers: Responses[Found], ids: Collection[str]) -> dict[str, Vers
     return {id: one for id, one in answers.got.items() if id in ids and isinstance(one, VersionInfo)}
 
 
+@dataclass(eq=False, repr=False)
 class _Quorum(Generic[T]):
     """When a call has enough answers: a quorum of this kind counts, or none is possible any more, and the silent
     replicas had LAST_WORDS seconds to answer with their reasons. `have` count without an answer.
     """
 
-    def __init__(
-        self,
-        view: Configuration,
-        kind: str,
-        counts: Callable[[str, T], bool] = lambda id, answer: True,
-        have: Collection[str] = (),
-    ) -> None:
-        self.view = view
-        self._kind = kind
-        self._counts = counts
-        self._have = frozenset(have)
-        self._hopeless_since = 0.0
+    view: Configuration
+    kind: str
+    counts: Callable[[str, T], bool] = lambda id, answer: True
+    have: frozenset[str] = frozenset()
+    _hopeless_since: float = 0.0
 
     def of(self, answers: Responses[T]) -> frozenset[str]:
         """Return the replicas that count."""
-        return self._have.union(id for id, answer in answers.got.items() if self._counts(id, answer))
+        return self.have.union(id for id, answer in answers.got.items() if self.counts(id, answer))
 
     def __call__(self, answers: Responses[T]) -> bool:
         have = self.of(answers)
-        if self.view.enough(self._kind, have):
+        if self.view.enough(self.kind, have):
             return True
-        if self.view.enough(self._kind, have | answers.silent):
+        if self.view.enough(self.kind, have | answers.silent):
             return False
         now = time.monotonic()
         self._hopeless_since = self._hopeless_since or now

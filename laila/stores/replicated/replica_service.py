@@ -78,11 +78,9 @@ class ServiceCounts:
     bytes_served: int = 0
     refusals: int = 0
     """Questions that ended in an error."""
-    last_error: str = ""
-    last_error_at: float | None = None
-    """Seconds of the epoch."""
 
 
+@dataclass(eq=False, repr=False)
 class ReplicaService:
     """The handler of the service `replica/NAME`. Close it before the replica, which its owner closes.
 
@@ -90,22 +88,18 @@ class ReplicaService:
     dropped early.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        trust: TrustSet,
-        *,
-        idle: float = IDLE,
-        alive: Callable[[str], bool] = lambda peer: True,
-    ) -> None:
-        self.replica = replica
+    replica: Replica
+    trust: TrustSet
+    idle: float = IDLE
+    alive: Callable[[str], bool] = lambda peer: True
+
+    def __post_init__(self) -> None:
         self.counts = ServiceCounts()
-        self._trust = trust
         self._book: tuple[list[Pair] | None, str] = (None, "")
         self._counting = threading.Lock()
         self._inside: dict[int, float] = {}
         self._looks = threading.BoundedSemaphore(LOOKS)
-        self._open = UnderWay(idle=idle, alive=alive)
+        self._open = UnderWay(self.idle, self.alive)
         self.taken: Callable[[str], None] = lambda name: None
         """Called with the name of each version that was stored."""
 
@@ -125,7 +119,8 @@ class ReplicaService:
                 raise BadValue(f"a replica has no operation {str(do)[:32]!r}; it has {', '.join(OPERATIONS)}")
             values = decode(operation.question, words, buffers, f"the question {do!r}", BadValue).values()
             if operation.method.startswith("_"):
-                answer = getattr(self, operation.method)(_who(asker), *values)
+                who = asker.node_id, asker.origin[0] if asker.origin is not None else ""
+                answer = getattr(self, operation.method)(who, *values)
             else:
                 answer = getattr(self.replica, operation.method)(*values)
             if len(operation.answer) < 2:
@@ -183,7 +178,7 @@ class ReplicaService:
                 allowed=CHUNK,
                 got=size,
             )
-        return self._given(VersionFile.of_bytes(name, data, self._trust), stand, number, came=size)
+        return self._given(VersionFile.of_bytes(name, data, self.trust), stand, number, came=size)
 
     def _begin(self, who: Who, name: str, number: int, stand: VersionInfo) -> dict[str, Any]:
         check_size(stand.size)
@@ -203,7 +198,7 @@ class ReplicaService:
     def _end(self, who: Who, token: str, number: int) -> VersionInfo:
         with self._open.use(who, UPLOADS, token, alone=True) as (arriving, stand):
             self._open.drop(who, token)
-            return self._given(arriving.seal(self._trust), stand, number, came=0)
+            return self._given(arriving.seal(self.trust), stand, number, came=0)
 
     def _drop(self, who: Who, token: str) -> None:
         self._open.drop(who, token)
@@ -286,12 +281,8 @@ class ReplicaService:
                 )
             with told("serve this replica"):
                 yield
-        except Exception as error:
-            with self._counting:
-                self.counts.questions += 1
-                self.counts.refusals += 1
-                self.counts.last_error = f"{type(error).__name__}: {error}"[:1000]
-                self.counts.last_error_at = time.time()
+        except Exception:
+            self._note(questions=1, refusals=1)
             raise
         finally:
             with self._counting:
@@ -309,10 +300,6 @@ class ReplicaService:
             raise Closed(f"the file of {copy.name!r} was cut while it was read; begin again")
         self._note(bytes_served=count)
         return data
-
-
-def _who(asker: Caller) -> Who:
-    return (asker.node_id, asker.origin[0] if asker.origin is not None else "")
 
 
 def _page(names: Sequence[str], after: str) -> tuple[Sequence[str], bool]:
@@ -338,19 +325,15 @@ class _Item:
     """Whether its user lets no other call use it."""
 
 
+@dataclass(eq=False, repr=False)
 class UnderWay:
     """The open transfers and scrubs of all peers. Close it."""
 
-    def __init__(
-        self,
-        *,
-        idle: float = IDLE,
-        alive: Callable[[str], bool] = lambda peer: True,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._idle = idle
-        self._alive = alive
-        self._clock = clock
+    idle: float = IDLE
+    alive: Callable[[str], bool] = lambda peer: True
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
         self._items: dict[str, _Item] = {}
         self._lock = threading.Lock()
         self._timer: threading.Timer | None = None
@@ -378,7 +361,7 @@ class UnderWay:
                 )
             if sum(item.size for item in own) + size > BYTES:
                 raise Busy(f"{kind} of more than {BYTES} bytes of this peer would be under way; try later")
-            self._items[token] = _Item(kind, thing, who, size, self._clock())
+            self._items[token] = _Item(kind, thing, who, size, self.clock())
             self._watch_locked()
         return token
 
@@ -398,7 +381,7 @@ class UnderWay:
         finally:
             with self._lock:
                 item.users -= 1
-                item.last = self._clock()
+                item.last = self.clock()
 
     def drop(self, who: Who, token: str) -> None:
         """Remove an item, if it still exists."""
@@ -410,13 +393,13 @@ class UnderWay:
     def sweep(self) -> None:
         """Drop items that were not used for too long, and those of peers that are gone."""
         peers = {item.who[0] for item in list(self._items.values())}
-        gone = {peer for peer in peers if not self._alive(peer)}
-        now = self._clock()
+        gone = {peer for peer in peers if not self.alive(peer)}
+        now = self.clock()
         with self._lock:
             self._items = {
                 token: item
                 for token, item in self._items.items()
-                if item.users or (now - item.last <= self._idle and item.who[0] not in gone)
+                if item.users or (now - item.last <= self.idle and item.who[0] not in gone)
             }
 
     def close(self) -> None:
@@ -430,7 +413,7 @@ class UnderWay:
 
     def _watch_locked(self) -> None:
         if self._timer is None and not self._closed:
-            self._timer = threading.Timer(self._idle / _LOOKS, self._turn)
+            self._timer = threading.Timer(self.idle / _LOOKS, self._turn)
             self._timer.daemon = True
             self._timer.start()
 
