@@ -49,10 +49,13 @@ class PoolRegistry:
         except (KeyError, TypeError):
             raise self._unknown(nickname) from None
 
-    def extend(self, pool: Pool, pool_nickname: str | None = None, *, replace: bool = False) -> Pool:
-        """Add `pool` under a nickname (its global_id if none is given) and return it. `close()` closes it too.
+    def extend(
+        self, pool: Pool, pool_nickname: str | None = None, *, replace: bool = False, own: bool = True
+    ) -> Pool:
+        """Add `pool` under a nickname (its global_id if none is given) and return it.
 
-        Raises BadValue if the nickname belongs to another pool and `replace` is false.
+        `close()` closes it too, unless `own` is false (for a pool that several registries share). Raises BadValue if
+        the nickname belongs to another pool and `replace` is false.
         """
         if not isinstance(pool, Pool):
             raise BadValue(f"pool must be a pool such as MemoryPool(), not {type(pool).__name__}")
@@ -67,7 +70,22 @@ class PoolRegistry:
                 )
             self._pools = {**self._pools, nickname: pool}
             self._alpha = self._pools[ALPHA]
-            self._owned[pool] = None
+            if own:
+                self._owned[pool] = None
+        return pool
+
+    def remove(self, nickname: str) -> Pool:
+        """Remove the nickname and return its pool, still open. The caller closes it if it has no other nickname.
+
+        Raises UnknownPool, and BadValue for "alpha": there is always a default pool.
+        """
+        if nickname == ALPHA:
+            raise BadValue('the pool "alpha" is the default and cannot be removed; assign alpha_pool instead')
+        with self._changing:
+            pool = self.pool(nickname)
+            self._pools = {name: other for name, other in self._pools.items() if name != nickname}
+            if pool not in self._pools.values():
+                self._owned.pop(pool, None)
         return pool
 
     @property
@@ -85,7 +103,7 @@ class PoolRegistry:
         self.extend(pool, ALPHA, replace=True)
 
     def close(self) -> None:
-        """Close every pool. May be called again. An error of one is raised after all were closed."""
+        """Close every owned pool. May be called again. An error of one is raised after all were closed."""
         with self._changing:
             self._closed = True
         with ExitStack() as stack:

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from laila import pools
+from laila.errors import BadValue, UnknownPool
 from laila.pools.pool_registry import PoolRegistry
 from laila.pools.server import PoolServer
 
@@ -68,8 +69,14 @@ def test_a_password_that_a_server_repeats_is_hidden() -> None:
 
 def test_a_registry_closes_the_pools_that_it_owns() -> None:
     registry = PoolRegistry()
-    replaced, owned = pools.MemoryPool(), pools.MemoryPool()
-    registry.extend(replaced, "owned")
-    registry.extend(owned, "owned", replace=True)
+    owned, shared, removed = (pools.MemoryPool() for _ in range(3))
+    registry.extend(owned, "owned")
+    registry.extend(shared, "shared", own=False)
+    registry.extend(removed, "removed")
+    assert registry.remove("removed") is removed
+    with pytest.raises(UnknownPool):
+        registry.pool("removed")
+    with pytest.raises(BadValue, match="default"):
+        registry.remove("alpha")
     registry.close()
-    assert (owned.closed, replaced.closed) == (True, True)
+    assert (owned.closed, shared.closed, removed.closed) == (True, False, False)
