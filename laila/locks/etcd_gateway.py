@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 PORT = 2379
 EXAMPLE = "etcd://user:password@host:2379"
+_PARTS = re.compile(r"(?P<scheme>\w+)://(?P<authority>[^/?#]*)(?P<rest>.*)")
 _LOGIN_AGAIN = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
 
@@ -52,11 +54,12 @@ class EtcdAddress:
     @classmethod
     def of(cls, url: str) -> EtcdAddress:
         """Parse an address. Raises BadConfig, whose message contains no password."""
-        try:
-            parts = urlsplit(url)
-        except ValueError:
-            raise BadConfig(f"this is no address of etcd; write it as {EXAMPLE}") from None
-        login, _, hosts = parts.netloc.rpartition("@")
+        # Debian 12's urlsplit refuses a list of hosts with an IPv6 address in it, so it gets the address without hosts.
+        found = _PARTS.fullmatch(url)
+        if found is None:
+            raise BadConfig(f"this is no address of etcd; write it as {EXAMPLE}")
+        parts = urlsplit(f"{found['scheme']}://{found['rest']}")
+        login, _, hosts = found["authority"].rpartition("@")
         user, _, password = login.partition(":")
         files = dict(parse_qsl(parts.query, keep_blank_values=True))
         secure = parts.scheme == "etcds"
@@ -79,7 +82,7 @@ def _host(text: str) -> tuple[str, int]:
     if not colon or name.count("[") != name.count("]"):
         name, port = text, str(PORT)
     name = name.removeprefix("[").removesuffix("]")
-    if not name or not port.isdecimal() or not 0 < int(port) < 65536:
+    if not name or {"[", "]"} & set(name) or not port.isdecimal() or not 0 < int(port) < 65536:
         raise BadConfig(f"{text!r} is no host of etcd; write it as {EXAMPLE}")
     return name, int(port)
 
