@@ -83,7 +83,7 @@ def _health(arguments: argparse.Namespace) -> int:
         answer = _ask(arguments, "/healthz" if arguments.live else "/readyz")
         fit, reasons = answer.status == 200, answer.body.decode("utf-8", "replace").strip()
         if not arguments.live and answer.status in (200, 503) and answer.body.startswith(b"{"):
-            reasons = "; ".join(answer.json()["reasons"])
+            reasons = "; ".join(map(str, answer.json().get("reasons", [reasons])))
     except BadConfig:
         raise
     except LailaError as error:

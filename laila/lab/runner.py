@@ -14,7 +14,7 @@ import threading
 import time
 import traceback
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any
@@ -118,7 +118,7 @@ def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Fo
         driver.close()
         driver.run.forget()
         raise
-    with History(folder.history) as history:
+    with closing(driver), History(folder.history) as history:
         context = CheckContext(driver, history, progress, seed=order.seed, thresholds=order.thresholds)
         work = _Work(plan, order, context, folder)
         with interruptible():
@@ -133,7 +133,6 @@ def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Fo
             reason=order.choice.reason,
             left=work.left,
         )
-    driver.close()
     return result, folder
 
 
@@ -143,12 +142,11 @@ def up(topology: Topology, choice: Choice, progress: ProgressDisplay) -> run_reg
     """
     plan = CheckPlan(topology, starting_steps(topology))
     driver = begin(topology, choice, "up")
-    with History(driver.run.path / HISTORY) as history:
+    with closing(driver), History(driver.run.path / HISTORY) as history:
         context = CheckContext(driver, history, progress, seed=0)
         work = _Work(plan, CheckOptions(topology, choice, 0, "", keep=True), context)
         with interruptible():
             work.run()
-    driver.close()
     for result in work.results:
         if result.state != "ok":
             why = "; ".join((result.detail, *result.evidence))

@@ -73,10 +73,13 @@ def environment_of(pid: int) -> set[bytes]:
             found = (PROC / str(pid) / "environ").read_bytes()
         except ProcessLookupError:
             found = b""
-        state = (PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()[0]
-        if found or state not in "RD" or time.monotonic() > deadline:
+        if found or _stat_fields(pid)[0] not in "RD" or time.monotonic() > deadline:
             return set(found.split(b"\0"))
         time.sleep(0.001)
+
+
+def _stat_fields(pid: int) -> list[str]:
+    return (PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
 
 
 def boot() -> str:
@@ -86,7 +89,7 @@ def boot() -> str:
 def stat_of(pid: int) -> tuple[str, str] | None:
     """(state, start time) of a process; None when it is gone or a zombie."""
     try:
-        fields = (PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
+        fields = _stat_fields(pid)
     except OSError:
         return None
     return None if fields[0] in "ZX" else (fields[0], fields[19])

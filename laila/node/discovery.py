@@ -52,6 +52,8 @@ class Discovery:
         self._targets: dict[tuple[PeerSource, ListenAddress], Dialer] = {}
         """The dialer of each address, and the item of `peers` that the address comes from."""
         self._selves: dict[PeerSource, set[ListenAddress]] = {}
+        self._logged: dict[PeerSource, str] = {}
+        """The last failure of each name that is in the log."""
         self._unresolved: dict[PeerSource, str] = {}
         self._found: set[PeerSource] = set()
         self._lock = threading.Lock()
@@ -133,7 +135,8 @@ class Discovery:
             self._lost(source, f"{source.address.host} cannot be looked up: {error}")
             return
         self._found.add(source)
-        if self._unresolved.pop(source, None):
+        self._unresolved.pop(source, None)
+        if self._logged.pop(source, None):
             log.info("name resolves", extra={"peer": str(source), "addresses": len(hosts)})
         if len(hosts) > MAX_ADDRESSES:
             log.warning(
@@ -150,7 +153,8 @@ class Discovery:
             self._vanished(source, address)
 
     def _lost(self, source: PeerSource, reason: str) -> None:
-        if self._unresolved.get(source) != reason:
+        if self._logged.get(source) != reason:
+            self._logged[source] = reason
             log.warning("name does not resolve", extra={"peer": str(source), "reason": reason})
         with self._lock:
             if not any(at == source for at, _ in self._targets):

@@ -172,12 +172,11 @@ def _kept(party: Participants, verdict: VolumeVerdict) -> VolumeVerdict:
     for member in party.members:
         try:
             member.link.ask({"do": "keep", "path": member.path, "verdict": verdict.to_dict()}, PATIENCE)
-            problems.clear()
         except LailaError as error:
             problems.append(f"{member}: {error}")
         else:
             if verdict.answer == SAFE:
-                break
+                return verdict
     if not problems:
         return verdict
     text = f"the verdict could not be kept at {party.members[0].path}/{LAILA}/{FILE}: {'; '.join(problems)}"

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
+from fault_holder import is_ready
 from lab_support import until
 
 from laila.errors import BadConfig, DeadlineExceeded, LabError
@@ -76,7 +77,7 @@ class DriverConformance:
 
         def is_healthy() -> bool:
             assert driver.state(name) is not NodeState.EXITED, driver.logs(name)[-2000:].decode()
-            return driver.exec(name, ["laila", "health"]).code == 0
+            return is_ready(driver, name)
 
         until(is_healthy, f"{name} to be healthy")
         return name
@@ -226,6 +227,12 @@ class DriverConformance:
     def test_a_file_that_is_not_there_is_an_error(self, driver: Driver, node: str) -> None:
         with pytest.raises(LabError, match="missing"):
             driver.read(node, "missing")
+
+    def test_a_directory_is_not_read_as_its_first_file(self, driver: Driver, node: str) -> None:
+        assert driver.exec(node, ["mkdir", "-p", f"{driver.state_path(node)}/folder"]).code == 0
+        driver.write(node, "folder/file", b"inside")
+        with pytest.raises(LabError, match="folder"):
+            driver.read(node, "folder")
 
     def test_programs_beside_a_node_find_its_state_where_the_driver_says(
         self, driver: Driver, node: str

@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 
+import pytest
+
 from laila.errors import AuthenticationFailed, LailaError, Unreachable
 from laila.node.discovery import Discovery, resolve
 from laila.node.settings import PeerSource
@@ -136,6 +138,16 @@ def test_failing_lookup_changes_nothing_and_is_shown() -> None:
             "last_error": "nobody there",
         }
     ]
+
+
+def test_a_name_that_stops_resolving_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    world = World("dns:nodes:7400")
+    world.names["nodes"] = ["10.0.0.1"]
+    world.discovery.turn()
+    del world.names["nodes"]
+    for _ in range(3):
+        world.discovery.turn()
+    assert caplog.messages.count("name does not resolve") == 1
 
 
 def test_system_resolver_gives_plain_addresses() -> None:

@@ -239,6 +239,16 @@ def test_a_verdict_that_cannot_be_kept_is_still_given(tmp_path: Path) -> None:
     assert "EISDIR" in verdict.evidence[-1].text
 
 
+def test_a_node_that_did_not_store_an_unsafe_verdict_is_named(tmp_path: Path) -> None:
+    """It may see another directory than the nodes that stored it."""
+    without = "steps.STEPS = {name: step for name, step in steps.STEPS.items() if name != 'keep'}"
+    deaf = (sys.executable, "-c", f"from laila.volumecheck import service, steps; {without}; service.run()")
+    verdict = checked(
+        tmp_path, [*agents(None, argv=deaf), *agents(None, argv=(sys.executable, str(BROKEN), "no_lock"))]
+    )
+    assert (verdict.answer, verdict.evidence[-1].check) == ("UNSAFE", "kept")
+
+
 def test_leftovers_of_killed_checks_are_removed_after_an_hour(tmp_path: Path) -> None:
     old, fresh, other = (
         tmp_path / ".laila" / name for name in ("probe-" + "0" * 16, "probe-" + "1" * 16, "keep")

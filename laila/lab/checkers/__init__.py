@@ -1,5 +1,5 @@
 """Checkers: pure functions that find faults in recorded operations, so that a saved history can be judged again.
 
-A checker reports a fault only when no other explanation is possible. Times are bounds (`laila.lab.clocks.Moment`). An
-operation without an acknowledgement may take effect at any later time, or never.
+A checker reports a fault only when no other explanation is possible. An operation takes effect between its start and
+its end. One without an acknowledgement may take effect at any later time, or never.
 """

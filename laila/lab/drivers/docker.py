@@ -391,9 +391,9 @@ class DockerDriver(Driver):
         target, container = self._state_path(name, path), self._container(name)
         parts, _ = self._asking(f"read {path} of {name}", lambda: container.get_archive(target))
         with tarfile.open(fileobj=io.BytesIO(b"".join(parts))) as packed:
-            for member in packed:
-                if (file := packed.extractfile(member)) is not None:
-                    return file.read()
+            member = packed.next()  # the path itself; the files of a directory follow it
+            if member is not None and member.isfile() and (file := packed.extractfile(member)) is not None:
+                return file.read()
         raise LabError(f"cannot read {path} of {name}: it is no file")
 
     def describe(self) -> dict[str, str]:

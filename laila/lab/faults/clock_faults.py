@@ -73,9 +73,9 @@ class ClockReading:
 class ClockSkew(NodeFault, kind="clock"):
     """The wall clock of nodes jumps, or runs fast or slow."""
 
-    seconds = Option(600.0, "how far it jumps; negative: back", "s", -_DECADES, _DECADES)
+    seconds = Option(600.0, "how far it jumps; negative: back", " s", -_DECADES, _DECADES)
     ppm = Option(
-        0.0, "by how many parts per million it runs fast from then on; negative: slow", "ppm", -1e6, 1e6
+        0.0, "by how many parts per million it runs fast from then on; negative: slow", " ppm", -1e6, 1e6
     )
     capability = FaultCapability.CLOCK
 

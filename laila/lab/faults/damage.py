@@ -225,7 +225,7 @@ class Truncate(Damage, kind="truncate"):
 class Rollback(Damage, kind="rollback"):
     """An older version of a node's file is put back."""
 
-    after = Option(1.0, "how old the version is at least", "s", 0.0, 3600)
+    after = Option(1.0, "how old the version is at least", " s", 0.0, 3600)
     _age = 0.0
 
     def _strike(self, name: str) -> None:

@@ -200,7 +200,7 @@ class KillHolder(KillClient, kind="kill-holder"):
     After each of them another client must soon hold one.
     """
 
-    within = Option(30.0, "how soon another client must hold a lock", "s", 0.1, 600)
+    within = Option(30.0, "how soon another client must hold a lock", " s", 0.1, 600)
     node = Option(0, "1: the whole node of the client dies with it", "", 0, 1)
     doing = "held a lock"
 

@@ -89,7 +89,7 @@ class _NodeLimit(ProcessFault):
 class OutOfMemory(_NodeLimit, kind="oom"):
     """Nodes run out of memory and are killed by the kernel, and are started again later."""
 
-    mib = Option(16, "how much more memory it may have than it uses", "MiB", 8, 4096)
+    mib = Option(16, "how much more memory it may have than it uses", " MiB", 8, 4096)
     breaks_clients = True
     restored = ("memory", "swap")
 

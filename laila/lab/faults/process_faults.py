@@ -140,7 +140,7 @@ class Pause(ProcessFault, kind="pause"):
 class Restart(ProcessFault, kind="restart"):
     """Nodes are asked to end, and are started again at once."""
 
-    grace = Option(30.0, "how long a node may take to end", "s", 0.1, 600)
+    grace = Option(30.0, "how long a node may take to end", " s", 0.1, 600)
     breaks_clients = True
     needed = ALIVE
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 from pathlib import Path
@@ -44,7 +45,7 @@ class Identity:
             raise StorageError(
                 f"the node's identity {path} cannot be kept there: {error.strerror}; "
                 "give a state directory that this user can write",
-                reason=error.strerror or "",
+                reason=errno.errorcode.get(error.errno or 0, ""),
             ) from error
         try:
             key = serialization.load_pem_private_key(pem, password=None)
