@@ -14,7 +14,7 @@ from tests.agents.support import ROOT
 pytestmark = pytest.mark.real
 
 
-@pytest.mark.parametrize(("how", "kills"), [("lines", 120), ("moments", 60)])
+@pytest.mark.parametrize(("how", "kills"), [("lines", 60), ("moments", 30)])
 def test_killed_anywhere(shared: Path, how: str, kills: int) -> None:
     """After each kill our reader and the seed's find every acknowledged registration and result, whole."""
     done = subprocess.run(

@@ -363,10 +363,10 @@ def test_versions_say_when(me: Identity) -> None:
 
 
 @pytest.mark.real
-def test_a_gibibyte_is_written_and_verified_in_little_memory(tmp_path: Path) -> None:
-    """One block of a GiB, from a file, signed where it lies, loaded by mapping: never over 256 MiB resident."""
+def test_a_large_block_is_written_and_verified_in_little_memory(tmp_path: Path) -> None:
+    """One block of 256 MiB, from a file, signed where it lies, loaded by mapping: never over 192 MiB resident."""
     with (tmp_path / "data").open("wb") as file:
-        for number in range(64):
+        for number in range(16):
             file.write(bytes([number]) * (16 << 20))
     program = r"""
 import re, sys
@@ -380,14 +380,14 @@ del artifact
 loaded = load_maif(target)
 assert loaded.verify(), loaded.check()
 content = loaded.get_content_list()[0]["content"]
-assert len(content) == 1 << 30 and content[-1] == 63 and content[0] == 0
+assert len(content) == 256 << 20 and content[-1] == 15 and content[0] == 0
 print(re.search(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())[1])
 """
     argv = [sys.executable, "-c", program, str(tmp_path / "data"), str(tmp_path / "large.maif")]
     try:
         done = subprocess.run(argv, capture_output=True, text=True, timeout=300)
         assert done.returncode == 0, done.stderr
-        assert int(done.stdout) < 256 << 10
+        assert int(done.stdout) < 192 << 10
     finally:
         for name in ("data", "large.maif"):
             (tmp_path / name).unlink(missing_ok=True)

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from fault_conformance import FaultConformance
+from fault_holder import is_ready
 from lab_support import collects, lab, until
 
 from laila.errors import LabError
@@ -64,6 +65,8 @@ def broken(driver: Driver, text: str) -> Iterator[str]:
 class TestDiskFaultsOfContainers(FaultConformance):
     driver_name = "docker"
     specs = ("power-loss", "read-only", "slow-fsync")
+    turns = ("power-loss", "read-only@node1+slow-fsync@node2")
+    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
 
     @pytest.fixture(autouse=True)
     def _needs_engine(self, engine: Any) -> None:
@@ -118,12 +121,12 @@ def test_without_disks_state_is_in_memory_that_outlives_a_killed_node(engine: An
             driver.prepare()
             assert "File exists" in driver.lever(FaultCapability.DISK)
             driver.start("node1")
-            until(lambda: driver.exec("node1", ["laila", "health"]).code == 0, "node1 to be healthy", 90)
+            until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
             driver.write("node1", "kept", b"here")
             driver.kill("node1")
             driver.start("node1")
             assert driver.read("node1", "kept") == b"here"
-            until(lambda: driver.exec("node1", ["laila", "health"]).code == 0, "node1 to be healthy", 90)
+            until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
             with broken(driver, "disk-full@node1") as proof:
                 assert "ENOSPC" in proof
             with context_of(driver) as context, pytest.raises(LabError, match="File exists"):

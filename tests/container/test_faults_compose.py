@@ -25,6 +25,7 @@ class TestFaultsOfServices(FaultConformance):
     )
     turns: ClassVar[tuple[str, ...]] = ("partition@node1/node2",)
     heals_alone = True
+    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
 
     @pytest.fixture(scope="class", autouse=True)
     @classmethod

@@ -56,7 +56,7 @@ def test_all_nodes_of_a_shared_volume_see_the_same_file(engine: Any) -> None:
 
 
 def test_an_interrupted_run_of_containers_leaves_nothing(engine: Any, tmp_path: Path) -> None:
-    words = ["check", "replicated", "--driver", "docker", "--out", str(tmp_path)]
+    words = ["check", "replicated", "--nodes", "2", "--driver", "docker", "--out", str(tmp_path)]
     code, output = interrupted(words, lambda line: "start nodes" in line, signal.SIGINT)
     assert code == 2, output
     (folder,) = tmp_path.iterdir()
@@ -68,7 +68,7 @@ def test_an_interrupted_run_of_containers_leaves_nothing(engine: Any, tmp_path: 
 @pytest.mark.parametrize("with_record", [True, False])
 def test_gc_removes_containers_of_a_killed_run(engine: Any, tmp_path: Path, with_record: bool) -> None:
     """By its record, and by the engine's labels alone when the record is lost too."""
-    words = command("check", "replicated", "--driver", "docker", "--out", str(tmp_path))
+    words = command("check", "replicated", "--nodes", "2", "--driver", "docker", "--out", str(tmp_path))
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as killed:
         assert killed.stdout is not None
         assert any("start nodes" in line for line in killed.stdout)
@@ -78,7 +78,7 @@ def test_gc_removes_containers_of_a_killed_run(engine: Any, tmp_path: Path, with
     (run,) = run_registry.runs()
     if not with_record:
         run.forget()
-    assert len(left(engine, run.run_id)) > 8
+    assert len(left(engine, run.run_id)) > 6
     done = json.loads(lab("gc", "--json").stdout)
     assert done == [{"run_id": run.run_id, "driver": "docker", "left": [], "healed": []}]
     assert left(engine, run.run_id) == []

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from fault_holder import is_ready
 from lab_support import until
 
 from laila.errors import DeadlineExceeded, PeerLost
@@ -86,9 +87,11 @@ class Cluster:
 
     def _healthy(self, name: str) -> bool:
         state = self.driver.state(name)
-        log = self.driver.logs(name).decode("utf-8", "replace")
-        assert state is NodeState.RUNNING, f"{name} is {state.value}; it wrote: {log[-2000:]}"
-        return self.driver.exec(name, ["laila", "health"]).code == 0
+        assert state is NodeState.RUNNING, (
+            f"{name} is {state.value}; it wrote: {self.driver.logs(name)[-2000:]!r}"
+        )
+        time.sleep(0.3)  # a network volume takes seconds, and each look costs the engine three requests
+        return is_ready(self.driver, name)
 
     def shell(self, name: str, command: str, timeout: float = 60) -> Output:
         return self.driver.exec(name, ["sh", "-c", command], timeout=timeout)

@@ -14,10 +14,13 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 
+from laila.cli.status import get
+from laila.errors import LailaError
 from laila.lab import faults, persistent_labs, run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import Fault, FaultContext, FaultSpec, fault_journal
 from laila.lab.polling import wait_until
+from laila.node.settings import ListenAddress
 
 
 def context_of(driver: Driver, seed: int) -> FaultContext:
@@ -30,9 +33,20 @@ def context_of(driver: Driver, seed: int) -> FaultContext:
 
 
 def _works(driver: Driver, node: str) -> bool:
-    if driver.topology.client is not None:
-        return driver.state(node) is NodeState.RUNNING
-    return driver.exec(node, ["laila", "health"]).code == 0
+    return driver.state(node) is NodeState.RUNNING if driver.topology.client else is_ready(driver, node)
+
+
+def is_ready(driver: Driver, node: str) -> bool:
+    """Whether the node's status port says so. Each look by `laila health` costs 0.2 s of processor time."""
+    if driver.capabilities.pods:  # this machine may not reach them
+        return driver.exec(node, ["laila", "health"]).code == 0
+    driver.need(node, NodeState.RUNNING, "wait for")
+    address = driver.address(node)
+    try:
+        return get(ListenAddress(address.host, address.status_port), "/readyz", timeout=5).status == 200
+    except LailaError:
+        time.sleep(0.1)
+        return False
 
 
 def made(context: FaultContext, text: str) -> list[Fault]:

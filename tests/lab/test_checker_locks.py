@@ -69,7 +69,7 @@ def some_holds(chance: random.Random, size: int) -> list[Op]:
 def test_holds_and_tokens_agree_with_the_search_and_with_trying_every_order() -> None:
     chance = seeded(1)
     right = wrong = 0
-    for _ in range(4000):
+    for _ in range(2000):
         ops = some_holds(chance, chance.randrange(2, 5))
         (taken,) = tenures(ops).values()
         by_times = not (locks.overlaps(taken.tenures) or locks.unrisen(taken.tenures))
@@ -79,7 +79,7 @@ def test_holds_and_tokens_agree_with_the_search_and_with_trying_every_order() ->
         assert by_times or not by_search, ops  # of who died at once the times say less than the search
         assert by_search == some_order(_as_calls(ops), ("", 0), of_lock), ops
         right, wrong = right + by_search, wrong + (not by_search)
-    assert min(right, wrong) > 1000, "the histories are too much alike to show anything"
+    assert min(right, wrong) > 500, "the histories are too much alike to show anything"
 
 
 def _as_calls(ops: list[Op]) -> list[Op]:

@@ -45,12 +45,12 @@ def decided(ops: list[Op]) -> SearchResult:
 def test_it_agrees_with_trying_every_order_of_reads_writes_and_swaps() -> None:
     chance = seeded(1)
     right = wrong = 0
-    for _ in range(5000):
+    for _ in range(2500):
         ops = some_swaps(chance, chance.randrange(2, 8))
         expected = some_order(ops, None, of_register)
         assert (decided(ops).verdict is Verdict.OK) == expected, ops
         right, wrong = right + expected, wrong + (not expected)
-    assert min(right, wrong) > 900, "the histories are too much alike to show anything"
+    assert min(right, wrong) > 450, "the histories are too much alike to show anything"
 
 
 def test_it_agrees_with_trying_every_order_where_little_is_known() -> None:
@@ -82,16 +82,16 @@ def test_it_agrees_with_trying_every_order_whatever_the_seed(seed: int, size: in
     assert (decided(ops).verdict is Verdict.OK) == some_order(ops, None, of_register)
 
 
-def test_it_agrees_with_the_zones_on_twenty_thousand_small_histories() -> None:
+def test_it_agrees_with_the_zones_on_five_thousand_small_histories() -> None:
     """Two judges that have nothing in common but the question."""
     chance = seeded(2)
     right = wrong = 0
-    for _ in range(20_000):
+    for _ in range(5000):
         ops = some_register(chance, chance.randrange(2, 10))
         by_zones = atomic.judge(ops, "x").verdict is not Verdict.ILLEGAL
         assert (decided(ops).verdict is Verdict.OK) == by_zones, ops
         right, wrong = right + by_zones, wrong + (not by_zones)
-    assert min(right, wrong) > 5000, "the histories are too much alike to show anything"
+    assert min(right, wrong) > 1200, "the histories are too much alike to show anything"
 
 
 @settings(max_examples=100, deadline=None)

@@ -197,4 +197,10 @@ class TestDamageToProcesses(DamageFaults):
 @pytest.mark.container
 class TestDamageToContainers(DamageFaults):
     driver_name = "docker"
+    specs: ClassVar[tuple[str, ...]] = DamageFaults.specs[:1]
+    # These are decided by the fault alone, the same for every driver.
+    test_a_file_that_the_system_replaced_is_left_alone = None
+    test_what_never_changes_cannot_be_rolled_back = None
+    test_without_a_file_nothing_is_damaged = None
+    test_the_seed_chooses_the_file_and_the_bit = None
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from fault_conformance import FaultConformance
+from fault_holder import is_ready
 from lab_support import until
 
 from laila.errors import BadConfig, LabError
@@ -51,7 +52,7 @@ def made(shape: Topology) -> Driver:
 def started(driver: Driver, node: str) -> None:
     """Until it works: a node that comes to a full disk ends."""
     driver.start(node)
-    until(lambda: driver.exec(node, ["laila", "health"]).code == 0, f"{node} to be healthy", 90)
+    until(lambda: is_ready(driver, node), f"{node} to be healthy", 90)
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 import pytest
+from fault_holder import is_ready
 from lab_support import break_nodes, until
 
 from laila.lab import drivers, faults, run_registry
@@ -54,7 +55,7 @@ def three_nodes(shape: Topology | None = None) -> Iterator[FaultContext]:
 
 
 def healthy(driver: Driver, node: str) -> None:
-    until(lambda: driver.exec(node, ["laila", "health"]).code == 0, f"{node} to be healthy", 90)
+    until(lambda: is_ready(driver, node), f"{node} to be healthy", 90)
 
 
 @dataclass

@@ -157,4 +157,5 @@ def _asked_to_end(pid: int) -> bool:
 @pytest.mark.container
 class TestLifeOfContainers(LifeFaults):
     driver_name = "docker"
+    test_clients_are_told_before_their_node_dies = None  # the same for every driver
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

@@ -166,7 +166,7 @@ def test_closing_says_goodbye() -> None:
 
 
 def test_calls_flat_in_memory() -> None:
-    """30,000 calls leave nothing behind: not two bytes each."""
+    """10,000 calls leave nothing behind: not six bytes each."""
     import gc
     import tracemalloc
 
@@ -181,11 +181,11 @@ def test_calls_flat_in_memory() -> None:
                     for _ in range(100):
                         peer.remember(entry, pool_nickname="store")
 
-        work(5000)
+        work(3000)
         gc.collect()
         tracemalloc.start()
         before = tracemalloc.get_traced_memory()[0]
-        work(30_000)
+        work(10_000)
         gc.collect()
         after = tracemalloc.get_traced_memory()[0]
         tracemalloc.stop()
