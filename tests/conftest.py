@@ -61,6 +61,12 @@ def pytest_configure() -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+@pytest.fixture
+def paced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients of trials pause ten times as long. At full speed they take both processors for the whole trial."""
+    monkeypatch.setattr("laila.lab.trials.client.PAUSE", (0.0, 0.1))
+
+
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Where tests that start programs are left out, let none start one."""
     gc.freeze()  # else every full collection visits all tests and modules

@@ -13,7 +13,7 @@ from laila.stores.agents import DistributedAgent
 from laila.stores.agents.agent import AgentDirectory
 from tests.agents.support import seed_class
 
-AGENTS = 200
+AGENTS = 500
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def written() -> int:
 
 
 def test_hundreds_of_agents_and_results(roomy: Path) -> None:
-    """200 agents and 200 results: all are listed, and a late one costs what an early one did."""
+    """500 agents and 500 results: all are listed, and a late one costs what an early one did."""
     marks = {0: written()}
     for number in range(1, AGENTS + 1):
         name, can = f"worker-{number:05}", [f"c{number % 10}"]
@@ -43,7 +43,7 @@ def test_hundreds_of_agents_and_results(roomy: Path) -> None:
     each_early = (marks[AGENTS // 2] - marks[AGENTS // 4]) / (AGENTS // 4)
     each_late = (marks[AGENTS] - marks[AGENTS // 2]) / (AGENTS // 2)
     assert each_late < 2 * each_early
-    assert marks[AGENTS] - marks[0] < 12_000_000, "one rewrite for each would have been 24 MB"
+    assert marks[AGENTS] - marks[0] < 50_000_000, "one rewrite for each would have been 150 MB"
     with DistributedAgent("publisher", roomy) as agent:
         before = written()
         for number in range(AGENTS):

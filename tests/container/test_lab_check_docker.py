@@ -27,6 +27,7 @@ def left(engine: Any, run_id: str) -> list[str]:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("paced")
 def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
     """Every step of it, with low thresholds; test_mutants.py has the whole trials, on processes."""
     shape = replicated()

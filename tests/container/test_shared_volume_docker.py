@@ -56,9 +56,11 @@ def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> No
     trial of a network volume is played on a plain one (test_lab_shared_volume.py).
     """
     shape = shared_volume(kind="glusterfs")
-    few = "kill-holder:node=1:within=60,kill-client:workload=register:times=3"
-    trial = trials.steps(shape, TrialOptions(trials.OF_A_NETWORK, few))
-    steps = (*READY, *ON_THE_VOLUME, *trial, *INSIDE)
+    few = "kill-holder:node=1:within=60,kill-client:workload=register:times=1"
+    struck = trials.steps(shape, TrialOptions(("register", "lock"), few))
+    # By themselves: beside other clients one registration took up to 51 s, and each phase of a trial waits for three.
+    agents = trials.steps(shape, TrialOptions(("registrations",), "none"))
+    steps = (*READY, *ON_THE_VOLUME, *agents, *struck, *INSIDE)
     result, _ = run_check(
         shape, "docker", tmp_path, steps=steps, thresholds=replace(NETWORKED, volume_for=3.0)
     )

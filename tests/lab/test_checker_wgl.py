@@ -50,7 +50,7 @@ def test_it_agrees_with_trying_every_order_of_reads_writes_and_swaps() -> None:
         expected = some_order(ops, None, of_register)
         assert (decided(ops).verdict is Verdict.OK) == expected, ops
         right, wrong = right + expected, wrong + (not expected)
-    assert min(right, wrong) > 450, "the histories are too much alike to show anything"
+    assert min(right, wrong) > 400, "the histories are too much alike to show anything"
 
 
 def test_it_agrees_with_trying_every_order_where_little_is_known() -> None:

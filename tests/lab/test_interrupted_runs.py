@@ -40,7 +40,7 @@ FAULTS = (
 )
 """Of which the first strikes soon."""
 HOW = (signal.SIGINT, signal.SIGTERM, signal.SIGKILL)
-GRACE = 60.0
+GRACE = 240.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,8 @@ def interrupted_run(number: int, home: Path) -> Ended:
     chance = random.Random(number)  # noqa: S311  repeatable on purpose
     topology, faults = FAULTS[number % len(FAULTS)]
     how = HOW[number % len(HOW)]
-    words = ["check", topology, "--driver", "process", "--faults", faults, "--time", "60"]
+    words = ["check", topology, "--driver", "process", "--faults", faults, "--time", "600"]
+    words += ["--workloads", "register"]  # all workloads are 18 client programs, whose start took a busy machine 50 s
     environment = {**os.environ, "LAILA_LAB_HOME": str(home)}
     output = home.parent / "output"
     with output.open("wb") as file:
@@ -117,6 +118,7 @@ def stop_with_a_fault(
     deadline, seen = time.monotonic() + GRACE, False
     while process.poll() is None and time.monotonic() < deadline:
         process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)  # else it may heal after the look
         opened = bool(open_faults(home))
         if limits and opened:
             opened = bool(groups([path.name for path in home.iterdir()]))

@@ -201,6 +201,7 @@ def tried(order: TrialOptions, out: Path) -> tuple[RunResult, Folder, list[str]]
     [("all", "", RunVerdict.OK), (None, "true", RunVerdict.UNKNOWN)],
     ids=["all", "usual in CI"],
 )
+@pytest.mark.usefixtures("paced")
 def test_what_falls_away_is_said_before_the_run_and_counted(
     asked: str | None, ci: str, verdict: RunVerdict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

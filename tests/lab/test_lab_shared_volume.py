@@ -67,6 +67,7 @@ def test_everything_on_a_volume_passes(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("paced")
 def test_the_trial_of_a_network_volume_passes_on_a_plain_one(tmp_path: Path) -> None:
     shape = shared_volume(3)
     order = TrialOptions(trials.OF_A_NETWORK, usual=trials.ON_A_NETWORK)

@@ -25,7 +25,6 @@ from laila.lab.result import RunResult, RunVerdict
 from laila.lab.run_folder import Folder
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import Topology, replicated, shared_volume
-from laila.lab.trials import client
 from laila.lab.workloads import WORKLOADS
 
 pytestmark = pytest.mark.real
@@ -109,12 +108,12 @@ def test_every_fault_and_workload_is_among_the_runs() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("paced")
 @pytest.mark.parametrize(("topology", "names", "faults"), RUNS)
 def test_whole_nodes_raise_no_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, names: str, faults: str
 ) -> None:
     monkeypatch.delenv("CI", raising=False)  # what this machine cannot do is not the question here
-    monkeypatch.setattr(client, "PAUSE", (0.0, 0.1))  # clients at full speed would take both processors
     shape = replicated() if topology == "replicated" else shared_volume()
     result, _ = checked(shape, tmp_path, 1, trial=TrialOptions(tuple(names.split(",")), faults))
     assert result.verdict is RunVerdict.OK, result
