@@ -69,9 +69,11 @@ def authority(secret: str) -> tuple[Ed25519PrivateKey, x509.Certificate]:
     return key, certificate
 
 
-def issue_leaf(identity: Identity, secret: str) -> tuple[x509.Certificate, x509.Certificate]:
+def issue_leaf(
+    identity: Identity, secret: str, now: datetime.datetime | None = None
+) -> tuple[x509.Certificate, x509.Certificate]:
     """A leaf certificate for this node, and the certificate of its authority."""
-    now = datetime.datetime.now(datetime.UTC)
+    now = now or datetime.datetime.now(datetime.UTC)
     ca_key, ca = authority(secret)
     public = identity.key.public_key()
     leaf = (

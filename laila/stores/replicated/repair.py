@@ -78,7 +78,9 @@ class Repair:
 
         `rate` in bytes per second. Failures are not raised but listed in the report.
         """
-        run = _Pass(self.register, targets, rate or RateLimit(), progress, cancel or threading.Event())
+        run = _Pass(
+            self.register, self.timeout, targets, rate or RateLimit(), progress, cancel or threading.Event()
+        )
         report = run.run(None if names is None else list(dict.fromkeys(names)))
         if report.rebuilt:
             self._rebuilt()
@@ -92,7 +94,7 @@ class Repair:
         come back, or who has restored files by hand, can accept what is left. Raises QuorumLost when no majority
         answers: the missing replicas may have a newer version.
         """
-        run = _Pass(self.register, None, RateLimit(), None, threading.Event())
+        run = _Pass(self.register, self.timeout, None, RateLimit(), None, threading.Event())
         return self.register.under_the_view(partial(run.accept_loss, name), pauses=())
 
 
@@ -101,6 +103,7 @@ class _Pass:
     """One pass of a repair."""
 
     _register: QuorumRegister
+    _timeout: float
     _targets: Collection[str] | None
     _rate: RateLimit
     _progress: Callable[[Progress], None] | None
@@ -140,7 +143,7 @@ class _Pass:
 
     def _compare_all(self) -> None:
         crowd, report = self._register.crowd, self._report
-        walk = TreeWalk(crowd, self._reachable(self._view), timeout=self._register.timeout, stop=self._over)
+        walk = TreeWalk(crowd, self._reachable(self._view), timeout=self._timeout, stop=self._over)
         self._work(self._differences(walk))
         self._leave_out({id: str(error) for id, error in walk.unreachable.items()})
         report.looked = round(walk.names * walk.share)
@@ -396,7 +399,7 @@ class _Pass:
             if id in marks:
                 replica.clear_suspect(name, tag, marks[id])
 
-        seconds = self._register.timeout + (0 if copy is None else copy.size) / SLOWEST
+        seconds = self._timeout + (0 if copy is None else copy.size) / SLOWEST
         return self._ask({*lacking, *marks}, call, seconds, "put")[1]
 
     def _ask(
@@ -411,7 +414,7 @@ class _Pass:
         Failures are counted per `kind` of call, because a full disk can still be read. An error about one name does
         not count. Raises MembershipStale when a replica does.
         """
-        seconds = seconds or self._register.timeout
+        seconds = seconds or self._timeout
         answers = self._register.crowd.ask(ids, call, seconds, lambda answers: self._cancel.is_set())
         if answers.outdated is not None:
             raise answers.outdated
