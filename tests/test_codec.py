@@ -1,4 +1,4 @@
-"""What is encoded comes back, type and all; what cannot be is refused with its place; limits have names."""
+"""Encoded values come back with their types; other values are refused with their place; limits have names."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ def test_lines_are_read_with_their_escapes() -> None:
 
 
 def test_a_bind_mount_is_the_same_volume() -> None:
-    """What is mounted where does not matter, nor that it is read-only there."""
+    """The place of a mount does not matter, nor that it is read-only there."""
     found = parse(TABLE)
     assert found[28].root == "/srv/data"
     assert found[28].identity == found[27].identity

@@ -97,7 +97,7 @@ def test_bad_arguments(make: Make, options: dict[str, object], error: type[Excep
 
 
 def test_bad_metadata(make: Make) -> None:
-    """What JSON cannot say, or too much of it, is refused before anything is written."""
+    """A value that is no JSON, or too large, is refused before anything is written."""
     agent = make("worker-1")
     for metadata, error in (
         ({"a": object()}, UnsupportedType),
@@ -208,7 +208,7 @@ def test_strangers_are_listed_and_not_served(make: Make, shared: Path, nodes: No
 def test_overtaken_while_moving_a_stranger_away(
     make: Make, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who registers the name in the instant when it is free has it, and is not replaced by whoever made it free."""
+    """An agent that registers the name in the instant when it is free keeps it, also against the one that freed it."""
     make("worker-1", identity=Identity.ephemeral(), trust=TrustSet()).register()
     set_aside = FencedHold.set_aside
 
@@ -302,7 +302,7 @@ def test_signed_nonsense(make: Make, shared: Path, wrong: str) -> None:
 
 @pytest.mark.parametrize("thorough", [False, True])
 def test_a_forged_text(make: Make, shared: Path, thorough: bool) -> None:
-    """Whoever changes a text and makes every hash fit again, but has no key, is found out by listings too."""
+    """Listings also find a text that was changed without a key, though every hash fits again."""
     make("worker-1", capabilities=["harmless"]).register()
     path = shared / "agents" / "worker-1.maif"
     data = bytearray(path.read_bytes())
@@ -321,7 +321,7 @@ def test_a_forged_text(make: Make, shared: Path, thorough: bool) -> None:
 
 
 def test_an_older_registration_put_back(make: Make, shared: Path) -> None:
-    """Who has seen the newer one says so."""
+    """A reader that has seen the newer one says so."""
     agent, reader = make("worker-1"), make("reader")
     agent.register()
     path = shared / "agents" / "worker-1.maif"

@@ -190,7 +190,7 @@ def test_another_members_forgery(make: Make, nodes: Nodes) -> None:
 
 
 def test_a_forgery_in_my_place(make: Make, nodes: Nodes, shared: Path) -> None:
-    """What a stranger put under my name is moved out of the way when I publish."""
+    """Publishing moves a stranger's file under this agent's name out of the way."""
     make("worker-1", identity=Identity.ephemeral(), trust=TrustSet()).publish_result("task-1", {"evil": 1})
     agent = make("worker-1", **nodes.options(0))
     agent.publish_result("task-1", {"n": 1})
@@ -272,7 +272,7 @@ def test_first_name_is_put_back(make: Make, shared: Path) -> None:
 
 
 def test_a_giant_file_is_not_read(make: Make, shared: Path) -> None:
-    """What is larger than any result is refused by its size."""
+    """A file that is larger than any result is refused by its size."""
     make("reader")
     (shared / "results").mkdir()
     with (shared / "results" / "task-1.maif").open("wb") as file:

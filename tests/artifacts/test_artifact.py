@@ -340,7 +340,7 @@ def test_readers_see_old_or_new_while_a_writer_saves(tmp_path: Path, me: Identit
 
 
 def test_a_file_that_shrinks_under_the_reader_is_an_error_not_a_crash(tmp_path: Path, me: Identity) -> None:
-    """Whoever writes in place (`open(path, "wb")`) would kill a reader that maps the file."""
+    """A program that writes in place (`open(path, "wb")`) would kill a reader that maps the file."""
     path = tmp_path / "a.maif"
     artifact = create_maif("agent")
     artifact.add_binary(bytes(4 << 20))

@@ -183,7 +183,7 @@ def test_a_large_file_of_another_program_is_not_called_damaged(
 
 
 def test_deep_and_wide_json_is_refused(me: Identity) -> None:
-    """Whoever holds a key can sign anything: such sections are findings, no crash."""
+    """The holder of a key can sign anything: such sections are findings, no crash."""
     for section in (
         b"[" * 100_000,
         b'{"a":' * 50_000,
@@ -503,7 +503,7 @@ def cut_and_unsigned(data: bytes, keep: int) -> bytes:
 def test_an_unsigned_prefix_is_not_continued_as_ones_own(
     tmp_path: Path, me: Identity, trust: TrustSet
 ) -> None:
-    """Whoever cut a signed file short, without any key, must not get it signed by its author's next save."""
+    """A signed file that was cut short without a key must not be signed by its author's next save."""
     artifact = create_maif("victim")
     for text in ("one", "REVOKED", "three"):
         artifact.add_text(text)

@@ -144,7 +144,7 @@ def test_health(shell: Shell, node: Running) -> None:
 
 
 def test_missing_things_are_exit_code_1(shell: Shell) -> None:
-    """What is not there, or not allowed, or not reachable, is one sentence and exit code 1."""
+    """A missing, forbidden or unreachable thing is one sentence and exit code 1."""
     assert "has no entry abc" in shell.fails(1, "remember", "abc")
     assert "has no entry abc" in shell.fails(1, "forget", "abc")
     assert shell.fails(1, "ls", "--pool", "nope").startswith("no pool is called 'nope'")
@@ -156,7 +156,7 @@ def test_missing_things_are_exit_code_1(shell: Shell) -> None:
 
 
 def test_wrong_use_is_exit_code_2(shell: Shell, nodes: Nodes) -> None:
-    """What was asked wrongly is one sentence that says what to do, and exit code 2."""
+    """Wrong usage is one sentence that says what to do, and exit code 2."""
     weak = str(nodes.file("weak", "password"))
     for sentence, *arguments in (
         ("the value is no JSON", "memorize", "hello"),

@@ -208,7 +208,7 @@ def test_repair(trio: Trio) -> None:
 
 
 def test_repair_without_all_replicas(trio: Trio) -> None:
-    """What can be done is done; exit 1 and who was not there."""
+    """The command does what it can, names the missing replicas, and exits with 1."""
     Path(trio.where[2]).rename(trio.folder / "away")
     text = trio.run("repair", code=1)
     assert f"{trio.where[2]}: " in text

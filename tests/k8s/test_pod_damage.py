@@ -1,4 +1,4 @@
-"""What other drivers promise of faults holds for pods too: files are damaged, nodes die and stand still."""
+"""Faults work on pods as with other drivers: files are damaged, nodes die and stand still."""
 
 from __future__ import annotations
 

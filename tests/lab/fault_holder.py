@@ -55,7 +55,7 @@ def made(context: FaultContext, text: str) -> list[Fault]:
 
 
 def stuck_with(name: str, node: str, pid: str) -> Callable[[], Mapping[str, tuple[str, int]]]:
-    """For `FaultContext.holders`: an answer once. Who asks again has stopped the holder, and gets no further."""
+    """For `FaultContext.holders`: an answer once. At the second call the holder is stopped, and the caller waits."""
     asked: list[float] = []
 
     def holders() -> Mapping[str, tuple[str, int]]:

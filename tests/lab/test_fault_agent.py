@@ -146,7 +146,7 @@ def places() -> Iterator[list[Place]]:
 
 @pytest.fixture
 def clean(places: list[Place]) -> Iterator[list[str]]:
-    """What the networks have in them before a test is what they have after it."""
+    """A test leaves the networks as it found them."""
     before = [place.rules() for place in places]
     yield before
     supervisor.end_agents(RUN)

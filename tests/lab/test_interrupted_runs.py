@@ -80,7 +80,10 @@ def interrupted_run(number: int, home: Path) -> Ended:
     topology, faults = FAULTS[number % len(FAULTS)]
     how = HOW[number % len(HOW)]
     words = ["check", topology, "--driver", "process", "--faults", faults, "--time", "600"]
-    words += ["--workloads", "register"]  # all workloads are 18 client programs, whose start took a busy machine 50 s
+    words += [
+        "--workloads",
+        "register",
+    ]  # all workloads are 18 client programs, whose start took a busy machine 50 s
     environment = {**os.environ, "LAILA_LAB_HOME": str(home)}
     output = home.parent / "output"
     with output.open("wb") as file:
@@ -118,7 +121,9 @@ def stop_with_a_fault(
     deadline, seen = time.monotonic() + GRACE, False
     while process.poll() is None and time.monotonic() < deadline:
         process.send_signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)  # else it may heal after the look
+        os.waitid(
+            os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT
+        )  # else it may heal after the look
         opened = bool(open_faults(home))
         if limits and opened:
             opened = bool(groups([path.name for path in home.iterdir()]))

@@ -1,6 +1,6 @@
 """The commands of `laila lab` as a person types them: what they refuse, what they say, how they end.
 
-Nodes are real, of the process driver. What is refused must be refused before anything is started.
+Nodes are real, of the process driver. A refusal must come before anything is started.
 """
 
 from __future__ import annotations

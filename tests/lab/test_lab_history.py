@@ -1,4 +1,4 @@
-"""What happened is in the file at once, or soon; what is kept in memory is bounded, and read back it is the same."""
+"""Events reach the file at once, or soon; memory is bounded; a history that is read back is the same."""
 
 from __future__ import annotations
 

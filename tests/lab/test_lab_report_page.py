@@ -397,7 +397,7 @@ def test_dark_is_dark_and_paper_is_white(window: Window, good: Made) -> None:
 
 
 def test_only_the_pages_own_scripts_run(window: Window, good: Made) -> None:
-    """What is in the data must not run, should it ever get into the page."""
+    """Data must not run as a script, should it ever get into the page."""
     window.open(good.page)
     window.run(
         "const s = document.createElement('script'); s.textContent = 'window.intruder = true'; document.body.append(s)"

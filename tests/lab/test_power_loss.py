@@ -1,4 +1,4 @@
-"""What a node acknowledged survives the power failure of all nodes at once, in every durable place; and a node that
+"""Acknowledged data survives the power failure of all nodes at once, in every durable place; and a node that
 acknowledges before it fsyncs is found out.
 """
 
@@ -156,7 +156,7 @@ def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
 
 
 def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
-    """What one node was told to be published, and another has read, is there afterwards: nobody sees it rolled back."""
+    """A version that one node published and another read is there afterwards: no node sees it rolled back."""
     with three_nodes(shared_volume(3)) as context:
         driver, words = context.driver, {"store": "store", "name": "doc", "timeout": 30}
         writer, reader = (beside(driver, name) for name in ("node1", "node2"))

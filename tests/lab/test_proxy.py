@@ -258,7 +258,7 @@ def test_a_node_is_found_again_by_a_program_that_had_no_descriptors(links: Carri
 
 
 def test_a_slow_reader_stops_the_sender_and_not_the_others(links: Carried) -> None:
-    """What is on the way is bounded, here and in the program."""
+    """The bytes in flight are bounded, here and in the program."""
     near, far = links.pair()
     before = resident(links.process.pid)
     stopped = sent_until_it_stops(near)
@@ -305,7 +305,7 @@ def test_what_is_dropped_waits_and_comes_in_order_when_it_is_over(links: Carried
 
 
 def test_the_end_of_a_connection_is_dropped_too(links: Carried) -> None:
-    """Whoever is cut off hears neither a farewell nor a reset."""
+    """A node that is cut off gets neither a close nor a reset."""
     near, far = links.pair()
     near_2, far_2 = links.pair()
     links.rule("cut", BOTH, drop=True)

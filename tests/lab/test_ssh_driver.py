@@ -354,7 +354,7 @@ def covered(machine: Machine) -> bool:
 
 @pytest.mark.container
 class TestUnreachableHosts:
-    """What cannot be worked with is said, with what to do, and nothing is left anywhere."""
+    """An unusable host is named, with what to do, and nothing is left anywhere."""
 
     def test_a_host_whose_key_is_not_known(self, hosts: Machines, tmp_path: Path) -> None:
         known = tmp_path / "known_hosts"

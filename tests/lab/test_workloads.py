@@ -136,7 +136,7 @@ class World:
         self._at(self.now, lambda: go_on(None))
 
     def _died(self, who: Who, key: str) -> None:
-        """Who is gone has no lock any more."""
+        """A client that is gone has no lock any more."""
         for name in [name for name, owner in self.owners.items() if owner == who.name and key in ("", name)]:
             del self.owners[name]
 

@@ -118,7 +118,7 @@ class LockConformance:
     # --- fencing tokens
 
     def test_tokens_rise_with_every_exclusive_hold(self, service, another):
-        """Whoever acquires, on whichever node: each token is greater than all before."""
+        """Each token is greater than all before, on whichever node it is acquired."""
         tokens = []
         for each in [service, another, service, service, another]:
             with each.lock("a").acquire(0) as hold:
@@ -433,7 +433,7 @@ class LockConformance:
 
     @pytest.mark.parametrize("name", ["../escape", "", ".hidden", "a/b", "x" * 121, "line\nbreak", 7])
     def test_names_are_checked(self, service, name):
-        """What is no name of a lock is BadName before anything is touched."""
+        """An invalid name of a lock is BadName before anything is touched."""
         with pytest.raises(BadName):
             service.lock(name)
 
@@ -444,7 +444,7 @@ class LockConformance:
             assert another.lock(name).try_acquire() is None
 
     def test_closing_the_service_releases(self, url, service):
-        """What was held through it is free for others, lost for its holder, and nothing is given any more."""
+        """Its locks are free for others and lost for their holders, and it gives no more."""
         theirs = connect(url)
         lock = theirs.lock("a")
         hold = lock.acquire(0)

@@ -54,7 +54,7 @@ class ServedLock(LockConformance):
     # --- holders and waiters
 
     def test_a_hold_outlives_many_leases(self, service, another):
-        """What is held stays held, for longer than a dead holder would block others."""
+        """A hold lasts for longer than a dead holder would block others."""
         with service.lock("a").acquire(0) as hold, another.lock("r").acquire(0, shared=True) as reader:
             time.sleep(TTL * 2.5)
             assert not hold.lost
@@ -63,7 +63,7 @@ class ServedLock(LockConformance):
             assert service.lock("r").try_acquire() is None
 
     def test_a_dead_waiter_blocks_nobody(self, service, another, other):
-        """Who is killed while it waits loses its place in the queue."""
+        """A waiter that is killed loses its place in the queue."""
         hold = service.lock("a").acquire(0)
         other.send("acquire", "a", SOON)
         time.sleep(0.5)
@@ -270,7 +270,7 @@ class ServedLock(LockConformance):
         ["ttl=0", "ttl=soon", "ttl=nan", "timeout=-1", "timeout=inf", "prefix=%00", "prefix=" + "x" * 201],
     )
     def test_settings_are_checked(self, server, option):
-        """What cannot be used is BadConfig, before anything is opened."""
+        """An unusable setting is BadConfig, before anything is opened."""
         with pytest.raises(BadConfig, match=option.partition("=")[0]):
             connect(f"{server.url}{'&' if '?' in server.url else '?'}{option}")
 

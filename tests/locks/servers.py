@@ -226,7 +226,7 @@ class EtcdServer(Server):
         self.post("auth/enable", {})
 
     def forget_logins(self) -> None:
-        """What clients were given when they logged in is worth nothing any more."""
+        """Make the tokens of all logins invalid."""
         login = self.post("auth/authenticate", {"name": "root", "password": PASSWORD})
         self.post("auth/disable", {}, login["token"])
         self.post("auth/enable", {})

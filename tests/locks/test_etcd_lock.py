@@ -85,7 +85,7 @@ class TestEtcdLock(LeasedLock):
         _until(works)
 
     def test_a_place_that_was_deleted_is_taken_anew(self, server, url, service, another):
-        """Who waits, and whose key an administrator deletes, goes to the end of the queue and gets nothing before."""
+        """A waiter whose key an administrator deletes goes to the end of the queue and gets nothing before."""
         prefix = f"{service.settings.prefix}a/queue/"
         with connect(url) as last, ThreadPoolExecutor(2) as pool:
             hold = service.lock("a").acquire(0)

@@ -205,7 +205,7 @@ class TestLoss:
     def test_a_waiter_at_a_replaced_file(
         self, service: FlockService, another: LockService, place: Path
     ) -> None:
-        """Who waits for a file that was replaced gets the new one, though the old is held for ever."""
+        """A waiter for a file that was replaced gets the new one, though the old is held for ever."""
         hold = service.lock("a").acquire(0)
         got: list[Any] = []
         waiter = threading.Thread(target=lambda: got.append(another.lock("a").acquire(SOON)))
@@ -238,7 +238,7 @@ class TestNaive:
                     pass
 
     def test_its_holder_is_named(self, service: FlockService, another: LockService, place: Path) -> None:
-        """Who leaves no record is known by the kernel's list, and not taken for the last one that left one."""
+        """A holder without a record is known by the kernel's list, and not taken for the last one with a record."""
         with another.lock("a").acquire(0):
             pass
         code = (
@@ -271,7 +271,7 @@ class TestNaive:
 
 
 class TestQueue:
-    """Who waits, and who is not held up by it."""
+    """Waiters, and the callers that they do not hold up."""
 
     def test_a_stopped_waiter_holds_nobody_up(self, service: FlockService, place: Path) -> None:
         """SIGSTOP in the middle of waiting, exclusive and shared: others acquire as before, and it goes on later."""

@@ -421,7 +421,7 @@ class TestQueue:
 
     @given(st.lists(st.booleans(), max_size=6))
     def test_a_writer_holds_alone_and_readers_together(self, modes):
-        """Whoever is in the queue: the first alone, or all readers before the first writer."""
+        """For every queue: the first holds alone, or all readers before the first writer do."""
         state = QueueState()
         for place, shared in enumerate(modes):
             state = state.joined(self.member(str(place), shared=shared))
@@ -461,7 +461,7 @@ class TestQueue:
 
 
 class TestView:
-    """Who is taken for dead, by our own clock alone."""
+    """A member counts as dead by this process's clock alone."""
 
     def test_only_who_was_seen_to_stand_still_is_dead(self, monkeypatch):
         """A full lease since its beat was first seen; a new beat, or another object, starts that anew."""

@@ -44,7 +44,7 @@ class TestTerm:
         assert term.loss != ""
 
     def test_the_end_is_final(self, clock):
-        """What the server ended is not renewed, and the first reason stays."""
+        """A lease that the server ended is not renewed, and the first reason stays."""
         term = Lease(sent=1000.0, ttl=10.0)
         term.broken("one")
         term.broken("two")

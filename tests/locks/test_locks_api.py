@@ -263,7 +263,7 @@ class TestInThread:
     """How a coroutine waits for what blocks."""
 
     def test_results_and_errors_come_back(self) -> None:
-        """What the work returns or raises, the coroutine returns or raises."""
+        """The coroutine returns the result of the work, or raises its error."""
 
         async def main() -> None:
             assert await in_thread(lambda: 7) == 7

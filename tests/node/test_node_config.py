@@ -79,7 +79,7 @@ def test_file_is_read_whole(tmp_path: Path) -> None:
 
 
 def test_environment_says_the_same() -> None:
-    """What a file can say in lists and tables, the environment says in one line."""
+    """The environment has a form of one line for the lists and tables of a file."""
     config = load(
         {},
         {

@@ -123,7 +123,7 @@ def good(nodes: Nodes) -> list[str]:
 
 @pytest.mark.parametrize("case", WRONG)
 def test_bad_configuration_is_one_sentence(nodes: Nodes, case: str) -> None:
-    """What cannot be run ends at once: exit code 2, one line that names the key, and no traceback."""
+    """A node with an invalid setting ends at once: exit code 2, one line that names the key, and no traceback."""
     make, sentence = WRONG[case]
     done = laila("node", *make(nodes), "--log-level", "error", timeout=60)
     lines = done.stderr.decode().splitlines()

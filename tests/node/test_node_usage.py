@@ -23,7 +23,7 @@ class Counted(MemoryPool):
 
 
 def test_quick_pool_is_counted_each_time() -> None:
-    """What changes shows at once."""
+    """A change shows at once."""
     clock = ManualClock()
     pool, gauge = Counted(clock, 0.001), CachedGauge(clock)
     assert pool_usage("p", pool, gauge)["count"] == 0

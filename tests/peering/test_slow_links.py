@@ -111,7 +111,7 @@ def test_a_slow_reader_gets_the_end_of_the_answers_too(closes: bool) -> None:
 
 
 def test_a_node_that_closes_waits_for_those_who_still_read() -> None:
-    """It has sent everything. What the other side sends meanwhile does not make the system drop the answers."""
+    """It has sent everything. Data from the other side does not make the system drop the answers meanwhile."""
     with ThreadPoolExecutor(1) as helper, node("hub", limits=QUIET) as (hub, port):
         with hand_moved(port.port) as reader:
             link = ask_much(hub, reader, 60)

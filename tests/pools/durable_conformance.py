@@ -26,7 +26,7 @@ PROCESSES = 4
 
 @contextlib.contextmanager
 def somebody_else(directory: Path) -> Iterator[None]:
-    """Whoever may only read the directory: another user if we are root, else we without the right."""
+    """A user who may only read the directory: another one if we are root, else we without the right."""
     if os.geteuid() == 0:
         os.seteuid(65534)
         try:

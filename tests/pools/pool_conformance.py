@@ -189,7 +189,7 @@ class PoolConformance:
         assert int(pool.get("counter").head) == 8 * self.each_counts
 
     def test_a_swap_is_one_step_also_against_puts_and_deletes(self, pool: Pool) -> None:
-        """What a put stored is never undone by a swap that did not see it."""
+        """A swap that did not see a put never undoes it."""
         stop = threading.Event()
 
         def swap() -> None:

@@ -163,7 +163,7 @@ def test_a_user_without_rights_is_eacces(server: PostgresServer, raw: psycopg.Co
 def test_a_connection_that_was_ended_in_the_middle_is_made_up_for(
     server: PostgresServer, raw: psycopg.Connection
 ) -> None:
-    """What may be done twice is; the caller sees nothing."""
+    """An idempotent request is repeated; the caller sees nothing."""
     with PostgresPool(server.at(pool="ended")) as pool:
         pool.put("k", record(b"x"))
         for _ in range(3):

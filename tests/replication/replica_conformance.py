@@ -380,7 +380,7 @@ class ReplicaConformance:
         assert replica.quarantined() == []
 
     def test_a_version_that_vanished_is_missed(self, replica, place, author):
-        """Who saw it does not say "I never had that"; and says so to those who come later."""
+        """A replica that saw it does not say "I never had that", also to programs that come later."""
         put(replica, author.version("doc", 3))
         self.overwrite(place, "doc", None)
         assert isinstance(found(replica), Suspect)
@@ -433,7 +433,7 @@ class ReplicaConformance:
         assert found(open_replica()) is None
 
     def test_a_mark_is_settled_only_by_who_has_seen_it(self, replica, open_replica, author):
-        """What was asked before a later loss does not settle that."""
+        """A request from before a later loss does not clear its mark."""
         with author.version("doc", 1) as copy:
             marks = []
             for reason in ("the first loss", "the second loss"):

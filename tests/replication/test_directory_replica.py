@@ -468,7 +468,7 @@ def test_a_file_that_changed_just_now_is_read_again(tmp_path) -> None:
 
 
 def test_a_membership_that_comes_during_a_put_refuses_it(replica, author) -> None:
-    """What was stored stays, but nobody may count it as stored under the old membership."""
+    """The version stays, but must not count as stored under the old membership."""
     document = author.membership(5)
 
     class Slow(VersionFile):
@@ -816,7 +816,7 @@ def test_an_older_version_does_not_count_when_its_mark_is_cleared_during_a_look(
 
 
 def test_a_version_that_vanishes_while_it_is_suspect_has_a_new_mark(replica, path, author) -> None:
-    """What was acknowledged meanwhile is lost, whoever settles the first loss."""
+    """A version that was acknowledged meanwhile is lost, whichever program clears the first mark."""
     replica.mark_suspect("doc", "the first loss")
     first = found(replica).mark
     put(replica, author.version("doc", 2))

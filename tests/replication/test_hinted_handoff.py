@@ -1,4 +1,4 @@
-"""What is owed outlives its process, and is crossed out only when it was paid."""
+"""A hint outlives its process, and is removed only when it was delivered."""
 
 from __future__ import annotations
 

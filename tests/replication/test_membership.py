@@ -1,4 +1,4 @@
-"""Who the members of a store are: the document, opening a store, and changing its members, on disks in memory."""
+"""The membership of a store: the document, opening a store, and changing its members, on disks in memory."""
 
 from __future__ import annotations
 
@@ -520,7 +520,7 @@ def test_a_vote_that_was_begun_is_kept_by_who_gets_a_lost_vote_back(world: World
 
 
 def test_without_a_majority_no_vote_is_given_back(world: World) -> None:
-    """Who cannot know which membership is the newest does not let the blank one vote, nor marks it."""
+    """A program that cannot know the newest membership neither lets the blank replica vote nor marks it."""
     with world.program(ABC):
         world.disks["/a"].wipe()
         world.disks["/b"].away = True

@@ -212,7 +212,7 @@ def test_killed_changers_lose_nothing(tmp_path: Path) -> None:
 
 
 def test_a_change_in_this_program_while_another_is_killed_says_who(tmp_path: Path) -> None:
-    """What was left joint is named, and goes on."""
+    """A change that was left joint is named, and goes on."""
     wheres = places(tmp_path, 3)
     with open_store(wheres) as store:
         while not store.view.next:

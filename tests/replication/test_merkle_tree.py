@@ -125,7 +125,7 @@ def test_small_parts_come_with_their_names() -> None:
 
 
 def test_a_part_below_a_leaf_is_told_as_if_it_were_one() -> None:
-    """Who has more names there asks for smaller parts than this one keeps."""
+    """A replica with more names there asks for smaller parts than this one keeps."""
     name = "doc"
     tree = NameTree([(name, stand(1)), ("other", stand(2))])
     prefix = hash_of(name).hex()

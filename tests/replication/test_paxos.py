@@ -59,7 +59,7 @@ class World:
     learned: frozenset[bytes] = frozenset()
 
     def begin(self, place: int) -> World:
-        """A proposer gives up waiting, or comes back after a crash, and begins a ballot. What was on its way to it
+        """A proposer gives up waiting, or comes back after a crash, and begins a ballot. A message on its way to it
         is dropped."""
         proposer, request = self.proposers[place].begin()
         kept = {one for one in self.messages if one[0] != place or isinstance(one[2], Prepare | Accept)}

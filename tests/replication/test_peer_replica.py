@@ -86,7 +86,7 @@ def opened(place: str, trust: TrustSet) -> Replica:
 
 
 class TestPeer(directory_suite.TestDirectory):
-    """A directory that a node serves. What is done behind its back is done to the directory."""
+    """A directory that a node serves. Tests damage the directory itself."""
 
     opener = "tests.replication.test_peer_replica:opened"
 

@@ -353,7 +353,7 @@ def test_stores_in_one_pool_do_not_see_each_other(pool, replica, trust, author):
 
 
 def test_a_pool_that_reads_through_to_another_is_refused(pool, replica):
-    """What the other one has is not what this one has."""
+    """The two replicas have different contents."""
     with MemoryPool() as upstream:
         pool << upstream
         with pytest.raises(StorageError, match="without upstream"):

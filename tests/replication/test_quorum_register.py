@@ -138,7 +138,7 @@ def test_a_read_writes_back_so_that_no_later_read_is_older(three: Cluster) -> No
 
 
 def test_a_version_that_too_few_have_is_not_shown(three: Cluster) -> None:
-    """Who loads it is told why, and what to do; that nobody can save is another's trouble."""
+    """A load says why, and what to do; that no save works is another error."""
     client = three.client()
     client.save("plan", "one")
     three.settle_down()
@@ -636,7 +636,7 @@ def test_a_load_does_not_return_before_a_majority_has_what_it_returns(three: Clu
 
 
 def test_a_replica_that_hangs_holds_few_bytes(three: Cluster) -> None:
-    """What waits for it is bounded; the rest is refused, and owed."""
+    """Its queue is bounded; further calls are refused, and become hints."""
     client = three.client()
     client.save("plan-0", "first")
     three.settle_down()

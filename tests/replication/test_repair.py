@@ -662,7 +662,7 @@ def test_forged_bytes_are_not_spread(bench: Bench) -> None:
 
 @pytest.fixture
 def joint(tmp_path: Path) -> Iterator[Bench]:
-    """A, B and C become B, C and D. What was acknowledged is on A and B."""
+    """A, B and C become B, C and D. The acknowledged version is on A and B."""
     with bench_of(tmp_path, 4) as bench:
         view = bench.cluster.view
         bench.cluster.view = replace(view, members=view.members[:3], next=view.members[1:])
@@ -757,7 +757,7 @@ def test_a_name_that_is_in_doubt_has_not_caught_up(joint: Bench) -> None:
 
 
 def test_it_works_while_writers_write(bench: Bench) -> None:
-    """What they write is not lost, and what differs only because of them is no failure."""
+    """Their writes are not lost, and a difference that only they cause is no failure."""
     for number in range(60):
         bench.plant(f"name-{number}", 1, A, B)
     over = threading.Event()

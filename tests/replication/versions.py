@@ -31,7 +31,7 @@ def trust_of(*seeds: bytes) -> TrustSet:
 
 
 class Author:
-    """Who signs with the key of a seed."""
+    """A signer with the key of a seed."""
 
     def __init__(self, seed: bytes, trust: TrustSet) -> None:
         self.signer = signer_of(seed)

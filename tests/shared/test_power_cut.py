@@ -1,4 +1,4 @@
-"""What was read once is there after a power cut, also when its writer had not come to make it durable."""
+"""A version that was read once survives a power cut, also when its writer had not made it durable yet."""
 
 from __future__ import annotations
 

@@ -317,7 +317,7 @@ with SharedArtifactStore(sys.argv[1], sys.argv[2]) as store:
 def test_a_large_artifact_is_never_mapped_from_the_volume(
     store: SharedArtifactStore, shared: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever shortens the file there would kill a reader that has mapped it."""
+    """A program that shortens the file there would kill a reader that has mapped it."""
     monkeypatch.setattr(version_reader, "READ_UP_TO", MIB)
     store.put("blob", blob(1, 5 * MIB))
     artifact = store.load("blob")

@@ -305,7 +305,7 @@ def test_forgetting_lets_an_older_version_in(store: SharedArtifactStore, shared:
 
 
 def test_a_store_made_anew_at_the_same_path_goes_on_for_its_maker(open_store: Open, shared: Path) -> None:
-    """Whoever empties the directory and starts again is not told that his own new artifacts are old."""
+    """A user who empties the directory and starts again is not told that the new artifacts are old."""
     with open_store() as store:
         for number in range(3):
             store.create("doc", str(number))

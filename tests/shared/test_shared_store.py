@@ -306,7 +306,7 @@ def test_a_file_removed_in_a_locked_block_is_removed(
 def test_readers_wait_for_a_program_that_writes_in_place(
     store: SharedArtifactStore, another: SharedArtifactStore
 ) -> None:
-    """What is there is torn while such a program is at it; a reader that found it so waits for the lock."""
+    """The file is torn while such a program writes it; a reader that found it so waits for the lock."""
     store.create("doc", "one")
     begun, go_on = threading.Event(), threading.Event()
 

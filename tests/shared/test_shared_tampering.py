@@ -105,7 +105,7 @@ def test_a_strangers_valid_signature_is_refused(store: SharedArtifactStore, shar
 
 
 def test_a_stranger_cannot_drive_the_numbers_up(store: SharedArtifactStore, shared: Path) -> None:
-    """Who removes a stranger's file goes on from what was believed, not from what the file says."""
+    """The removal of a stranger's file follows the last trusted version, not the one that the file names."""
     store.create("doc", "mine")
     forged = create_maif("doc")
     forged.add_text("theirs")

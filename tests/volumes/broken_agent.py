@@ -58,7 +58,7 @@ cache: dict[str, tuple[float, bytes]] = {}
 
 
 def stale_read(self: ProbeDirectory, name: str) -> bytes:
-    """What was read is kept for some time, whatever others write: attribute and entry caches."""
+    """Reads are kept for some time, whatever others write: attribute and entry caches."""
     at, data = cache.get(name, (-KEPT, b""))
     if time.monotonic() - at > KEPT:
         at, data = time.monotonic(), read(self, name)

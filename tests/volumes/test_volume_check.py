@@ -214,7 +214,7 @@ def test_a_node_with_another_laila_leaves_it_unknown(tmp_path: Path) -> None:
 
 
 def test_unsafe_stays_unsafe_when_a_node_dies_later(tmp_path: Path) -> None:
-    """What was seen was seen."""
+    """The evidence from before its death still counts."""
     argv = (sys.executable, "-c", "import sys; sys.argv = ['', 'no_lock']; import runpy; "
             f"broken = runpy.run_path({str(BROKEN)!r}); broken['break_it']('no_lock'); import os; "
             "from laila.volumecheck import service, steps; "

@@ -218,7 +218,7 @@ def test_a_path_is_absolute_and_a_directory(tmp_path: Path) -> None:
 
 
 def test_links_in_the_way_are_not_followed(hands: StepRunner, tmp_path: Path) -> None:
-    """Whoever may write on the volume cannot lead a check elsewhere."""
+    """A user who may write on the volume cannot lead a check elsewhere."""
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "file").write_text("mine")

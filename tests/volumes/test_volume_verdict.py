@@ -115,7 +115,7 @@ def test_every_field_is_checked(tmp_path: Path) -> None:
 
 
 def test_links_are_not_followed(tmp_path: Path) -> None:
-    """Whoever may write on the volume cannot have us read or write elsewhere."""
+    """A user who may write on the volume cannot make laila read or write elsewhere."""
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     keep(elsewhere, verdict(elsewhere))
