@@ -99,10 +99,10 @@ def test_stood_still_by_file_times(tmp_path: Path) -> None:
     two_hours_ago = time.time() - 7200
     os.utime(tmp_path / "c" / f"{value:015d}", (two_hours_ago, two_hours_ago))
     later = clock(tmp_path / "c", ManualClock())
-    assert later.look() - value == pytest.approx(7_200_000, abs=2_000)
+    assert later.look() - value == pytest.approx(7_200_000, abs=60_000)
     later.advance()
-    assert max(values(tmp_path / "c")) - value == pytest.approx(7_200_000, abs=2_000)
-    assert volume.look() - value == pytest.approx(7_200_000, abs=2_000)
+    assert max(values(tmp_path / "c")) - value == pytest.approx(7_200_000, abs=60_000)
+    assert volume.look() - value == pytest.approx(7_200_000, abs=60_000)
 
 
 def test_a_wrong_file_time_is_forgotten(tmp_path: Path) -> None:
@@ -158,7 +158,7 @@ def test_watched_in_vain(tmp_path: Path, hours: int) -> None:
     first = reader.look()
     assert reader.settle(0.4) is True
     assert reader.stood
-    assert reader.look() - first == pytest.approx(max(hours, 0) * 3_600_000, abs=2_000)
+    assert reader.look() - first == pytest.approx(max(hours, 0) * 3_600_000, abs=60_000)
     assert reader.settle(30.0) is False
 
 

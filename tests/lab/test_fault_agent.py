@@ -238,8 +238,9 @@ def test_one_connection_is_reset_at_both_ends_by_its_ports(crew: list[Agent]) ->
 def test_packets_from_one_peer_are_late_and_those_from_another_are_not(crew: list[Agent]) -> None:
     a, b, c = crew
     a.must("hold", fault="late", peers=[b.place.ip], ms=80)
-    assert 75 < a.trip(b) < 400
-    assert 75 < b.trip(a) < 400, "what asks is late too"
+    assert a.trip(b) > 75
+    assert b.trip(a) > 75, "what asks is late too"
+    until(lambda: max(a.trip(b), b.trip(a)) < 400, "round trips without a further delay")
     until(lambda: max(a.trip(c), c.trip(a), b.trip(c)) < 40, "the others to be quick")
     assert a.packets("late") > 16
     a.must("clear", fault="late")

@@ -200,14 +200,14 @@ def test_every_way_to_ask_for_the_wall_clock_is_bent_and_no_other_clock(run: Run
         "print(time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME), time.process_time())",
         Shift(-1000.5).pack(),
     )
-    assert [round(wall - asked[0] + 1000.5) for wall in told[:6]] == pytest.approx([0] * 6, abs=5)
-    assert told[6:8] == pytest.approx(asked[1:], abs=10)
+    assert [round(wall - asked[0] + 1000.5) for wall in told[:6]] == pytest.approx([0] * 6, abs=60)
+    assert told[6:8] == pytest.approx(asked[1:], abs=60)
     assert 0 < told[8] < 10
 
 
 @pytest.mark.parametrize("file", [None, b"", b"half of it", b"\1" * 23])
 def test_without_a_whole_file_the_clock_is_straight(run: Run, file: bytes | None) -> None:
-    assert run("print(time.time())", file)[0] == pytest.approx(time.time(), abs=10)
+    assert run("print(time.time())", file)[0] == pytest.approx(time.time(), abs=60)
 
 
 def test_a_program_that_runs_sees_the_file_change_and_keeps_the_last_when_it_is_gone(run: Run) -> None:

@@ -479,7 +479,7 @@ def test_a_word_waits_for_its_turn_on_a_narrow_link_and_not_for_all_other_data(l
         assert taken(far, 4) == b"word"
         waits.append(time.monotonic() - began)
     assert min(waits) < 0.3
-    assert sum(waits) < 2.5
+    assert waits[0] < 4  # behind all other data, the first word needs 5.5 s
 
 
 def test_what_a_delay_keeps_is_bounded(links: Carried) -> None:

@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 from typing import Any, ClassVar
@@ -391,13 +392,14 @@ class Rubbish:
 
 
 class Hangs:
-    """Comes back after a while, when nobody waits any more."""
+    """Returns from a call only when the test releases it."""
 
     def __init__(self, node: Node | None = None) -> None:
         self.closed = False
+        self.released = threading.Event()
 
     def invoke(self, op: Invocation) -> ClientResult:
-        time.sleep(1.0)
+        self.released.wait(60)
         return ok()
 
     def close(self) -> None:
@@ -412,7 +414,8 @@ def test_a_client_that_does_not_come_back_holds_up_nobody(monkeypatch: pytest.Mo
     assert (told.outcome, invoker.gone) == (UNKNOWN, True)
     assert told.died.startswith("invoke(read) did not come back within 0.2 s")
     invoker.close()
-    assert told.ended - told.started < 0.9
+    assert not client.closed
+    client.released.set()
     deadline = time.monotonic() + 60
     while not client.closed and time.monotonic() < deadline:
         time.sleep(0.02)

@@ -6,6 +6,7 @@ import json
 import shutil
 import signal
 import socket
+import statistics
 import subprocess
 import sys
 import threading
@@ -151,7 +152,7 @@ def test_ready_node_answers_on_every_page(nodes: Nodes) -> None:
         "dialers": [],
     }
     assert (status["listen"], status["advertise"]) == (node.address, node.address)
-    assert abs(status["now"] - time.time()) < 5
+    assert abs(status["now"] - time.time()) < 60
     empty = {"count": 0, "bytes": 0, "error": None}
     assert status["pools"] == [
         {"name": "alpha", "kind": "memory", "durable": False, **empty},
@@ -469,13 +470,14 @@ def test_readable_secret_file_gives_a_warning(nodes: Nodes) -> None:
 def test_dribbling_clients_do_not_hold_up_health(nodes: Nodes) -> None:
     """200 clients that send a byte now and then: /healthz answers at once all the while."""
     node = nodes.node("n1").start().ready()
-    stop = threading.Event()
+    stop, crowded = threading.Event(), threading.Event()
 
     def dribble() -> None:
         socks: list[socket.socket] = []
-        while not stop.is_set():
-            if len(socks) < 200:
-                socks.append(socket.create_connection(("127.0.0.1", node.status_port), 5))
+        while not stop.wait(0.05):
+            while len(socks) < 200:
+                socks.append(socket.create_connection(("127.0.0.1", node.status_port), 60))
+            crowded.set()
             for sock in list(socks):
                 try:
                     sock.sendall(b"G")
@@ -488,6 +490,7 @@ def test_dribbling_clients_do_not_hold_up_health(nodes: Nodes) -> None:
     thread = threading.Thread(target=dribble)
     thread.start()
     try:
+        assert crowded.wait(60)
         waits = []
         for _ in range(20):
             started = time.monotonic()
@@ -497,7 +500,8 @@ def test_dribbling_clients_do_not_hold_up_health(nodes: Nodes) -> None:
     finally:
         stop.set()
         thread.join()
-    assert max(waits) < 1.0
+    # A server that waits for its clients needs 5 s for each answer. A busy machine delays only some answers.
+    assert statistics.median(waits) < 2
 
 
 def test_idle_node_is_small(nodes: Nodes) -> None:

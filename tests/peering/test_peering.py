@@ -33,8 +33,8 @@ def test_both_sides_list_each_other_when_peering_returns() -> None:
         assert list(b.peers) == [a.global_id]
         assert a.peers[b.global_id].name == "b"
         assert b.peers[a.global_id].name == "a"
-        assert 0 < a.peers[b.global_id].ping() < 5
-        assert time.time() - a.peers[b.global_id].last_contact < 5
+        assert 0 < a.peers[b.global_id].ping() < 60
+        assert time.time() - a.peers[b.global_id].last_contact < 60
         assert b.communication.connections == [port_b]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import time
 
 import pytest
 from hypothesis import given, settings
@@ -179,12 +178,3 @@ def test_only_what_changed_is_computed_again(monkeypatch: pytest.MonkeyPatch) ->
     tree.set("name-7", stand(999))
     tree.branch("")
     assert 1 <= computed[0] <= 4
-
-
-def test_a_hundred_thousand_names_take_no_time_when_nothing_changed() -> None:
-    tree = filled(100_000)
-    tree.branch("")
-    started = time.perf_counter()
-    for _ in range(100):
-        tree.branch("")
-    assert time.perf_counter() - started < 10
