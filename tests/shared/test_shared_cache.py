@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -398,6 +399,27 @@ def test_a_link_in_the_place_of_a_cache_is_refused(tmp_path: Path) -> None:
 def test_settling_takes_longer_than_the_clocks_step() -> None:
     """Of the clock that the kernel takes file times from."""
     assert time.clock_getres(5) < SETTLED / 2  # CLOCK_REALTIME_COARSE
+
+
+@pytest.mark.parametrize("evictions", [2, 1000])
+def test_a_copy_that_is_evicted_before_it_is_read_is_made_again(
+    store: SharedArtifactStore, monkeypatch: pytest.MonkeyPatch, evictions: int
+) -> None:
+    """After three attempts the error names the cache: the artifact is not missing."""
+    store.create("there", "text")
+    checked, left = Cache._checked, iter(range(evictions))
+
+    def evicted_first(cache: Cache, path: Path, *rest: Any) -> Artifact | None:
+        if path.exists() and next(left, None) is not None:
+            path.unlink()
+        return checked(cache, path, *rest)
+
+    monkeypatch.setattr(Cache, "_checked", evicted_first)
+    if evictions < 3:
+        assert store.load_cached("there").get_content_list()[0]["text"] == "text"
+    else:
+        with pytest.raises(StorageError, match="vanish as fast as they are made"):
+            store.load_cached("there")
 
 
 def test_copies_that_others_throw_away_are_no_missing_artifacts(open_store: Open) -> None:
