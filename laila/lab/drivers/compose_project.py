@@ -132,8 +132,8 @@ class ComposeProject(DockerDriver):
             volumes[name] = compose_file.volume_at(table, service, place)
         whose = (0, 0, 0o777) if self.topology.foreign else (NODE_UID, 0, 0o770)
         for spec in self.topology.disk_volumes:
-            mounting = next(self._service(name) for name in self.topology.names if spec.mounted_by(name))
-            if source := compose_file.source_at(table, mounting, spec.at):
+            mounting = next((service for service, name in names.items() if spec.mounted_by(name)), None)
+            if mounting and (source := compose_file.source_at(table, mounting, spec.at)):
                 volumes[spec.disk] = source
         why = self._elsewhere or disks.hindrance() or self.disks.make(list(volumes), *whose)
         for name, volume in volumes.items() if not why else ():
