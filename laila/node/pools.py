@@ -174,7 +174,9 @@ def _from_text(text: str) -> tuple[str, dict[str, str]]:
 
 def _holds_secret(url: str) -> bool:
     try:
-        return bool(urlsplit(quoted(url)).password) or bool(_SECRET_OPTION.search(url))
+        # Debian 12's urlsplit (3.11.2-6+deb12u6) refuses brackets after a host name, as in `one,[::1]`.
+        plain = re.sub(r"[\[\]]", "_", quoted(url))
+        return bool(urlsplit(plain).password) or bool(_SECRET_OPTION.search(url))
     except ValueError:
         return True  # it may hold one
 

@@ -95,6 +95,14 @@ def test_what_cannot_be_used_is_one_sentence_without_the_password(text: str, sen
     assert PASSWORD not in str(caught.value)
 
 
+def test_a_list_of_hosts_with_an_ipv6_address_is_no_password(tmp_path: Path) -> None:
+    table = '[pools.a]\nkind = "postgres"\nurl = "postgresql://{}@one:5432,[::1]:5432/d"'
+    (pool,) = pools_in(tmp_path, table.format("u"))
+    assert pool.url == "postgresql://u@one:5432,[::1]:5432/d"
+    with pytest.raises(BadConfig, match="holds a password"):
+        pools_in(tmp_path, table.format(f"u:{PASSWORD}"))
+
+
 @pytest.mark.parametrize(
     ("keys", "sentence"),
     [
