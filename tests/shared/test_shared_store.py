@@ -460,9 +460,10 @@ def test_who_holds_it_is_told(store: SharedArtifactStore, open_store: Open) -> N
         with pytest.raises(LockTimeout, match="editing"):
             quick.create("doc", "two")
     end = time.monotonic() + 60
-    while store.holder("doc") is not None and time.monotonic() < end:
-        time.sleep(0.01)  # the waiter that gave up gets it for an instant, and lets go
-    assert store.holder("doc") is None
+    # The waiter that gave up gets the lock for an instant, possibly after a look that found it free.
+    while (holder := store.holder("doc")) is not None and time.monotonic() < end:
+        time.sleep(0.01)
+    assert holder is None
     open_store(timeout=10, node="reader").create("doc", "two")
 
 
