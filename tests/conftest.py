@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any
 import hypothesis
 import pytest
 
+from tests.effort import THOROUGH
+
 if TYPE_CHECKING:
     from execnet import Gateway
     from xdist.workermanage import WorkerController
@@ -30,6 +32,9 @@ PREPARING = (
     Path(__file__).parents[1] / ".build" / "containers.lock"
 )  # held by tools/test for as long as it prepares
 _workers: list[int] = []
+
+# Python collects after 700 new objects. Imports and histories make millions that stay.
+gc.set_threshold(20_000)
 
 hypothesis.settings.register_profile(
     "no time limits",
@@ -97,12 +102,21 @@ def _prepared(operation: int) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not THOROUGH:
+        config.hook.pytest_deselected(items=[item for item in items if _repeats(item)])
+        items[:] = [item for item in items if not _repeats(item)]
     if not hasattr(config, "workerinput"):
         return  # one process runs them as they stand
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
             item.add_marker(pytest.mark.xdist_group(_group(item)))
     items.sort(key=_turn)  # stable: the order in a file stays
+
+
+def _repeats(item: pytest.Item) -> bool:
+    """Whether the test is marked `thorough`. `but` lists parts of the names of tests that the mark leaves out."""
+    marks = item.iter_markers("thorough")
+    return any(not any(part in item.name for part in mark.kwargs.get("but", ())) for mark in marks)
 
 
 def _group(item: pytest.Item) -> str:

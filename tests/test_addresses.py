@@ -14,6 +14,7 @@ from laila.locks import connect
 from laila.node.pools import pools
 from laila.node.settings import InvalidSetting
 from laila.pools import PostgresPool, RedisPool, S3Pool
+from tests.effort import amount
 
 SECRET = "Gx7/pQ?z#r/9+w"  # noqa: S105  nobody's
 
@@ -76,7 +77,8 @@ def test_no_part_of_a_secret_is_shown() -> None:
 )
 def test_every_login_is_read_as_it_is_meant_or_refused(kind: Any, address: str) -> None:
     read = 0
-    for one, two, three in product(("", *"@/?#:%"), repeat=3):
+    marks = [one for one in product(("", *"@/?#:%"), repeat=3) if amount("" in one, True)]
+    for one, two, three in marks:
         user, secret = f"me{one}Us", f"7654321{two}Qy{three}Zx"
         shown = []
         try:
@@ -89,7 +91,7 @@ def test_every_login_is_read_as_it_is_meant_or_refused(kind: Any, address: str) 
         except LailaError as error:
             shown.append("".join(traceback.format_exception(error)))
         assert not [text for text in shown for part in ("7654321", "Qy", "Zx") if part in text]
-    assert read > 7**3 / 2 or "kubernetes" in address
+    assert read > len(marks) / 2 or "kubernetes" in address
 
 
 def test_a_node_refuses_such_an_address_in_its_configuration(tmp_path) -> None:  # type: ignore[no-untyped-def]

@@ -17,9 +17,6 @@ export SOURCE_DATE_EPOCH
 label() { docker image inspect -f "{{index .Config.Labels \"$2\"}}" "$1" 2>/dev/null || true; }
 identity() { docker image inspect -f '{{.Id}}' "$1"; }
 
-# packages FILE : the first word of each line that is no comment.
-packages() { sed '/^#/d; s/ .*//' "$1"; }
-
 # begin NAME : the image is laila-NAME; one program builds it at a time.
 begin() {
   NAME=$1 IMAGE=laila-$1:$TAG MARK=dev.laila.$1
@@ -39,15 +36,17 @@ made_from() {
   [[ $(label "$IMAGE" "$MARK") != "$sources" ]] || { echo "$IMAGE"; exit; }
 }
 
-# with_packages BASE PACKAGE... : prints a base that has them, or BASE itself where the Dockerfile's apt can get them.
-# The local base has its packages and no apt, so all of them are unpacked together into a base of the image's own.
+# with_packages BASE : prints a base that has the packages of images/*/packages, or BASE itself where the Dockerfile's apt
+# can get them. The local base has no apt. So these images share a second local base; one for each took twice as long.
 with_packages() {
-  local base=$1 own=laila-$NAME-base:$TAG recipe
-  shift
+  local base=$1 own=laila-tools-base:$TAG recipe wanted
   [[ $base == laila-base:* ]] || { echo "$base"; return; }
-  recipe=$({ printf '%s\n' "$@"; cat tools/debian-image; } | sha256sum | cut -c1-16)
+  mapfile -t wanted < <({ tools/base-image --packages; sed '/^#/d; s/ .*//' images/*/packages; } | sort -u)
+  recipe=$({ printf '%s\n' "${wanted[@]}"; cat tools/debian-image; } | sha256sum | cut -c1-16)
+  exec 8>.build/tools-base.lock
+  flock 8
   if [[ $(label "$own" dev.laila.recipe) != "$recipe" ]]; then
-    step "$NAME-base" "build $own" tools/debian-image "$own" "$recipe" "$@" || exit 3
+    step tools-base "build $own" tools/debian-image "$own" "$recipe" "${wanted[@]}" || exit 3
     docker image prune -f --filter label=dev.laila.recipe >/dev/null
   fi
   echo "$own"

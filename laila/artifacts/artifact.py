@@ -261,9 +261,10 @@ class Artifact:
         return self._add(b"EMBD", InputBuffer(data), contents.metadata_of(title, metadata, **facts))
 
     def _add(self, kind: bytes, data: InputBuffer, metadata: bytes) -> str:
+        contents.check_size(data.size)  # a view reads the whole file
         view: Any = data.view(0, data.size)
         draft = PendingBlock(kind, view, metadata, uuid.uuid4().bytes, _now(), data if data.mapped else None)
-        contents.check_size(draft)
+        contents.check_size(draft.size)
         with self._lock:
             self._drafts.append(draft)
         return draft.block_id.hex()

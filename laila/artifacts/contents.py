@@ -122,11 +122,11 @@ def _no_row(row: object) -> bool:
     raise TypeError(f"{row!r} is no row of numbers")
 
 
-def check_size(draft: PendingBlock) -> None:
+def check_size(size: int) -> None:
     """Raise BadValue for a block whose size does not fit a u32."""
-    if draft.size > MAX_BLOCK:
+    if size > MAX_BLOCK:
         raise BadValue(
-            f"a block of {draft.size} bytes; header, data and metadata together stay under 4 GiB: split the data"
+            f"a block of {size} bytes; header, data and metadata together stay under 4 GiB: split the data"
         )
 
 

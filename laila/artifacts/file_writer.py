@@ -212,7 +212,7 @@ class FileWriter:
         if self.old is not None and self.again:
             self.blocks, at = [*map(self.old.content, old), *self.drafts], FILE_HEADER
         for block in self.blocks:
-            check_size(block)
+            check_size(block.size)
             block.offset = at
             at += block.size
         self.body_end = at

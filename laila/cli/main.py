@@ -18,6 +18,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
+from laila.common import startup
 from laila.errors import BadConfig, LailaError, WeakSecret
 
 EPILOG = """\
@@ -76,6 +77,14 @@ class Parser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{message}; see `{self.prog} --help`")
+
+
+def program() -> NoReturn:
+    """Run the command line of this process, and exit."""
+    startup.begin()
+    code = main()
+    startup.end()
+    sys.exit(code)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -327,4 +336,4 @@ def _node(arguments: argparse.Namespace) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    program()

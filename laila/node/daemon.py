@@ -20,6 +20,7 @@ from pathlib import Path
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
+from laila.common import startup
 from laila.common.secret import exposure, read_further, read_secret
 from laila.errors import LailaError
 from laila.node import logs
@@ -252,6 +253,7 @@ def run(config: NodeConfig, asked: threading.Event) -> int:
     node = Daemon(config, secrets)
     try:
         node.start()
+        startup.end()
         node.run(asked)
         log.info("draining", extra={"grace": config.grace})
     finally:

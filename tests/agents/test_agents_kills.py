@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.agents.support import ROOT
+from tests.effort import amount
 
 pytestmark = pytest.mark.real
 
 
-@pytest.mark.parametrize(("how", "kills"), [("lines", 60), ("moments", 30)])
+@pytest.mark.parametrize(("how", "kills"), [("lines", amount(30, 60)), ("moments", 30)])
 def test_killed_anywhere(shared: Path, how: str, kills: int) -> None:
     """After each kill our reader and the seed's find every acknowledged registration and result, whole."""
     done = subprocess.run(

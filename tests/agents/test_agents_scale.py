@@ -1,4 +1,4 @@
-"""Hundreds of agents and results: what is written grows with their number, not with its square."""
+"""Many agents and results: what is written grows with their number, not with its square."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from laila.stores.agents import DistributedAgent
+from laila.stores.agents import DistributedAgent, summary
 from laila.stores.agents.agent import AgentDirectory
 from tests.agents.support import seed_class
+from tests.effort import amount
 
-AGENTS = 500
+AGENTS = amount(100, 500)
 
 
 @pytest.fixture
@@ -31,8 +32,9 @@ def written() -> int:
     return int(next(line for line in lines if line.startswith("wchar:")).split()[1])
 
 
-def test_hundreds_of_agents_and_results(roomy: Path) -> None:
-    """500 agents and 500 results: all are listed, and a late one costs what an early one did."""
+def test_many_agents_and_results(roomy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All are listed, and a late one costs what an early one did."""
+    monkeypatch.setattr(summary, "AT_ONCE", summary.AT_ONCE * AGENTS // 500)
     marks = {0: written()}
     for number in range(1, AGENTS + 1):
         name, can = f"worker-{number:05}", [f"c{number % 10}"]
@@ -43,7 +45,7 @@ def test_hundreds_of_agents_and_results(roomy: Path) -> None:
     each_early = (marks[AGENTS // 2] - marks[AGENTS // 4]) / (AGENTS // 4)
     each_late = (marks[AGENTS] - marks[AGENTS // 2]) / (AGENTS // 2)
     assert each_late < 2 * each_early
-    assert marks[AGENTS] - marks[0] < 50_000_000, "one rewrite for each would have been 150 MB"
+    assert marks[AGENTS] - marks[0] < 25_000 * AGENTS + 150 * AGENTS**2, "one rewrite for each is more"
     with DistributedAgent("publisher", roomy) as agent:
         before = written()
         for number in range(AGENTS):

@@ -13,6 +13,7 @@ from laila.stores.agents import DistributedAgent
 from laila.stores.agents.records import Registration
 from laila.stores.agents.signed_files import FencedHold
 from tests.agents.support import SEED, ids, seed_class
+from tests.effort import amount
 from tests.shared.child import Child, at_once, run
 
 Make = Callable[..., DistributedAgent]
@@ -21,10 +22,10 @@ REGISTER_MANY = """
 import sys
 from tests.agents.support import seed_class
 from laila.stores.agents import DistributedAgent
-kind, shared, number = sys.argv[1:]
+kind, shared, number, each = sys.argv[1:]
 print("ready", flush=True)
 sys.stdin.readline()
-for count in range(25):
+for count in range(int(each)):
     options = {"expiry": 3600} if kind == "ours" else {}
     agent = (DistributedAgent if kind == "ours" else seed_class())(f"agent-{number}-{count}", shared, **options)
     agent.register()
@@ -32,28 +33,28 @@ for count in range(25):
 """
 
 
-def eight_times_25(kind: str, shared: Path) -> set[str]:
-    """Eight processes register 25 agents each, all at once; those that were acknowledged."""
-    said = at_once(REGISTER_MANY, *((kind, shared, number) for number in range(8)))
+def register_at_once(kind: str, shared: Path, each: int) -> set[str]:
+    """Eight processes register so many agents each, all at once; those that were acknowledged."""
+    said = at_once(REGISTER_MANY, *((kind, shared, number, each) for number in range(8)))
     done = {line for lines in said for line in lines.split()}
-    assert len(done) == 200
+    assert len(done) == 8 * each
     return done
 
 
 @pytest.mark.real
 def test_the_seed_loses_registrations(shared: Path) -> None:
     """Load, add, save without a lock: of 200 acknowledged registrations some are not there."""
-    done = eight_times_25("naive", shared)
+    done = register_at_once("naive", shared, 25)
     assert set(ids(seed_class()("reader", str(shared)).get_active_agents())) < done
 
 
 @pytest.mark.real
 def test_ours_loses_none(shared: Path, make: Make) -> None:
-    """The same with ours: all 200 are there, for our reader and for the seed's."""
-    done = eight_times_25("ours", shared)
+    """The same with ours: all are there, for our reader and for the seed's."""
+    done = register_at_once("ours", shared, amount(8, 25))
     assert set(ids(make("reader").get_active_agents())) == done
     listed = ids(seed_class()("reader", str(shared)).get_active_agents())
-    assert (len(listed), set(listed)) == (200, done)
+    assert (len(listed), set(listed)) == (len(done), done)
 
 
 def test_the_seeds_program_runs_on_ours(shared: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -44,6 +44,7 @@ from laila.errors import (
 )
 from laila.peering.transport.identity import Identity
 from tests.artifacts import independent
+from tests.effort import amount
 
 
 @pytest.fixture
@@ -528,7 +529,7 @@ def test_many_threads_verify_one_mapped_file(tmp_path: Path, me: Identity) -> No
     for _ in range(400):
         artifact.add_binary(block)
     artifact.save(tmp_path / "a.maif", key=me, durable=False)
-    for _ in range(6):
+    for _ in range(amount(2, 6)):
         signing._valid.clear()
         assert Artifact.load(tmp_path / "a.maif", read_up_to=0).check() == []
 

@@ -65,6 +65,7 @@ def project(request: pytest.FixtureRequest, secret: Path) -> Iterator[Project]:
         made.run("down", "--volumes", "--timeout", "5", check=False)
 
 
+@pytest.mark.thorough(but=["shared-volume"])
 def test_up_wait_is_all_it_takes(project: Project) -> None:
     """Healthy, peered in every direction, working on each other's memory; nothing of ours but the image is used."""
     project.run("up", "--wait", "--wait-timeout", "120", "--no-build")

@@ -62,6 +62,7 @@ def broken(driver: Driver, text: str) -> Iterator[str]:
         fault.prove_healed()
 
 
+@pytest.mark.thorough(but=["seen_while_it_lasts", "disk_of_one", "volume-gone", "nodes_own"])
 class TestDiskFaultsOfContainers(FaultConformance):
     driver_name = "docker"
     specs = ("power-loss", "read-only", "slow-fsync")

@@ -14,6 +14,7 @@ from laila.lab.topology import Topology, replicated
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 
+@pytest.mark.thorough(but=["seen_while_it_lasts"])
 class TestFaultsOfServices(FaultConformance):
     driver_name = "compose"
     specs: ClassVar[tuple[str, ...]] = (

@@ -18,6 +18,7 @@ from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.drivers.engine import RUN_LABEL
 from laila.lab.drivers.fault_agents import AGENT_LABEL, CHOICE
 from laila.lab.faults import fault_journal, healing
+from tests.effort import amount
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
@@ -28,7 +29,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
     heals_alone = True
     specs: ClassVar[tuple[str, ...]] = (
         "partition",
-        "isolate@node2",
+        *amount((), ("isolate@node2",)),  # the main job in containers has it
         "one-way@node1/node2",
         "one-way:new=1@node3",
         "latency:ms=60:jitter=20@node2",
@@ -39,7 +40,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         "refuse@node3",
     )
     turns: ClassVar[tuple[str, ...]] = (
-        "partition@node1/node2+loss:percent=25@node1/node3+bandwidth:kbit=800@node2/node3",
+        "partition@node1/node2+loss:percent=25@node1/node3" + amount("", "+bandwidth:kbit=800@node2/node3"),
     )
 
     def test_a_node_that_starts_anew_is_still_parted(self, driver: Driver) -> None:
@@ -117,6 +118,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
 
 
 @pytest.mark.usefixtures("faults_image")
+@pytest.mark.thorough(but=["seen_while_it_lasts", "nothing_else", "starts_anew"])
 class TestBySideContainers(FaultConformance):
     """As where this process is not root beside the engine."""
 

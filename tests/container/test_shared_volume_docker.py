@@ -19,6 +19,7 @@ from laila.lab.checks import INSIDE, ON_THE_VOLUME, READY, trials
 from laila.lab.checks.base import NETWORKED
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.topology import shared_volume
+from tests.effort import amount
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
@@ -50,6 +51,7 @@ def said(result: dict[str, Any], key: str) -> str:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("paced")
 @pytest.mark.usefixtures("volumes_image")
 def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> None:
     """Each container has a client of its own, so this is evidence for a network volume. With low thresholds: the whole
@@ -60,7 +62,8 @@ def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> No
     struck = trials.steps(shape, TrialOptions(("register", "lock"), few))
     # By themselves: beside other clients one registration took up to 51 s, and each phase of a trial waits for three.
     agents = trials.steps(shape, TrialOptions(("registrations",), "none"))
-    steps = (*READY, *ON_THE_VOLUME, *agents, *struck, *INSIDE)
+    on_it = [step for step in ON_THE_VOLUME if step.key != "full"]  # that step fills another volume
+    steps = (*READY, *on_it, *amount((), agents), *struck, *INSIDE)
     result, _ = run_check(
         shape, "docker", tmp_path, steps=steps, thresholds=replace(NETWORKED, volume_for=3.0)
     )

@@ -1,4 +1,7 @@
-"""Real network volumes: nodes in containers serve and mount them, and `laila volume check` tells them apart."""
+"""Real network volumes: nodes in containers serve and mount them, and `laila volume check` tells them apart.
+
+test_shared_volume_docker.py always has the verdicts on strict GlusterFS and on sshfs.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +57,7 @@ def bad(verdict: VolumeVerdict) -> set[str]:
 
 
 @on("docker")
+@pytest.mark.thorough
 def test_a_docker_volume_is_safe_and_says_that_it_is_one_kernel(nodes: Cluster) -> None:
     verdict = nodes.check(4)
     assert verdict.answer == SAFE, verdict.to_dict()
@@ -62,6 +66,7 @@ def test_a_docker_volume_is_safe_and_says_that_it_is_one_kernel(nodes: Cluster) 
 
 
 @on("sshfs", "s3fs")
+@pytest.mark.thorough
 def test_volumes_that_lock_nobody_out_are_unsafe(nodes: Cluster) -> None:
     verdict = nodes.check(4)
     assert verdict.answer == UNSAFE, verdict.to_dict()
@@ -71,6 +76,7 @@ def test_volumes_that_lock_nobody_out_are_unsafe(nodes: Cluster) -> None:
 
 
 @on("glusterfs-default")
+@pytest.mark.thorough
 def test_glusterfs_with_its_caches_locks_and_shows_stale_bytes(nodes: Cluster) -> None:
     """What the strict options are for."""
     verdict = nodes.check(4)
@@ -80,6 +86,7 @@ def test_glusterfs_with_its_caches_locks_and_shows_stale_bytes(nodes: Cluster) -
 
 
 @on("glusterfs")
+@pytest.mark.thorough
 def test_nodes_check_their_volume_by_peering(nodes: Cluster) -> None:
     """From inside, as an operator does it: every node offers the volumes that it mounts."""
     others = ",".join(nodes.driver.door(name) for name in nodes.names[1:])
@@ -91,6 +98,7 @@ def test_nodes_check_their_volume_by_peering(nodes: Cluster) -> None:
 
 
 @on(*NETWORK_KINDS)
+@pytest.mark.thorough(but=["[glusterfs]"])
 def test_every_node_mounts_it_and_sees_what_another_wrote(nodes: Cluster) -> None:
     """By a FUSE client of its own, also on the node that serves; written and read by the node's own user."""
     for name in nodes.names:
@@ -103,6 +111,7 @@ def test_every_node_mounts_it_and_sees_what_another_wrote(nodes: Cluster) -> Non
 
 
 @on(*NETWORK_KINDS)
+@pytest.mark.thorough(but=["[glusterfs]"])
 def test_only_mounting_is_root_s(nodes: Cluster, container: Any) -> None:
     """One capability and one device more than a container has; and the node has not even those."""
     host = container.attrs["HostConfig"]
@@ -116,7 +125,7 @@ def test_only_mounting_is_root_s(nodes: Cluster, container: Any) -> None:
     assert fields["NoNewPrivs"] == "1"
 
 
-@on("sshfs")
+@on("glusterfs")
 def test_what_daemons_leave_is_reaped(nodes: Cluster) -> None:
     listed = nodes.shell("node2", "(sleep 0.1 &); sleep 0.5; ps -eo stat=,comm=").stdout.decode().splitlines()
     assert any(line.split()[1] == "tini" for line in listed)
@@ -163,6 +172,7 @@ def test_a_minority_cannot_write_and_the_majority_brings_it_back(nodes: Cluster)
 
 
 @on("sshfs", "glusterfs")
+@pytest.mark.thorough(but=["[glusterfs]"])
 def test_a_node_ends_in_order_with_its_own_exit_code(nodes: Cluster) -> None:
     """SIGTERM reaches the node through what started it, and nothing that it mounted holds it back."""
     assert nodes.driver.stop("node3", grace=60) == 0

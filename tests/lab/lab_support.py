@@ -42,8 +42,9 @@ QUICK = Thresholds(
 FORGETFUL = (PoolSpec("scratch", "memory"), PoolSpec("durable", "memory"))
 """A node that calls a pool durable and keeps it in memory."""
 
-collects = pytest.mark.xdist_group("laila lab gc")
-"""For tests that call it, and those whose labs it would take: it looks at the whole engine, so they go one by one."""
+collects = pytest.mark.xdist_group("container laila lab gc")
+"""For tests that call it, and those whose labs it would take: it looks at the whole engine, so they go one by one.
+The first word lets them wait for the engine (tests/conftest.py)."""
 
 
 def break_nodes(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:

@@ -117,6 +117,7 @@ def refused(node: Node, key: str) -> bool:
     return False
 
 
+@pytest.mark.usefixtures("paced")
 def test_a_trial_on_them(lab: Lab) -> None:
     ran = lab.run("register", client=Client, faults="partition@leader/east,kill@east").check()
     assert [record["what"] for record in ran.faults] == ["partition", "kill"]

@@ -33,6 +33,19 @@ def _engine() -> None:
     need_engine()
 
 
+@pytest.mark.thorough(
+    but=[
+        "file_says",
+        "health_check",
+        "killed_node",
+        "absent",
+        "doors",
+        "removal",
+        "another_command",
+        "secret",
+        "stopped_node",
+    ]
+)
 class TestComposeDriver(DriverConformance):
     """The shipped file of replicated."""
 

@@ -123,6 +123,7 @@ class TestClocksOfProcesses(ClockFaults):
 
 
 @pytest.mark.container
+@pytest.mark.thorough(but=["seen_while_it_lasts"])
 class TestClocksOfContainers(ClockFaults):
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

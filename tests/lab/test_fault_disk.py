@@ -20,6 +20,7 @@ from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.faults import FaultContext, FaultHadNoEffect, FaultSpec, NotHealed, fault_journal
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
+from tests.effort import amount
 
 pytestmark = pytest.mark.real
 
@@ -32,6 +33,10 @@ needs_disks = pytest.mark.skipif(
 class TestDiskFaultsOfProcesses(FaultConformance):
     driver_name = "process"
     specs = ("power-loss", "disk-full", "read-only", "volume-gone", "slow-fsync")
+    turns = amount(
+        ("power-loss", "disk-full@node1+slow-fsync@node2", "read-only@node1+volume-gone@node2"), specs
+    )
+    test_it_heals_when_its_controller_is_killed = None  # the test that also kills the agents does the same
 
     @classmethod
     def shape(cls) -> Topology:

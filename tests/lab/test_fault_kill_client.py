@@ -257,6 +257,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
 
 
 @pytest.mark.container
+@pytest.mark.thorough
 class TestKillsOfHoldersInContainers(KillsOfHolders):
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

@@ -90,12 +90,14 @@ class TestProcessLimitsOfProcesses(ProcessLimits):
 
 
 @pytest.mark.container
+@pytest.mark.thorough(but=["seen_while_it_lasts"])
 class TestLimitsOfContainers(LimitFaults):
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
 
 
 @pytest.mark.container
+@pytest.mark.thorough(but=["seen_while_it_lasts"])
 class TestProcessLimitsOfContainers(ProcessLimits):
     driver_name = "docker"
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

@@ -60,6 +60,7 @@ def test_a_lab_of_processes_works_again_and_what_was_broken_to_stay_stays() -> N
 
 @collects
 @pytest.mark.container
+@pytest.mark.thorough
 def test_containers_that_stay_reach_each_other_again() -> None:
     need_engine()
     run = up("docker", 2)

@@ -9,7 +9,6 @@ import json
 import re
 import signal
 import subprocess
-import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -175,28 +174,12 @@ def test_a_run_that_did_too_little_says_nothing(tmp_path: Path) -> None:
     assert "are needed for a verdict" in evidence(result, "crash")
 
 
-def test_two_runs_side_by_side_never_meet(tmp_path: Path) -> None:
-    found = []
-    threads = [
-        threading.Thread(
-            target=lambda n=n: found.append(run_check(replicated(2), "process", tmp_path / str(n))[0])
-        )
-        for n in range(2)
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert [result.verdict for result in found] == [RunVerdict.OK, RunVerdict.OK]
-    assert run_registry.runs() == []
-
-
 @pytest.mark.parametrize(
-    ("number", "after"),
-    [(signal.SIGINT, "make network"), (signal.SIGTERM, "start nodes"), (signal.SIGINT, "both ends")],
+    ("number", "after"), [(signal.SIGINT, "make network"), (signal.SIGTERM, "start nodes")]
 )
 def test_an_interrupted_run_leaves_nothing(tmp_path: Path, number: signal.Signals, after: str) -> None:
-    words = ["check", "replicated", "--driver", "process", "--out", str(tmp_path)]
+    """test_interrupted_runs.py has later moments."""
+    words = ["check", "replicated", "--nodes", "2", "--driver", "process", "--out", str(tmp_path)]
     code, output = interrupted(words, lambda line: after in line, number)
     assert code == 2, output
     assert "interrupted" in output
@@ -217,6 +200,7 @@ def test_an_interrupted_up_leaves_nothing() -> None:
 
 @collects
 def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path: Path) -> None:
+    """Three labs stand side by side meanwhile."""
     up = typed("up", "--nodes", "2", "--driver", "process", "--json")
     standing_run = json.loads(up.stdout)["run_id"]
     words = command("check", "replicated", "--nodes", "2", "--driver", "process", "--out", str(tmp_path))

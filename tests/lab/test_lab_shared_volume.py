@@ -68,7 +68,13 @@ def test_everything_on_a_volume_passes(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("paced")
-def test_the_trial_of_a_network_volume_passes_on_a_plain_one(tmp_path: Path) -> None:
+@pytest.mark.thorough
+def test_the_trial_of_a_network_volume_passes_on_a_plain_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With as few agents as there."""
+    made_for = trials.made_for
+    monkeypatch.setattr(trials, "made_for", lambda _, *more: made_for(shared_volume(kind="glusterfs"), *more))
     shape = shared_volume(3)
     order = TrialOptions(trials.OF_A_NETWORK, usual=trials.ON_A_NETWORK)
     result, _ = check_volume(tmp_path, (*READY[:2], *trials.steps(shape, order)), nodes=3)
@@ -91,7 +97,7 @@ def test_the_trial_of_a_network_volume_passes_on_a_plain_one(tmp_path: Path) -> 
         ("clinging", trial("lock"), "judge-lock", locks.UNRISEN),
         ("forgetful", trial("registrations"), "judge-registrations", sets.LOST),
         ("stale", trial("register"), "judge-register", f"{atomic.STALE}|{atomic.BACK}|{atomic.LOST}"),
-        ("torn", trial("register", "kill-client:times=5"), "judge-register", r"Artifact"),
+        ("torn", trial("register", "kill-client:times=12"), "judge-register", r"Artifact"),
         ("gullible", on_the_volume("damage"), "damage", "served: other content"),
         ("deaf", on_the_volume("full"), "full", "was not refused as it should be"),
     ],
@@ -142,8 +148,12 @@ class LocksApart(ProcessDriver):
     ("driver", "steps", "failed", "said"),
     [
         (Apart, on_the_volume("volume"), "volume", "UNSAFE"),
-        (LocksApart, trial("lock"), "judge-lock", f"{locks.OVERLAP}|{locks.UNRISEN}"),
-        (LocksApart, trial("lock"), "judge-lock", critical_section.LOST),
+        (
+            LocksApart,
+            trial("lock"),
+            "judge-lock",
+            f"(?s)(?=.*({locks.OVERLAP}|{locks.UNRISEN}))(?=.*{critical_section.LOST})",
+        ),
     ],
 )
 def test_what_is_not_shared_is_caught(
@@ -160,6 +170,7 @@ def test_what_is_not_shared_is_caught(
     assert re.search(said, evidence(result, failed))
 
 
+@pytest.mark.thorough
 def test_on_an_unsafe_volume_stores_refuse_and_only_locks_are_tried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from lab_support import break_nodes, states
 
-from laila.lab.checks import CheckPlan
+from laila.lab.checks import CheckPlan, trials
 from laila.lab.checks.base import Thresholds
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice, disks
@@ -89,12 +89,11 @@ def test_the_page_names_the_mutants() -> None:
 
 RUNS = (
     ("replicated", "peering", "bandwidth,clock,disk-full"),
-    ("replicated", "register", "flip+isolate,kill"),
+    ("replicated", "register", "flip+isolate,kill,restart,rollback,slow-fsync"),
     ("shared-volume", "lock", "kill-holder,latency,nofile"),
     ("shared-volume", "cas", "kill-client,one-way+oom,partition"),
     ("replicated", "set,convergence", "pause,pids,power-loss"),
     ("shared-volume", "registrations", "read-only+refuse,reset"),
-    ("replicated", "register", "restart,rollback,slow-fsync"),
     ("replicated", "register,sessions", "truncate+volume-gone"),
 )
 """Topology, workloads, faults. More of them together, with other seeds, are tried by tools/soak."""
@@ -114,6 +113,8 @@ def test_whole_nodes_raise_no_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, names: str, faults: str
 ) -> None:
     monkeypatch.delenv("CI", raising=False)  # what this machine cannot do is not the question here
+    made_for = trials.made_for  # with few agents, as on a network volume: each list reads all of them
+    monkeypatch.setattr(trials, "made_for", lambda _, *more: made_for(shared_volume(kind="sshfs"), *more))
     shape = replicated() if topology == "replicated" else shared_volume()
     result, _ = checked(shape, tmp_path, 1, trial=TrialOptions(tuple(names.split(",")), faults))
     assert result.verdict is RunVerdict.OK, result

@@ -155,6 +155,7 @@ def _asked_to_end(pid: int) -> bool:
 
 
 @pytest.mark.container
+@pytest.mark.thorough(but=["seen_while_it_lasts", "door_is_knocked"])
 class TestLifeOfContainers(LifeFaults):
     driver_name = "docker"
     test_clients_are_told_before_their_node_dies = None  # the same for every driver

@@ -204,6 +204,8 @@ class TestSshFaults(FaultConformance):
         "flip:files=probe/*@node2",
     )
     turns = ("partition@node1/node2+latency:ms=80@node2/node3",)
+    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_it_heals_when_its_controller_is_killed = None  # test_a_partition_ends_with_its_controller shows more
     hosts: ClassVar[Machines]
 
     @pytest.fixture(scope="class")
@@ -310,6 +312,7 @@ class TestSshFaults(FaultConformance):
 
 @collects
 @pytest.mark.container
+@pytest.mark.thorough
 def test_machines_are_as_they_were_before_a_check_that_was_killed(hosts: Machines, tmp_path: Path) -> None:
     """It dies with -9, and its agents too, while one machine is cut off and a node cannot write: gc undoes it all."""
     file, first = tmp_path / "hosts.toml", hosts.each[0]

@@ -31,9 +31,11 @@ SHARED = 'pytest.mark.lab("shared-volume", nodes=2, driver="process")'
 HEAD = f"""
 import pathlib
 import pytest
+from laila.lab.trials import client
 from laila.testing import Lab
 
 pytestmark = {SHARED}
+client.PAUSE = (0.0, 0.1)  # as the fixture `paced`
 
 def note(lab, what):
     with pathlib.Path("notes").open("a") as file:
@@ -112,7 +114,7 @@ def run(folder: Path, *words: str, timeout: float = 150, **files: str) -> subpro
     for name, text in files.items():
         (folder / f"{name}.py").write_text(text)
     (folder / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
-    argv = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *words]
+    argv = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "no:hypothesispytest", *words]
     return subprocess.run(argv, cwd=folder, capture_output=True, text=True, timeout=timeout, check=False)
 
 
@@ -309,6 +311,7 @@ def test_a_lab_without_the_fixture_leaves_the_same(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", [(), ("-n", "1")])
+@pytest.mark.thorough(but=["workers1"])
 def test_a_lab_can_be_kept_after_a_failure(tmp_path: Path, workers: tuple[str, ...]) -> None:
     done = run(tmp_path, "--lab-keep", "failed", "--lab-seed", "17", *workers, test_it=FAILS)
     run_id = notes(tmp_path)["kept"]
@@ -348,6 +351,7 @@ def test_the_plugin_imports_nothing_heavy() -> None:
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.usefixtures("paced")
 def test_a_seed_repeats_its_choices(tmp_path: Path) -> None:
     with Lab.start("shared-volume", nodes=2, driver="process", seed=5, out=tmp_path) as lab:
 

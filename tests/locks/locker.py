@@ -15,19 +15,22 @@ import time
 from pathlib import Path
 from typing import Any, Self
 
+from tests.forked import Forked
+
 PATIENCE = 60.0
 """Seconds after which an answer of another process is overdue."""
 ROOT = Path(__file__).resolve().parents[2]
+CLIENTS = {"etcd": ["etcd3gw.client"], "postgresql": ["psycopg"], "redis": ["redis"]}
 
 
 class Locker:
     """Another process with a lock service of its own on the same place."""
 
     def __init__(self, url: str, node: str = "other") -> None:
-        self.process = subprocess.Popen(
+        self.process = Forked(
             [sys.executable, __file__, url, node],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
+            imports=CLIENTS.get(url.partition(":")[0], ()),
         )  # fmt: skip
         self._pending = b""
 

@@ -238,6 +238,7 @@ class PostgresServer(Server):
     package = "postgresql"
     user = "postgres"
     crash = signal.SIGQUIT
+    _archive: ClassVar[bytes] = b""
 
     @classmethod
     def program(cls) -> str | None:
@@ -262,11 +263,15 @@ class PostgresServer(Server):
         super().start()
 
     def initialize(self) -> None:
+        """Make the data directory. `initdb` takes a second of processor time, so later servers get a copy."""
         secret = self.folder / "secret"
         secret.write_text(PASSWORD)
         if identity := self.credentials():
             for path in (self.folder, secret):
                 os.chown(path, identity["user"], identity["group"])
+        if PostgresServer._archive:
+            subprocess.run(["tar", "-x"], input=PostgresServer._archive, check=True, cwd=self.folder)
+            return
         subprocess.run(
             [
                 str(Path(self.program() or "postgres").with_name("initdb")), "-D", str(self.folder / "data"),
@@ -274,6 +279,7 @@ class PostgresServer(Server):
             ],
             check=True, cwd=self.folder, capture_output=True, timeout=PATIENCE, **identity,
         )  # fmt: skip
+        PostgresServer._archive = subprocess.check_output(["tar", "-c", "data"], cwd=self.folder)
 
     def answers(self) -> bool:
         import psycopg

@@ -500,9 +500,10 @@ class TestPlaces:
 
     def test_many_names_do_not_hold_many_files(self, service: FlockService) -> None:
         """A service keeps the files of the last names open, not of all it ever had."""
+        before = len(list(Path("/proc/self/fd").iterdir()))
         for number in range(400):
             service.lock(f"n{number}").acquire(0).release()
-        assert len(list(Path("/proc/self/fd").iterdir())) < 350
+        assert len(list(Path("/proc/self/fd").iterdir())) < before + 330
         service.lock("n0").acquire(0).release()
 
 

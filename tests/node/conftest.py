@@ -20,12 +20,21 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 @pytest.fixture
-def browser(tmp_path: Path) -> Iterator[Browser]:
-    """A window, closed when the test ends. In CI there must be one."""
+def browser(window: Browser) -> Iterator[Browser]:
+    """An empty, light window."""
+    yield window
+    window.open("about:blank")
+    window.dark(False)
+    window.errors()
+
+
+@pytest.fixture(scope="module")
+def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    """One browser for a file of tests. In CI there must be one."""
     if (reason := missing()) is not None:
         if os.environ.get("CI"):
             pytest.fail(reason)
         pytest.skip(reason)
-    found = Browser(tmp_path)
+    found = Browser(tmp_path_factory.mktemp("browser"))
     yield found
     found.close()

@@ -16,6 +16,7 @@ from laila.cli.status import HttpAnswer, get
 from laila.common.secret import new_secret
 from laila.errors import LailaError
 from laila.node.settings import ListenAddress
+from tests import forked
 from tests.ports import free_port
 
 LAILA = (sys.executable, "-m", "laila.cli.main")
@@ -31,14 +32,7 @@ def laila(
     *arguments: str, env: Mapping[str, str] | None = None, stdin: bytes | None = None, timeout: float = 60
 ) -> subprocess.CompletedProcess[bytes]:
     """Run one command to its end."""
-    return subprocess.run(
-        [*LAILA, *arguments],
-        env=environment(env),
-        input=stdin,
-        capture_output=True,
-        timeout=timeout,
-        check=False,
-    )
+    return forked.run([*LAILA, *arguments], env=environment(env), stdin=stdin, timeout=timeout)
 
 
 def until(true: Callable[[], Any], what: str, seconds: float = 60.0) -> Any:
@@ -60,6 +54,8 @@ class Running:
         self.state = folder / f"{name}-state"
         self.secret_file = secret_file
         self.flags = flags
+        self.fresh = False
+        """Whether it starts in a new interpreter: see tests/forked.py."""
         self.process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -74,7 +70,9 @@ class Running:
             "--state-dir", str(self.state), *self.flags, *flags,
         ]  # fmt: skip
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(command, stderr=log, env=environment(env))
+            self.process = (subprocess.Popen if self.fresh else forked.Forked)(
+                command, stderr=log, env=environment(env)
+            )
         return self
 
     def ready(self) -> Running:
@@ -134,6 +132,7 @@ class Nodes:
         self.folder = folder
         self.secret = new_secret()
         self.secret_file = self.file("secret", self.secret)
+        self.fresh = False
         self._all: list[Running] = []
 
     def file(self, name: str, content: str | bytes, mode: int = 0o600) -> Path:
@@ -145,6 +144,7 @@ class Nodes:
     def node(self, name: str, *flags: str) -> Running:
         """A node that is not started yet."""
         self._all.append(Running(self.folder, name, self.secret_file, *flags))
+        self._all[-1].fresh = self.fresh
         return self._all[-1]
 
     def close(self) -> None:

@@ -177,6 +177,7 @@ def samples(node: Running) -> dict[tuple[str, tuple[str, ...]], float]:
 
 def test_metrics_count_what_happened(nodes: Nodes) -> None:
     """Requests, errors, latencies, pools, links and refusals are in /metrics, in the standard format."""
+    nodes.fresh = True
     node = nodes.node("n1").start().ready()
     with DefaultPolicy(name="client") as client:
         peer = client.peers[client.communication.add_tcpip_peer("127.0.0.1", node.port, nodes.secret)]
@@ -301,6 +302,7 @@ def test_wrong_secret_is_named_and_harms_nobody(nodes: Nodes) -> None:
 
 
 def test_a_clock_that_is_hours_off_is_named_and_mended_without_a_restart(nodes: Nodes) -> None:
+    nodes.fresh = True
     shift = nodes.file("shift", Shift(seconds=7200.0).pack())
     library = nodes.file("clockshift.so", clock_shift.library(), mode=0o755)
     node = nodes.node("n1").start().ready()
@@ -432,6 +434,7 @@ def test_second_signal_exits_at_once(nodes: Nodes) -> None:
 
 def test_signal_during_start_ends_it(nodes: Nodes) -> None:
     """SIGTERM at any moment of the start ends the process with 0 or by the signal, and never with a traceback."""
+    nodes.fresh = True
     node = nodes.node("n1")
     for delay in (0.05, 0.15, 0.25, 0.35):
         node.start()
@@ -443,6 +446,7 @@ def test_signal_during_start_ends_it(nodes: Nodes) -> None:
 
 def test_secret_is_nowhere_to_be_seen(nodes: Nodes) -> None:
     """Not in the log at its loudest, the arguments, the environment, nor on any page."""
+    nodes.fresh = True
     node = nodes.node("n1", "--log-level", "debug", "--peers", "127.0.0.1:1").start().ready()
     other = nodes.node("n2", "--log-level", "debug", "--peers", node.address).start().ready()
     until(lambda: "n2" in node.links(), "a link")
@@ -505,13 +509,19 @@ def test_dribbling_clients_do_not_hold_up_health(nodes: Nodes) -> None:
 
 
 def test_idle_node_is_small(nodes: Nodes) -> None:
-    """An idle node with a link, pages and a scrape behind it stays below 45 MiB."""
+    """An idle node with a link, pages and a scrape behind it has at most 28 MiB of its own.
+
+    Mapped libraries add some 22 MiB, which vary with the machine's page cache.
+    """
+    nodes.fresh = True
     node = nodes.node("n1", "--pools", f"kept=sqlite:{nodes.folder / 'kept.sqlite'}").start().ready()
     other = nodes.node("n2", "--peers", node.address).start().ready()
     until(lambda: "n1" in other.links(), "a link")
     for path in ("/", "/status.json", "/metrics"):
         assert node.get(path).status == 200
-    assert samples(node)["process_resident_memory_bytes", ()] <= 45 << 20
+    assert node.process is not None
+    status = Path(f"/proc/{node.process.pid}/status").read_text()
+    assert int(status.partition("RssAnon:")[2].split()[0]) <= 28 << 10
 
 
 def test_text_log_is_for_people(nodes: Nodes) -> None:

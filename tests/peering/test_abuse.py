@@ -26,6 +26,7 @@ from laila.peering.transport.identity import Identity
 from laila.peering.transport.tls import make_context
 from laila.peering.wire.frames import HEADER, FrameKind, frame
 from laila.peering.wire.messages import Hello, Opcode, pack_call, pack_hello
+from tests.effort import amount
 
 pytestmark = pytest.mark.real
 
@@ -231,18 +232,18 @@ def test_a_body_of_which_nothing_comes_keeps_nobody_waiting() -> None:
         assert b"sent nothing of a body" in ended(sock)
 
 
-def test_a_million_tiny_frames() -> None:
-    """A million cancels of nothing, and 200,000 requests whose answers are read: in little memory."""
+def test_a_flood_of_tiny_frames() -> None:
+    """Cancels of nothing, and requests whose answers are read: in little memory."""
     with watched() as (_, port):
         with insider(port) as sock, sock.makefile("rb") as answers:
             sock.settimeout(300)
             cancels = frame(FrameKind.CANCEL, 7) * 5000
-            for _ in range(200):
+            for _ in range(amount(60, 200)):
                 sock.sendall(cancels)
             sock.sendall(frame(FrameKind.PING, 0, b"done"))
             assert received(answers, FrameKind.PONG) == b"done"
             tiny = pack_call(Opcode.EXISTS, "store", ["x"])
-            for start in range(0, 200_000, 500):
+            for start in range(0, amount(60_000, 200_000), 500):
                 sock.sendall(
                     b"".join(frame(FrameKind.REQUEST, start + number + 1, tiny) for number in range(500))
                 )
@@ -319,7 +320,7 @@ def test_the_session_survives_a_fuzzer() -> None:
         ]
     )
     with watched(128 * MIB) as (_, port):
-        for _ in range(150):
+        for _ in range(amount(60, 150)):
             data = bytearray(good)
             for _ in range(rng.randrange(1, 6)):
                 where = rng.randrange(len(data))

@@ -17,9 +17,9 @@ import pytest
 import writer
 from pool_conformance import PoolConformance, content, record
 
-import laila
 from laila import errors
 from laila.pools import Pool
+from tests.forked import Forked
 
 PROCESSES = 4
 
@@ -49,6 +49,8 @@ class SharedPoolConformance(PoolConformance):
 
     kind: ClassVar[str]
     atomic_batches: ClassVar[bool]
+    imports: tuple[str, ...] = ()
+    """The client library, which all writers then share."""
     kills: ClassVar[int] = 20
     entries_each: ClassVar[int] = 40
 
@@ -71,11 +73,10 @@ class SharedPoolConformance(PoolConformance):
         return path
 
     def start(self, path: Path, *arguments: str) -> subprocess.Popen[bytes]:
-        package = Path(laila.__path__[0]).parent
-        return subprocess.Popen(
+        return Forked(
             [sys.executable, "-W", "error", writer.__file__, self.kind, self.address(path), *arguments],
             stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": str(package)},
+            imports=self.imports,
         )
 
     def test_entries_are_there_when_it_is_opened_again(self, filled: Path) -> None:

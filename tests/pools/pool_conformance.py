@@ -17,6 +17,7 @@ from laila import errors
 from laila.codec import Encoded
 from laila.entries import constant
 from laila.pools import MemoryPool, Pool
+from tests.effort import amount
 
 STRANGE_KEYS = [
     "", ".", "..", "../up", "a/b", "/etc/passwd", "nul\0inside", "\0", "CON", "a=2fb", "=", "%2f", "a.rec",
@@ -38,6 +39,7 @@ class PoolConformance:
     """Subclasses say how a pool is made in a directory of its own, and how often each thread counts."""
 
     each_counts: ClassVar[int] = 25
+    many: ClassVar[int] = 300
 
     def make(self, directory: Path) -> Pool:
         raise NotImplementedError
@@ -116,12 +118,12 @@ class PoolConformance:
     def test_keys_count_nbytes_and_empty_tell_what_is_here(self, pool: Pool) -> None:
         empty = (list(pool.keys()), pool.count(), len(pool), pool.nbytes())
         assert empty == ([], 0, 0, 0)
-        pool.put_many([(f"k{i}", record(bytes(1000))) for i in range(300)])
-        assert sorted(pool) == sorted(f"k{i}" for i in range(300))
-        assert pool.count() == len(pool) == 300
-        assert 300 * 1004 <= pool.nbytes() <= 300 * 1300
+        pool.put_many([(f"k{i}", record(bytes(1000))) for i in range(self.many)])
+        assert sorted(pool) == sorted(f"k{i}" for i in range(self.many))
+        assert pool.count() == len(pool) == self.many
+        assert self.many * 1004 <= pool.nbytes() <= self.many * 1300
         pool.put("k0", record(bytes(100)))
-        assert pool.nbytes() >= 299 * 1004 + 104
+        assert pool.nbytes() >= (self.many - 1) * 1004 + 104
         pool.empty()
         assert (list(pool.keys()), pool.count(), len(pool), pool.nbytes()) == empty
 
@@ -266,11 +268,11 @@ class PoolConformance:
     # -- threads --------------------------------------------------------------------------------------------
 
     def test_threads_lose_nothing_and_see_whole_records(self, pool: Pool) -> None:
-        start = threading.Barrier(6)
+        start, steps = threading.Barrier(6), min(12, self.each_counts)
 
         def work(number: int) -> None:
             start.wait(60)
-            for step in range(12):
+            for step in range(steps):
                 own = bytes([number]) * (1000 + step)
                 pool.put_many([(f"{number}-{step}", record(own)), ("shared", record(own, own))])
                 first, second = pool.get("shared").buffers
@@ -281,8 +283,8 @@ class PoolConformance:
 
         with ThreadPoolExecutor(6) as threads:
             list(threads.map(work, range(6)))
-        assert pool.count() == 6 * 12 + 1
-        assert pool.delete_many(list(pool.keys())) == 73
+        assert pool.count() == 6 * steps + 1
+        assert pool.delete_many(list(pool.keys())) == 6 * steps + 1
         assert pool.nbytes() == 0
 
     # -- read-through ---------------------------------------------------------------------------------------
@@ -351,7 +353,7 @@ class PoolConformance:
     # -- against a model ------------------------------------------------------------------------------------
 
     @settings(
-        max_examples=25,
+        max_examples=amount(12, 25),
         deadline=None,
         suppress_health_check=[
             HealthCheck.function_scoped_fixture,  # one pool for all examples: each begins by emptying it

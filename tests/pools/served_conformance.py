@@ -48,7 +48,7 @@ class ServedPoolConformance(SharedPoolConformance):
 
     @pytest.fixture(autouse=True)
     def _addressed(self, server: Server) -> None:
-        self.server = server
+        self.server, self.imports = server, (self.client,)
 
     def address(self, path: Path) -> str:
         return self.server.at(pool=f"{abs(hash(path)):x}")

@@ -14,6 +14,7 @@ from served_conformance import ServedPoolConformance
 from laila import errors
 from laila.pools import S3Pool
 from laila.pools import s3 as s3_module
+from tests.effort import amount
 from tests.locks.servers import PASSWORD, running, started
 
 pytestmark = pytest.mark.real
@@ -33,8 +34,9 @@ class TestS3Pool(ServedPoolConformance):
     keeps = False
     secret = PASSWORD
     kills = 2
-    each_counts = 4
-    entries_each = 10
+    each_counts = amount(2, 4)
+    entries_each = amount(4, 10)
+    many = amount(30, 300)
 
     def protected(self) -> tuple[Any, str, str]:
         server = started(S3Server)

@@ -35,6 +35,8 @@ from laila.stores.replicated.merkle_tree import NameTree
 from laila.stores.replicated.replica import RESTORED, Health, Listing, Replica, ReplicaIdentity
 from laila.stores.replicated.version_file import VersionFile
 from laila.stores.replicated.versions import Suspect, Tag
+from tests.effort import amount
+from tests.forked import Forked
 from tests.replication.hammer import cast_counts, put_versions
 from tests.replication.versions import (
     ANOTHER,
@@ -120,9 +122,9 @@ class ReplicaConformance:
     def hammer(self, place: str, *arguments: object) -> subprocess.Popen[str]:
         if not self.opener:
             pytest.skip("only this process can open it")
-        return subprocess.Popen(
+        return Forked(
             [sys.executable, "-m", "tests.replication.hammer", self.opener, place, *map(str, arguments)],
-            cwd=ROOT, stdout=subprocess.PIPE, text=True,
+            cwd=ROOT, stdout=subprocess.PIPE, text=True, imports=["pytest"],
         )  # fmt: skip
 
     # --- identity
@@ -224,8 +226,8 @@ class ReplicaConformance:
         assert found(replica) == greatest.stand
 
     def test_a_large_one_comes_back_byte_for_byte(self, replica, open_replica, author):
-        """20 MiB: more than is kept in memory, and many chunks."""
-        with author.version("doc", 1, size=20 << 20) as copy:
+        """More than is kept in memory (4 MiB), and several chunks."""
+        with author.version("doc", 1, size=amount(7, 20) << 20) as copy:
             assert replica.put(copy, 0) == copy.stand
             expected = bytes_of(copy)
         assert held(replica) == held(open_replica()) == expected

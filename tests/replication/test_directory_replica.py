@@ -32,6 +32,7 @@ from laila.stores.replicated.version_file import CHUNK, VersionFile
 from laila.stores.replicated.versions import Suspect
 from laila.stores.shared.store_directory import Fingerprint
 from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, keep
+from tests.effort import amount
 from tests.replication.replica_conformance import ReplicaConformance, found, held
 from tests.replication.versions import (
     ANOTHER,
@@ -129,7 +130,7 @@ def kills(what: str, path: Path, count: int) -> list[dict[str, Any]]:
 
 def test_killed_at_every_line_of_a_put(path: Path) -> None:
     """The old version or the new one is there, whole, live or tombstone; what was acknowledged is there."""
-    outcomes = kills("put", path, 220)
+    outcomes = kills("put", path, amount(100, 220))
     before, taken = 2, 0
     for one in outcomes:
         sequence, gone, valid, named = one["witness"]
@@ -140,12 +141,12 @@ def test_killed_at_every_line_of_a_put(path: Path) -> None:
         taken += one["killed"] and sequence == one["number"]
         before = sequence
     assert taken, "some kills came after it took its place"
-    assert sum(one["swept"] for one in outcomes) > 20, "some left what was on its way"
+    assert sum(one["swept"] for one in outcomes) > len(outcomes) / 11, "some left what was on its way"
 
 
 def test_killed_at_every_line_of_care(path: Path) -> None:
     """From the mark on it is unsure, until the newest is settled; never does it say that it had nothing."""
-    outcomes = kills("care", path, 100)
+    outcomes = kills("care", path, amount(50, 100))
     before = 1002
     for one in outcomes:
         newest = 1000 + one["number"]
@@ -159,7 +160,7 @@ def test_killed_at_every_line_of_care(path: Path) -> None:
             assert sequence in (before, newest), one
             before = sequence
     unsure = sum(isinstance(one["witness"], str) for one in outcomes)
-    assert 20 < unsure < 95
+    assert 0.2 < unsure / len(outcomes) < 0.95
 
 
 def test_killed_at_every_line_of_a_ballot(path: Path) -> None:

@@ -22,12 +22,17 @@ from laila.errors import MembershipBusy, MixedReplicas
 from laila.maif import create_maif
 from laila.stores.replicated.bootstrap import MembershipDiffers
 from laila.stores.replicated.store import ReplicatedStore
+from tests.effort import amount
+from tests.forked import Forked
+from tests.peering.support import until
 
 pytestmark = pytest.mark.real
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE = 120.0
 SEED = 20
+PAUSE = amount(0.05, 0.0)
+"""Seconds between the calls of one writer or reader."""
 
 
 class Changer:
@@ -35,9 +40,7 @@ class Changer:
 
     def __init__(self, *words: str) -> None:
         argv = [sys.executable, "-W", "error", "-m", "tests.replication.changing", *words]
-        self._process = subprocess.Popen(
-            argv, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
+        self._process = Forked(argv, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self.line() == ["told", "ready"]
 
     def go(self) -> None:
@@ -135,7 +138,7 @@ class Traffic:
 
     def _write(self, store: ReplicatedStore) -> None:
         chance = random.Random(threading.get_ident())  # noqa: S311  # names, no secrets
-        while not self._stop.is_set():
+        while not self._stop.wait(PAUSE):
             name = f"doc{chance.randrange(6)}"
             artifact = create_maif("writer")
             artifact.add_text(f"{name} at {time.monotonic()}")
@@ -145,7 +148,7 @@ class Traffic:
                 self.acknowledged[name] = max(sequence, self.acknowledged.get(name, 0))
 
     def _read(self, store: ReplicatedStore) -> None:
-        while not self._stop.is_set():
+        while not self._stop.wait(PAUSE):
             with self._lock:
                 expected = dict(self.acknowledged)
             for name, sequence in expected.items():
@@ -194,10 +197,8 @@ def test_killed_changers_lose_nothing(tmp_path: Path) -> None:
             store.resume_change()
             assert store.view.next == ()
             assert store.view.number in (before, before + 2), words
-        assert not traffic.wrong
+        until(lambda: traffic.wrong or min(traffic.saves, traffic.loads) > 20, PATIENCE)
     assert not traffic.wrong
-    assert traffic.saves > 20
-    assert traffic.loads > 20
     assert killed
     assert resumed
     assert not {member.where for member in store.view.members} & set(wheres[:3])

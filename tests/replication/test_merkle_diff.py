@@ -16,6 +16,7 @@ from laila.stores.replicated.merkle_tree import BATCH, NameTree, TreeDifference,
 from laila.stores.replicated.quorum_call import ReplicaGroup
 from laila.stores.replicated.replica import MerkleNode
 from laila.stores.replicated.versions import Found, Suspect, Tag, VersionInfo
+from tests.effort import amount
 from tests.replication.memory_replica import MemoryReplica
 
 WRITER = "a" * 64
@@ -78,18 +79,18 @@ def test_replicas_that_agree_cost_one_exchange_each() -> None:
     assert (walk.entries, walk.names, walk.share) == (0, 10_000, 1.0)
 
 
-def test_three_of_100_000_names_are_found_by_a_look_at_a_few_hundred() -> None:
-    entries = names(100_000)
+def test_three_of_very_many_names_are_found_by_a_look_at_a_few_hundred() -> None:
+    entries = names(amount(20_000, 100_000))
     woods = [Wood(entries) for _ in range(3)]
-    newer, gone = stand("name-5", 2), stand("name-77777", 2, gone=True)
+    newer, gone = stand("name-5", 2), stand("name-17777", 2, gone=True)
     woods[0].tree.set("name-5", newer)
-    woods[1].tree.set("name-40000", None)
-    woods[2].tree.set("name-77777", gone)
+    woods[1].tree.set("name-14000", None)
+    woods[2].tree.set("name-17777", gone)
     found, walk = compared(*woods)
     assert found == {
         "name-5": {"a": newer, "b": entries["name-5"], "c": entries["name-5"]},
-        "name-40000": {"a": entries["name-40000"], "b": None, "c": entries["name-40000"]},
-        "name-77777": {"a": entries["name-77777"], "b": entries["name-77777"], "c": gone},
+        "name-14000": {"a": entries["name-14000"], "b": None, "c": entries["name-14000"]},
+        "name-17777": {"a": entries["name-17777"], "b": entries["name-17777"], "c": gone},
     }
     assert walk.entries < 300
     assert max(walk.exchanges.values()) <= 4

@@ -102,6 +102,7 @@ class KeptOpen:
     def __exit__(self, *error: object) -> None: ...
 
 
+@pytest.mark.thorough(but=["threads", "byte_for_byte", "tombstone"])
 class TestInMemory(PoolReplicaConformance):
     test_processes_that_put_at_once_leave_the_greatest = None  # only this process can open it
 
@@ -127,6 +128,9 @@ def server() -> Iterator[Any]:
     yield from running(RedisServer)
 
 
+@pytest.mark.thorough(
+    but=["at_once", "large_one", "ballot", "opened_again", "another_program", "damaged_bytes"]
+)
 class TestInRedis(PoolReplicaConformance):
     opener = "tests.replication.test_pool_replica:in_redis"
 

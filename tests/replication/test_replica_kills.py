@@ -1,4 +1,4 @@
-"""Writers and replicas killed (-9) at random instants, 200 times: what is promised of what was acknowledged."""
+"""Writers and replicas killed (-9) at random instants: what is promised of what was acknowledged."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from laila.artifacts import load_maif
 from laila.lab.checkers.atomic import judge_all
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
+from tests.effort import amount
 from tests.replication.fleet import NODES, trust_of
 
 pytestmark = pytest.mark.real
 
-KILLS = 80
+KILLS = amount(40, 80)
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -11,15 +11,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from tests.forked import Forked
+
 ROOT = Path(__file__).parents[2]
 PATIENCE = 60.0
 
 
 class Child:
-    """A program with its own interpreter. `say` gives it a line on stdin, `hear` takes one from its stdout."""
+    """A program in its own process. `say` gives it a line on stdin, `hear` takes one from its stdout."""
 
     def __init__(self, code: str, *arguments: object, before: list[str] | None = None) -> None:
-        self.process = subprocess.Popen(
+        self.process = (subprocess.Popen if before else Forked)(
             [*(before or []), sys.executable, "-c", code, *map(str, arguments)],
             cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip

@@ -18,6 +18,7 @@ from laila.peering.transport.identity import Identity
 from laila.stores.agents import DistributedAgent
 from laila.stores.shared.certificate_file import CertificateFile, renew
 from laila.stores.shared.store import SharedArtifactStore
+from tests import forked
 
 pytestmark = pytest.mark.filterwarnings("ignore::laila.stores.shared.UnprobedVolume")
 OLD, NEW = new_secret(), new_secret()
@@ -36,14 +37,8 @@ def secret(*arguments: str, **environment: str) -> subprocess.CompletedProcess[s
 
 def laila(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     kept = {name: value for name, value in os.environ.items() if not name.startswith("LAILA_")}
-    return subprocess.run(
-        [sys.executable, "-m", "laila.cli.main", *arguments],
-        env={**kept, **environment},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    argv = [sys.executable, "-m", "laila.cli.main", *arguments]
+    return forked.run(argv, env={**kept, **environment}, text=True, timeout=60)
 
 
 def files(tmp_path: Path) -> dict[str, str]:

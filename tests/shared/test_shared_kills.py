@@ -1,4 +1,4 @@
-"""A writer killed with -9, wherever it is, leaves the old version or the new one; over 1,000 kills."""
+"""A writer killed with -9, wherever it is, leaves the old version or the new one."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from laila.stores.shared import SharedArtifactStore
+from tests.effort import amount
 
 pytestmark = pytest.mark.real
 
 ROOT = Path(__file__).parents[2]
-LINES, MOMENTS, AT_LEAST = 1100, 200, 1000
+LINES, MOMENTS = amount(300, 1100), amount(80, 200)
 
 
 def kills(how: str, shared: Path, count: int) -> list[dict[str, Any]]:
@@ -33,7 +34,7 @@ def kills(how: str, shared: Path, count: int) -> list[dict[str, Any]]:
 def test_killed_at_every_line_of_a_write(shared: Path) -> None:
     """The lines are spread over everything that our code runs in one write, from opening the store to closing it."""
     outcomes = kills("lines", shared, LINES)
-    assert sum(outcome["killed"] for outcome in outcomes) > AT_LEAST
+    assert sum(outcome["killed"] for outcome in outcomes) > LINES * 0.91
     before = 2  # one to begin with, one to count the lines
     for outcome in outcomes:
         assert outcome.get("whole"), outcome

@@ -10,11 +10,12 @@ import pytest
 
 from laila.maif import load_maif
 from laila.stores.shared import SharedArtifactStore
+from tests.effort import amount
 from tests.shared.child import at_once, run
 
 pytestmark = pytest.mark.real
 
-PROCESSES, EACH = 8, 25
+PROCESSES, EACH = 8, amount(8, 25)
 
 ADDING = """
 import sys
@@ -45,8 +46,8 @@ print("done", flush=True)
 """
 
 
-def add_at_once(code: str, shared: Path) -> None:
-    assert at_once(code, *((shared, number, EACH) for number in range(PROCESSES))) == ["done\n"] * PROCESSES
+def add_at_once(code: str, shared: Path, each: int = EACH) -> None:
+    assert at_once(code, *((shared, number, each) for number in range(PROCESSES))) == ["done\n"] * PROCESSES
 
 
 def test_eight_processes_lose_none_of_their_additions(store: SharedArtifactStore, shared: Path) -> None:
@@ -107,6 +108,6 @@ def test_a_forked_child_may_go_on_with_the_store(shared: Path) -> None:
 
 def test_the_seeds_interface_loses_some(shared: Path) -> None:
     """The hole: it has no read-modify-write, so whoever adds by loading and saving overwrites what came in between."""
-    add_at_once(NAIVE_ADDING, shared)
+    add_at_once(NAIVE_ADDING, shared, 25)
     found = {json.dumps(item["content"]) for item in load_maif(shared / "log.maif").get_content_list()}
-    assert len(found) < PROCESSES * EACH
+    assert len(found) < PROCESSES * 25

@@ -11,13 +11,14 @@ import pytest
 
 from laila.common.mounts import mount_of
 from laila.volumecheck.verdict import VolumeVerdict, stored
+from tests import forked
 
 pytestmark = pytest.mark.real
 
 
 def laila(*words: str, timeout: float = 300) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "laila.cli.main", "volume", *words]
-    return subprocess.run(command, capture_output=True, text=True, timeout=timeout, check=False)
+    return forked.run(command, text=True, timeout=timeout)
 
 
 def test_check_says_safe_and_show_remembers(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Any, ClassVar
 
+from laila.common import startup
 from laila.errors import BadConfig, BadValue, DeadlineExceeded, LailaError
 
 DEFAULT_TIMEOUT = 10.0
@@ -105,6 +106,7 @@ def run(
     except (LailaError, OSError, ValueError) as error:
         print(f"laila lab: {type(error).__name__}: {error}", file=sys.stderr)
         return 2
+    startup.end()
     try:
         client.serve(requests, out)
     finally:

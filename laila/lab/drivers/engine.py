@@ -33,6 +33,8 @@ def connect(timeout: int = 60) -> Any:
         client = docker.from_env(timeout=timeout)
     except docker.errors.DockerException as error:
         raise _no_engine(short(error)) from error
+    # No proxy applies to a local socket, and the search for one in the environment is a third of each request.
+    client.api.trust_env = not client.api.base_url.startswith("http+docker://")
     try:
         client.ping()
     except Exception as error:  # the SDK lets errors of requests and urllib3 through here

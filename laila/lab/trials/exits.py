@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 
-EVERY = 0.25
-"""Seconds between two looks at a node."""
+EVERY = 0.5
+"""Seconds between two looks at a node. A look at a container takes 15 ms of processor time."""
 
 
 @dataclass(slots=True)

@@ -1,0 +1,22 @@
+"""Garbage collection in the `laila` program. Imports make 100,000 objects that stay; collecting among them at the start
+and at the exit took a quarter of the processor time of a short command.
+"""
+
+from __future__ import annotations
+
+import gc
+
+_USUAL = gc.get_threshold()
+_RARELY = 50_000
+
+
+def begin() -> None:
+    """Collect rarely from now on."""
+    gc.set_threshold(_RARELY)
+
+
+def end() -> None:
+    """After `begin`: exempt all objects so far from collection, and collect as usual again."""
+    if gc.get_threshold()[0] == _RARELY:
+        gc.freeze()
+        gc.set_threshold(*_USUAL)
