@@ -132,6 +132,7 @@ def test_values_are_put_and_got_by_one_and_by_a_crowd(tmp_path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.parametrize("works", [("durable", "crowd", "quorum"), ("verify", "repair")], ids=",".join)
+@pytest.mark.thorough(but=["verify"])
 def test_a_store_on_three_nodes_is_measured_whole(
     works: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
   workflow_dispatch:
 
 permissions: {}
@@ -30,6 +32,7 @@ jobs:
         python: ["3.11", "3.12", "3.13"]
     env:
       CI: "true" # container tests must run
+      LAILA_TEST_THOROUGH: ${{ github.event_name == 'schedule' && '1' || '' }} # as ./tools/test --thorough
       PYTHON: python${{ matrix.python }}
     steps:
       - uses: actions/checkout@v5

@@ -114,6 +114,7 @@ def made(shape: Topology) -> Driver:
     return drivers.make(run, shape)
 
 
+@pytest.mark.thorough
 def test_without_disks_state_is_in_memory_that_outlives_a_killed_node(engine: Any) -> None:
     driver = made(replace(replicated(2), state_mib=16))
     (driver.run.path / "disks").write_text("in the way")

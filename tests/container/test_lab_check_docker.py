@@ -15,6 +15,7 @@ from laila.lab import run_registry
 from laila.lab.checks import INSIDE, ON_REPLICAS, PEERING, READY, trials
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.topology import replicated
+from tests.effort import amount
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
@@ -31,7 +32,10 @@ def left(engine: Any, run_id: str) -> list[str]:
 def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
     """Every step of it, with low thresholds; test_mutants.py has the whole trials, on processes."""
     shape = replicated()
-    trial = trials.steps(shape, TrialOptions(usual=("kill", "isolate", "reset")))
+    trial = trials.steps(
+        shape,
+        TrialOptions(amount(("register", "set", "convergence"), ()), usual=("kill", "isolate", "reset")),
+    )
     steps = (*READY, *PEERING, *ON_REPLICAS, *trial, *INSIDE)
     result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)
     assert {step.state for step in result.steps} == {"ok"}, [str(step) for step in result.steps]
@@ -69,6 +73,7 @@ def test_an_interrupted_run_of_containers_leaves_nothing(engine: Any, tmp_path: 
 
 @collects
 @pytest.mark.parametrize("with_record", [True, False])
+@pytest.mark.thorough(but=["False"])
 def test_gc_removes_containers_of_a_killed_run(engine: Any, tmp_path: Path, with_record: bool) -> None:
     """By its record, and by the engine's labels alone when the record is lost too."""
     words = command("check", "replicated", "--nodes", "2", "--driver", "docker", "--out", str(tmp_path))

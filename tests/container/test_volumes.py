@@ -48,7 +48,9 @@ def container(nodes: Cluster, engine: Any) -> Any:
 
 
 def on(*kinds: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("nodes", kinds, indirect=True, scope="module")
+    """Volumes other than sshfs take half a minute each to set up, and are for `--thorough`."""
+    cases = [pytest.param(kind, marks=() if kind == "sshfs" else pytest.mark.thorough) for kind in kinds]
+    return pytest.mark.parametrize("nodes", cases, indirect=True, scope="module")
 
 
 def bad(verdict: VolumeVerdict) -> set[str]:
@@ -57,7 +59,6 @@ def bad(verdict: VolumeVerdict) -> set[str]:
 
 
 @on("docker")
-@pytest.mark.thorough
 def test_a_docker_volume_is_safe_and_says_that_it_is_one_kernel(nodes: Cluster) -> None:
     verdict = nodes.check(4)
     assert verdict.answer == SAFE, verdict.to_dict()
@@ -76,7 +77,6 @@ def test_volumes_that_lock_nobody_out_are_unsafe(nodes: Cluster) -> None:
 
 
 @on("glusterfs-default")
-@pytest.mark.thorough
 def test_glusterfs_with_its_caches_locks_and_shows_stale_bytes(nodes: Cluster) -> None:
     """What the strict options are for."""
     verdict = nodes.check(4)
@@ -86,7 +86,6 @@ def test_glusterfs_with_its_caches_locks_and_shows_stale_bytes(nodes: Cluster) -
 
 
 @on("glusterfs")
-@pytest.mark.thorough
 def test_nodes_check_their_volume_by_peering(nodes: Cluster) -> None:
     """From inside, as an operator does it: every node offers the volumes that it mounts."""
     others = ",".join(nodes.driver.door(name) for name in nodes.names[1:])
@@ -98,7 +97,6 @@ def test_nodes_check_their_volume_by_peering(nodes: Cluster) -> None:
 
 
 @on(*NETWORK_KINDS)
-@pytest.mark.thorough(but=["[glusterfs]"])
 def test_every_node_mounts_it_and_sees_what_another_wrote(nodes: Cluster) -> None:
     """By a FUSE client of its own, also on the node that serves; written and read by the node's own user."""
     for name in nodes.names:
@@ -111,7 +109,6 @@ def test_every_node_mounts_it_and_sees_what_another_wrote(nodes: Cluster) -> Non
 
 
 @on(*NETWORK_KINDS)
-@pytest.mark.thorough(but=["[glusterfs]"])
 def test_only_mounting_is_root_s(nodes: Cluster, container: Any) -> None:
     """One capability and one device more than a container has; and the node has not even those."""
     host = container.attrs["HostConfig"]
@@ -125,7 +122,7 @@ def test_only_mounting_is_root_s(nodes: Cluster, container: Any) -> None:
     assert fields["NoNewPrivs"] == "1"
 
 
-@on("glusterfs")
+@on("sshfs")
 def test_what_daemons_leave_is_reaped(nodes: Cluster) -> None:
     listed = nodes.shell("node2", "(sleep 0.1 &); sleep 0.5; ps -eo stat=,comm=").stdout.decode().splitlines()
     assert any(line.split()[1] == "tini" for line in listed)
@@ -172,7 +169,6 @@ def test_a_minority_cannot_write_and_the_majority_brings_it_back(nodes: Cluster)
 
 
 @on("sshfs", "glusterfs")
-@pytest.mark.thorough(but=["[glusterfs]"])
 def test_a_node_ends_in_order_with_its_own_exit_code(nodes: Cluster) -> None:
     """SIGTERM reaches the node through what started it, and nothing that it mounted holds it back."""
     assert nodes.driver.stop("node3", grace=60) == 0

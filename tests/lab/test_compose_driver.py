@@ -72,6 +72,7 @@ class TestComposeDriver(DriverConformance):
             driver.wait_ready(node, 5)
 
 
+@pytest.mark.thorough
 def test_the_same_check_as_everywhere(tmp_path: Path) -> None:
     """Nodes of the shipped file see each other, refuse the stranger, and leave nothing."""
     result, _ = run_check(replicated(2), "compose", tmp_path, steps=only("stranger"))

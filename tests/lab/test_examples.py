@@ -15,6 +15,7 @@ from compose_support import ROOT, need_engine
 
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
+from tests.effort import amount
 
 EXAMPLE = ROOT / "docs" / "examples" / "keyvalue"
 DOCUMENT = ROOT / "docs" / "testing.md"
@@ -24,6 +25,9 @@ IMAGE = "laila-base:3.13"
 def run(folder: Path, reads: str) -> subprocess.CompletedProcess[str]:
     """The example's tests as its owner runs them, with evidence in `folder`."""
     shutil.copytree(EXAMPLE, folder / "keyvalue", ignore=shutil.ignore_patterns("__pycache__", "lab-runs"))
+    if reads == "leader":  # each fault strikes once in any case
+        test = folder / "keyvalue" / "test_app.py"
+        test.write_text(test.read_text().replace("time=20", amount("time=1", "time=20")))
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-W", "error", "--rootdir", "."],
         cwd=folder / "keyvalue",

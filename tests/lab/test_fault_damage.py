@@ -175,6 +175,28 @@ class TestDamageToProcesses(DamageFaults):
         over.set()
         system.join()
 
+    def test_a_file_that_is_away_after_the_first_try_is_waited_for(
+        self, driver: Driver, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """As when a node moves the damaged file to quarantine at once, and then gets it from a peer again."""
+        file, ask = Path(driver.state_path("node1"), ONE), damage._ask
+        away, moves = file.with_name("away"), [damage._SWAP, damage._KEEP]
+
+        def moving(driver: Driver, node: str, script: str, *words: str) -> list[str]:
+            if moves[:1] != [script]:
+                return ask(driver, node, script, *words)
+            if moves.pop(0) == damage._SWAP:
+                file.rename(away)
+            said = ask(driver, node, script, *words)
+            if not moves:
+                away.rename(file)
+            return said
+
+        monkeypatch.setattr(damage, "_ask", moving)
+        fault = self.fault(driver, f"flip:files={ONE}@node1")
+        fault_journal.inject(fault)
+        assert ("flipped" in fault.prove(), moves) == (True, [])
+
     @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
     def test_a_controller_ends_while_it_keeps_an_older_version(
         self, driver: Driver, originals: dict[str, bytes], number: signal.Signals

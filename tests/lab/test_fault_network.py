@@ -49,7 +49,7 @@ class TestNetworkFaultsOfProcesses(FaultConformance):
             faults.make(context(driver), FaultSpec.parse("one-way:new=1"))
 
 
-@pytest.mark.thorough(but=["ring", "bridge", "is_killed"])
+@pytest.mark.thorough(but=["ring", "bridge"])
 class TestShapesOfPartitions(FaultConformance):
     """Five nodes, so that every shape differs from the others; and more faults at once than three have links for."""
 

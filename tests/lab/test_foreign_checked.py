@@ -20,6 +20,8 @@ import pytest
 from compose_support import FOREIGN, ROOT, need_engine, project, redis_image
 from lab_support import command
 
+from tests.effort import THOROUGH
+
 pytestmark = pytest.mark.container
 AT_ONCE = 3
 USUAL = ("--faults", "kill,pause", "--clients", "2", "--time", "5")
@@ -114,16 +116,18 @@ def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[Checked
         old_copy, forgets = copied(home / "copy", client=OLD_COPY), copied(home / "forgets", compose=FORGETS)
         futures = {
             "here": pool.submit(check, copied(home / "here"), here, *USUAL),
-            "beside": pool.submit(check, copied(home / "beside"), "redis-beside.toml", *USUAL),
             "attached": pool.submit(attached, copied(home / "attached")),
             "old copy": pool.submit(check, old_copy, here, "--faults", "none", "--time", "2"),
             "forgets": pool.submit(check, forgets, here, "--faults", "kill"),
             "dies": pool.submit(check, copied(home / "dies", client=DIES), here, "--faults", "none"),
         }
+        if THOROUGH:  # the attached project has its client beside the server too
+            futures["beside"] = pool.submit(check, copied(home / "beside"), "redis-beside.toml", *USUAL)
         pool.shutdown()
     return futures
 
 
+@pytest.mark.thorough(but=["here", "attached"])
 @pytest.mark.parametrize("where", ["here", "beside", "attached"])
 def test_a_server_that_keeps_its_promises_is_ok(checks: dict[str, Future[Checked]], where: str) -> None:
     found = checks[where].result()

@@ -20,10 +20,11 @@ import pytest
 from lab_support import command
 
 from laila.lab.drivers import cgroups, disks
+from tests.effort import amount
 
 pytestmark = pytest.mark.real
 
-RUNS = int(os.environ.get("LAILA_INTERRUPTED_RUNS", "6"))
+RUNS = int(os.environ.get("LAILA_INTERRUPTED_RUNS", amount(3, 6)))
 AT_ONCE = 3
 LONGEST = 10.0
 """Seconds after which a run is interrupted at the latest that does not wait for a fault."""

@@ -202,6 +202,7 @@ def tried(order: TrialOptions, out: Path) -> tuple[RunResult, Folder, list[str]]
     ids=["all", "usual in CI"],
 )
 @pytest.mark.usefixtures("paced")
+@pytest.mark.thorough(but=["[all]"])
 def test_what_falls_away_is_said_before_the_run_and_counted(
     asked: str | None, ci: str, verdict: RunVerdict, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -339,6 +339,7 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Window, tmp_path: 
     assert window.errors() == []
 
 
+@pytest.mark.thorough
 def test_a_hundred_thousand_operations_stay_fluent(window: Window, big: Made) -> None:
     """Bounds are generous: a busy machine is no failure, a page that counts in the wrong way is."""
     assert (big.path / "report.html").stat().st_size < 60 * len(big.ops) + 200_000

@@ -156,6 +156,7 @@ class LocksApart(ProcessDriver):
         ),
     ],
 )
+@pytest.mark.thorough(but=["LocksApart"])
 def test_what_is_not_shared_is_caught(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -199,6 +200,7 @@ def test_a_volume_that_nothing_can_be_said_of_is_no_pass(
 
 
 @pytest.mark.parametrize(("ci", "verdict"), [("", RunVerdict.OK), ("true", RunVerdict.UNKNOWN)])
+@pytest.mark.thorough(but=["true"])
 def test_what_this_machine_cannot_do_is_skipped_and_said_and_in_ci_no_pass(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ci: str, verdict: RunVerdict
 ) -> None:

@@ -66,6 +66,25 @@ def test_an_unexpected_error_is_reported_and_the_node_goes_on() -> None:
         assert "crashed" in seen
 
 
+def test_a_dialer_that_leaves_during_the_handshake_is_no_crash(monkeypatch: pytest.MonkeyPatch) -> None:
+    handshake = tls.TlsStream.handshake
+
+    def too_late(stream: tls.TlsStream) -> bool:
+        if stream._tls.server_side:
+            stream._socket.shutdown(socket.SHUT_WR)  # the next send gets EPIPE, as after a reset
+        return handshake(stream)
+
+    with node("a") as (a, at_a), DefaultPolicy(limits=FAST) as b:
+        seen: list[str] = []
+        a.communication.events.subscribe(lambda kind, fields: seen.append(kind))
+        monkeypatch.setattr(tls.TlsStream, "handshake", too_late)
+        with pytest.raises(LinkError):
+            b.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
+        monkeypatch.undo()
+        b.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
+        assert "crashed" not in seen
+
+
 def test_a_port_accepts_again_when_there_are_descriptors_again() -> None:
     with node("hub") as (hub, port), DefaultPolicy(limits=FAST) as guest, socket.socket() as early:
         peer = guest.peers[guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)]

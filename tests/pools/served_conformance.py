@@ -175,8 +175,7 @@ class ServedPoolConformance(SharedPoolConformance):
             finally:
                 own.signal(signal.SIGCONT)
             assert "ETIMEDOUT" in str(caught.value)
-            if self.kind != "s3":  # there the look before it had no answer
-                assert "may have been made" in str(caught.value)
+            assert "may have been made" in str(caught.value)
 
     def test_closing_while_others_work_leaves_nothing_open(self, server: Server) -> None:
         """Those at work end, or say that it was closed; no connection stays (a ResourceWarning would be an error)."""

@@ -38,6 +38,14 @@ class TestS3Pool(ServedPoolConformance):
     entries_each = amount(4, 10)
     many = amount(30, 300)
 
+    # It starts moto's server three times, and the test before it shows one restart.
+    test_connections_that_ended_while_idle_do_not_show = amount(
+        None, ServedPoolConformance.test_connections_that_ended_while_idle_do_not_show
+    )
+    test_a_swap_without_an_answer_says_that_it_may_have_been_done = (
+        None  # there the look before it has no answer
+    )
+
     def protected(self) -> tuple[Any, str, str]:
         server = started(S3Server)
         return server, server.url, server.url.replace(PASSWORD, PASSWORD[::-1])

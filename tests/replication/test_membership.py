@@ -928,6 +928,7 @@ CHANGES: dict[str, Callable[[Program], Configuration]] = {
 
 
 @pytest.mark.parametrize("what", CHANGES)
+@pytest.mark.thorough(but=["replace"])
 def test_a_change_that_dies_anywhere_is_resumed_or_never_was(world: World, what: str) -> None:
     """The program is cut off after each call in turn. Another one finishes what was decided, or finds the old members;
     then the same change works."""

@@ -281,6 +281,7 @@ def test_half_a_quorum_is_caught_by_exploring(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("groups", [FIVE, JOINT], ids=["five", "joint"])
+@pytest.mark.thorough(but=["five"])
 def test_adopting_the_lowest_ballot_is_caught_by_random_runs(groups: Groups) -> None:
     """A mistake that needs three ballots to show."""
     with pytest.raises(AssertionError, match="two documents were chosen"):

@@ -42,7 +42,6 @@ from laila.stores.replicated.replica import Health, Replica
 from laila.stores.replicated.replica_service import ReplicaService
 from laila.stores.replicated.version_file import CHUNK
 from laila.stores.replicated.versions import Suspect, Tag, VersionInfo
-from tests.effort import amount
 from tests.peering.support import SECRET, node, until
 from tests.replication import test_directory_replica as directory_suite
 from tests.replication.served_replica import (
@@ -86,6 +85,23 @@ def opened(place: str, trust: TrustSet) -> Replica:
     return Dialed(place, trust)
 
 
+@pytest.mark.thorough(
+    but=[
+        "processes_that_put",
+        "large_one",
+        "ballot",
+        "membership",
+        "opened_again",
+        "vouchers",
+        "branches",
+        "damaged_bytes",
+        "tombstone",
+        "mark_is_settled",
+        "stamp",
+        "names_are",
+        "closed_one",
+    ]
+)
 class TestPeer(directory_suite.TestDirectory):
     """A directory that a node serves. Tests damage the directory itself."""
 
@@ -177,7 +193,7 @@ def private():
     status = Path("/proc/self/status").read_text()
     return int(status.partition("RssAnon:")[2].split()[0]) / 1024
 
-copy = version("big", size={size} * MIB)
+copy = version("big", size=160 * MIB)
 with served(Path({path!r})) as link, copy:
     with version("small", size=9 * MIB) as small:
         link.peer.put(small, 0)
@@ -202,16 +218,15 @@ with served(Path({path!r})) as link, copy:
 
 
 def test_memory_is_bounded_to_a_few_pieces_on_both_sides(tmp_path: Path) -> None:
-    """A large copy goes there and back, both sides in one process, which needs less than its size."""
-    size = amount(80, 160)
-    script = MEMORY.format(root=str(ROOT), path=str(tmp_path / "replica"), size=size)
+    """160 MiB go there and back, both sides in one process, which needs a fraction of that."""
+    script = MEMORY.format(root=str(ROOT), path=str(tmp_path / "replica"))
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, timeout=600, check=False
     )
     assert done.returncode == 0, done.stderr
     up, down = map(float, done.stdout.split())
-    assert up < 64, f"{up} MiB to send {size}"
-    assert down < 64, f"{down} MiB to fetch {size}"
+    assert up < 64, f"{up} MiB to send 160"
+    assert down < 64, f"{down} MiB to fetch 160"
 
 
 # ---- everything else that a replica answers ----

@@ -11,6 +11,7 @@ from laila.peering.wire import frames as wire
 from laila.peering.wire.frames import HEADER, MAX_CHUNK, MAX_FRAME, MAX_INLINE, Flag, FrameKind, frame
 from laila.peering.wire.messages import Hello
 from laila.peering.wire.session import Session
+from tests.effort import amount
 
 
 def hello(name: str) -> Hello:
@@ -89,7 +90,7 @@ def test_what_is_sent_arrives(step: int, envelope: bytes, sizes: list[int]) -> N
     assert left.bodies == right.bodies == 0
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=amount(25, 60), deadline=None)
 @given(
     st.lists(
         st.tuples(st.binary(max_size=200), st.lists(st.integers(0, 90_000), max_size=4)),

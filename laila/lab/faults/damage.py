@@ -55,7 +55,9 @@ done
 """
 _KEEP = """
 umask 077
-mkdir -p "$2" && cp -p "$1" "$2/good" && printf %s "$1" >"$2/path" && size "$2/good" && print "$2/good"
+mkdir -p "$2" || exit 1
+cp -p "$1" "$2/good" 2>/dev/null || { [ -e "$1" ] || exit 0; cp -p "$1" "$2/good"; } || exit 1
+printf %s "$1" >"$2/path" && size "$2/good" && print "$2/good"
 """
 _FLIP = """
 cp -p "$1/good" "$1/bad" || exit 1
@@ -152,7 +154,12 @@ class Damage(NodeFault):
     def _hurt_one(self, name: str, path: str, kept: str, older: str = "") -> None:
         """Damage one file; try again if it is replaced meanwhile. Raises FaultHadNoEffect if it does not change."""
         for _ in range(_TRIES):
-            size, good = _ask(self.driver, name, _KEEP, path, kept)
+            # A node may move the file of the last try to quarantine at once, and then gets it from a peer again.
+            size, good = self.until(
+                lambda: _ask(self.driver, name, _KEEP, path, kept),
+                FaultHadNoEffect,
+                f"{path} of {name} to be there",
+            )
             (bad,), what = self._spoil(name, kept, int(size), older)
             self._hurt.append(FileEdit(name, path, kept, good, bad, what))
             self.remember(hurt=list(self._hurt))

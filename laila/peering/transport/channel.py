@@ -373,7 +373,8 @@ class Channel(ABC):
             try:
                 done = stream.handshake()
             finally:
-                stream.send()  # this also sends the TLS alert with the reason of a failure
+                with contextlib.suppress(OSError):  # the other side is gone, and the next read says so
+                    stream.send()  # this also sends the TLS alert with the reason of a failure
             if not done:
                 return []
             self.proved(stream.certificate())
