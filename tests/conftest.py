@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 ALONE = "alone"
 CONTAINER = "container "  # how the groups of such tests begin
+WAITING = ("tests/locks/", "tests/volumes/")
+"""These tests mostly wait. They run early, while images are built; later they left the processors idle for 80 s."""
 PREPARING = (
     Path(__file__).parents[1] / ".build" / "containers.lock"
 )  # held by tools/test for as long as it prepares
@@ -127,7 +129,9 @@ def _group(item: pytest.Item) -> str:
 
 
 def _turn(item: pytest.Item) -> int:
-    return 2 if item.get_closest_marker("alone") else 0 if item.get_closest_marker("long") else 1
+    if item.get_closest_marker("alone"):
+        return 3
+    return 0 if item.get_closest_marker("long") else 1 if item.nodeid.startswith(WAITING) else 2
 
 
 @pytest.hookimpl(optionalhook=True)
