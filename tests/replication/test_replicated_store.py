@@ -39,6 +39,7 @@ from laila.pools import SqlitePool
 from laila.stores.replicated.bootstrap import MembershipDiffers
 from laila.stores.replicated.clones import detach
 from laila.stores.replicated.directory_replica import DirectoryReplica
+from laila.stores.replicated.hinted_handoff import Hints
 from laila.stores.replicated.member_connections import VETTED
 from laila.stores.replicated.replica_service import ReplicaService
 from tests.peering.support import SECRET, node
@@ -415,7 +416,8 @@ def test_what_a_replica_that_is_away_misses_is_owed_to_it(places: list[str], tmp
             ]
 
         eventually(lambda: owed() == 1, "the debt is noted")
-    assert [path.name for path in tmp_path.rglob("owed/*/*")] == ["plan"]
+    (directory,) = tmp_path.rglob("owed")
+    assert list(Hints(directory).pending().values()) == [["plan"]]  # a hint under way has another file name
 
 
 def test_comparing_all_names_reads_no_content(store: ReplicatedStore, places: list[str]) -> None:
