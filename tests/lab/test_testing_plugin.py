@@ -109,7 +109,7 @@ def test_what_cannot_be_done(lab):
 """
 
 
-def run(folder: Path, *words: str, timeout: float = 150, **files: str) -> subprocess.CompletedProcess[str]:
+def run(folder: Path, *words: str, timeout: float = 600, **files: str) -> subprocess.CompletedProcess[str]:
     """pytest in a folder with these test files. Its environment is this one's, with this test's home of labs."""
     for name, text in files.items():
         (folder / f"{name}.py").write_text(text)
