@@ -1,6 +1,6 @@
 """Start Python programs by forking a process that has imported laila already.
 
-A new interpreter needs 0.4 s of processor time for its imports, a fork a tenth of that. The program is a real process
+A new interpreter needs 0.4 s of processor time for its imports, which a fork saves. The program is a real process
 with its own arguments, environment, directory and streams. Use `subprocess` where the start itself matters: imports,
 resident memory, the command line in /proc, variables that Python or the loader read.
 """

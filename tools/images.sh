@@ -37,7 +37,7 @@ made_from() {
 }
 
 # with_packages BASE : prints a base that has the packages of images/*/packages, or BASE itself where the Dockerfile's apt
-# can get them. The local base has no apt. So these images share a second local base; one for each took twice as long.
+# can get them. The local base has no apt. So these images share a second local base, and Python is unpacked once.
 with_packages() {
   local base=$1 own=laila-tools-base:$TAG recipe wanted
   [[ $base == laila-base:* ]] || { echo "$base"; return; }

@@ -1,5 +1,5 @@
-"""Garbage collection in the `laila` program. Imports make 100,000 objects that stay; collecting among them at the start
-and at the exit took a quarter of the processor time of a short command.
+"""Garbage collection in the `laila` program. Imports make many objects that stay. Collecting among them, at the start
+and at the exit, took a quarter of the processor time of a node's imports.
 """
 
 from __future__ import annotations

@@ -199,7 +199,6 @@ def test_an_interrupted_up_leaves_nothing() -> None:
 
 
 @collects
-@pytest.mark.thorough
 def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path: Path) -> None:
     """Three labs stand side by side meanwhile."""
     up = typed("up", "--nodes", "2", "--driver", "process", "--json")

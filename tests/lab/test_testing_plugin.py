@@ -109,12 +109,13 @@ def test_what_cannot_be_done(lab):
 """
 
 
-def run(folder: Path, *words: str, timeout: float = 600, **files: str) -> subprocess.CompletedProcess[str]:
+def run(folder: Path, *words: str, timeout: float = 150, **files: str) -> subprocess.CompletedProcess[str]:
     """pytest in a folder with these test files. Its environment is this one's, with this test's home of labs."""
     for name, text in files.items():
         (folder / f"{name}.py").write_text(text)
     (folder / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
     argv = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "no:hypothesispytest", *words]
+    argv.append(f"--basetemp={folder / 'tmp'}")  # else it ends by deleting the folders of earlier full runs
     return subprocess.run(argv, cwd=folder, capture_output=True, text=True, timeout=timeout, check=False)
 
 

@@ -33,7 +33,7 @@ def connect(timeout: int = 60) -> Any:
         client = docker.from_env(timeout=timeout)
     except docker.errors.DockerException as error:
         raise _no_engine(short(error)) from error
-    # No proxy applies to a local socket, and the search for one in the environment is a third of each request.
+    # No proxy applies to a local socket, and requests would search the environment for one at each call.
     client.api.trust_env = not client.api.base_url.startswith("http+docker://")
     try:
         client.ping()

@@ -12,7 +12,7 @@ from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 
 EVERY = 0.5
-"""Seconds between two looks at a node. A look at a container takes 15 ms of processor time."""
+"""Seconds between two looks at a node. A look at a container is two requests to the engine."""
 
 
 @dataclass(slots=True)
