@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from lab_support import break_nodes, states
+from lab_support import break_nodes, evidence, states
 
 from laila.lab.checks import CheckPlan, trials
 from laila.lab.checks.base import Thresholds
@@ -117,5 +117,5 @@ def test_whole_nodes_raise_no_alarm(
     monkeypatch.setattr(trials, "made_for", lambda _, *more: made_for(shared_volume(kind="sshfs"), *more))
     shape = replicated() if topology == "replicated" else shared_volume()
     result, _ = checked(shape, tmp_path, 1, trial=TrialOptions(tuple(names.split(",")), faults))
-    assert result.verdict is RunVerdict.OK, result
+    assert result.verdict is RunVerdict.OK, "\n".join(evidence(result, key) for key in states(result))
     assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}

@@ -193,7 +193,7 @@ def test_what_killed_writers_left_is_swept(replica, path, again, author) -> None
 
 
 def test_of_two_files_the_greater_tag_counts(replica, path, again, author) -> None:
-    """As a kill leaves them; the lesser one goes when somebody writes, or scrubs."""
+    """As a kill leaves them; the lesser one goes with the next write or scan."""
     live, gone = path / "doc.maif", path / ".laila" / "gone" / "doc.maif"
     for sequence in (1, 2):
         put(replica, author.version("doc", sequence, gone=sequence == 2))
@@ -202,14 +202,22 @@ def test_of_two_files_the_greater_tag_counts(replica, path, again, author) -> No
         live.write_bytes(bytes_of(older))
         assert found(replica) == found(again()) == found(replica)
         assert found(replica).gone
-        assert replica.names(0).live == again().names(0).live == []
-        assert dict(replica.scrub())["doc"].valid
+        with (
+            contextlib.closing(directory_layout.Stripes(path / ".laila" / "locks", path)) as writer,
+            writer.name("doc"),
+        ):
+            assert replica.names(0).live == again().names(0).live == []
+            assert live.exists()
+        assert replica.branches([""])[0].count == 1
         assert files(path) == [".laila/gone/doc.maif", ".laila/replica.json"]
+        assert dict(replica.scrub())["doc"].valid
 
         replica.put(newer, 0)
         gone.write_bytes(tombstone)
         assert found(replica) == found(again()) == newer.stand
         assert replica.names(0).live == again().names(0).live == ["doc"]
+        assert not gone.exists()
+        gone.write_bytes(tombstone)
         put(again(), author.version("doc", 4))
         assert not gone.exists()
 
@@ -689,10 +697,10 @@ def test_what_is_acknowledged_is_on_disk(replica, author, steps) -> None:
     assert [step for step in steps if gone not in step] == [step.format(live, "/") for step in placed]
     steps.clear()
     put(replica, author.version("doc", 3, gone=True))
-    assert steps == [*(step.format(gone, "/.laila/gone") for step in placed), f"remove {live}"]
+    assert steps == [*(step.format(gone, "/.laila/gone") for step in placed), f"remove {live}", "sync /"]
     steps.clear()
     put(replica, author.version("doc", 4))
-    assert steps == [*(step.format(live, "/") for step in placed), f"remove {gone}"]
+    assert steps == [*(step.format(live, "/") for step in placed), f"remove {gone}", "sync /.laila/gone"]
     steps.clear()
     replica.cast(None, b"promise")
     assert steps == [step.format("/.laila/ballot", "/.laila") for step in placed]

@@ -160,19 +160,19 @@ class Stripes:
         self._service: LockService | None = None
         self._closed = False
 
-    def name(self, name: str) -> contextlib.AbstractContextManager[None]:
+    def name(self, name: str, patience: float | None = None) -> contextlib.AbstractContextManager[None]:
         """Hold the lock of a name against all other writers. Raises StorageError."""
-        return self.record(f"{zlib.crc32(name.encode()) % COUNT:02}")
+        return self.record(f"{zlib.crc32(name.encode()) % COUNT:02}", patience)
 
     @contextlib.contextmanager
-    def record(self, record: str) -> Iterator[None]:
-        """Hold the lock of a record against all other writers. Raises StorageError."""
-        service = self._opened()
+    def record(self, record: str, patience: float | None = None) -> Iterator[None]:
+        """Hold the lock of a record against all other writers. Raises StorageError after `patience` seconds."""
+        service, seconds = self._opened(), PATIENCE if patience is None else patience
         try:
-            hold = service.lock(record).acquire(PATIENCE)
+            hold = service.lock(record).acquire(seconds)
         except LockTimeout as error:
             raise StorageError(
-                f"cannot write to {self._root}: its lock {record!r} was held for {PATIENCE:g} s by "
+                f"cannot write to {self._root}: its lock {record!r} was held for {seconds:g} s by "
                 f"{error.holder or 'another program'}; end that program if it hangs, then try again",
                 reason="EBUSY",
             ) from error

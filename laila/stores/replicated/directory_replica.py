@@ -6,7 +6,7 @@ The steps of a put (stored_replica.py); after a kill at any point the old versio
 2. Take the lock of the name. If its state is not that for which the copy was found newer, look again.
 3. Rename it to its place, fsync the directory. A tombstone is in place before the live file is removed, and a live
 version before the tombstone is removed. Of two files the greater tag counts, so the name never looks empty in
-between.
+between. The next scan removes the older file that a kill left: other programs read the live files directly.
 
 - Before and after each call, the directory must be the one that was opened. A directory that was mounted again is
   recognised by its stamp.
@@ -25,7 +25,15 @@ from pathlib import Path
 
 from ...artifacts import TrustSet
 from ...artifacts.layout import FOOTER
-from ...common.durable_files import AtomicWrite, make_directory, replace_durably, reported, sweep, told
+from ...common.durable_files import (
+    AtomicWrite,
+    make_directory,
+    replace_durably,
+    reported,
+    sweep,
+    sync_directory,
+    told,
+)
 from ...common.mounts import Disk, mount_of, remember, require_mounted
 from ...errors import ArtifactCorrupt, Corrupt, StorageError, UnsafeVolume, UntrustedSigner
 from ..shared.store_directory import Fingerprint, admit
@@ -251,8 +259,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             self._quarantine(name, slot)
             live, gone = self._layout.live_file(name), self._layout.gone_file(name)
             status = body.publish(gone if stand.gone else live)
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(live if stand.gone else gone)  # noqa: PTH108  # the path is a str
+            _remove(live if stand.gone else gone)
             # It counts as unchanged at once, although it is too young for its fingerprint to prove that. A change by
             # another program in the same clock tick is found when the bytes are read.
             file = File(replace(Fingerprint.of_status(status), unsettled=0.0), stand)
@@ -280,21 +287,30 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         return self._locked(name, slot, "clear the mark of", change)
 
     def _sweep(self) -> None:
-        """Also the older file of a name that has a live version and a tombstone."""
         sweep(self._layout.incoming)
+
+    def _refresh(self) -> None:
+        """Also remove the older file of each name that has a live version and a tombstone."""
+        super()._refresh()
         for name, slot in self._names.slots().items():
-            older = [path for path, file in self._files(name, slot) if file.found != slot.stand]
-            if older and not slot.trouble:
-                self._locked(name, slot, "tidy", partial(os.unlink, older[0]))
+            if slot.live and slot.gone and slot.live.found != slot.gone.found and not slot.trouble:
+                older = next(path for path, file in self._files(name, slot) if file.found != slot.stand)
+                with contextlib.suppress(StorageError):  # read-only, or its writer is still at work
+                    self._locked(name, slot, "tidy", partial(_remove, older), patience=0)
 
     def _locked(
-        self, name: str, slot: IndexEntry, doing: str, change: Callable[[], IndexEntry | None]
+        self,
+        name: str,
+        slot: IndexEntry,
+        doing: str,
+        change: Callable[[], IndexEntry | None],
+        patience: float | None = None,
     ) -> IndexEntry | None:
         """Change a name under its lock, if it is still in this state. Return the state then, else None.
 
         Raises the errors of `_require_own`.
         """
-        with self._writing(f"{doing} {name!r}"), self._stripes.name(name):
+        with self._writing(f"{doing} {name!r}"), self._stripes.name(name, patience):
             if dict(self._index.stat([name]))[name] != slot:
                 return None
             self._require_own(name, slot)
@@ -342,6 +358,13 @@ def _write(file: AtomicWrite, copy: VersionFile) -> None:
             hash.update(memoryview(piece)[: max(0, covered - at)])
     if hash is not None and hash.hexdigest() != copy.stand.tag.digest:
         raise ArtifactCorrupt(f"the copy of {copy.name!r} was changed while it was read", path=copy.name)
+
+
+def _remove(path: str) -> None:
+    """Remove a file durably, if it exists."""
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(path)  # noqa: PTH108  # the path is a str
+        sync_directory(Path(path).parent)
 
 
 def _forget_cached(path: str) -> None:
