@@ -321,12 +321,18 @@ class ServedReplica:
                 log.warning("could not certify signers", extra={"replica": self.name, "reason": str(error)})
             self._renew_at = started + max(RENEWED, SHARE * (time.monotonic() - started))
         found = store.status(timeout=PATIENCE)
+        own = next((one for one in found["replicas"] if one["id"] == self._own), None)
+        if (own is None or own["state"] == FOREIGN) and self.replica.stamp().replica not in ("", self._own):
+            # The store was opened with another member id: a new replica gets its stamp after the membership, and an
+            # emptied one can join again.
+            self._store = self._found = None
+            store.close()
+            return 0.0
         if not found["quorum"]:
             store.anti_entropy.note_quorum_lost()
         now = time.time()
         self._reached.update({one["id"]: now for one in found["replicas"] if one["behind"] is not None})
         self._found = found
-        own = next((one for one in found["replicas"] if one["id"] == self._own), None)
         if own is not None and own["state"] in (BEHIND, REBUILDING):
             store.anti_entropy.wake(self._own)
         return max(COMPARED, SHARE * (time.monotonic() - started))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,9 +14,11 @@ from running import Nodes, Running, until
 
 from laila.artifacts import TrustSet
 from laila.maif import create_maif
-from laila.node.replicas import BEHIND, OK, REBUILDING, UNREACHABLE, completed, replica_counts
+from laila.node.replicas import BEHIND, OK, REBUILDING, UNREACHABLE, ServedReplica, completed, replica_counts
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.directory_replica import DirectoryReplica
+from laila.stores.replicated.replica import ReplicaIdentity
+from laila.stores.replicated.replica_service import ReplicaService
 from laila.stores.replicated.store import ReplicatedStore
 
 pytestmark = pytest.mark.real
@@ -187,6 +190,47 @@ def test_what_a_node_owes_survives_its_restart(trio: Trio) -> None:
     third.start().ready()
     until(lambda: shown(third)["names"] == 2, "what was missed to be brought", SLOW)
     until(lambda: shown(first)["owed"] == 0, "the debt to be paid", SLOW)
+
+
+@pytest.mark.parametrize("case", ["stamp after the membership", "joins again", "another store"])
+def test_a_node_maintains_its_replica_under_the_id_that_it_has_now(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    """Under another id it would never scrub the replica."""
+    monkeypatch.setattr("laila.node.replicas.COMPARED", 0.05)
+    identity, (own, *others) = Identity.ephemeral(), [tmp_path / name for name in "abc"]
+    ids: list[str] = []
+
+    def open_store(id: str) -> ReplicatedStore:
+        ids.append(id)
+        return ReplicatedStore(
+            [own], identity=identity, state=tmp_path / "state", maintain=(id,), create=False
+        )
+
+    with contextlib.ExitStack() as undo:
+        store = undo.enter_context(ReplicatedStore([own, *others], identity=identity, background=False))
+        replica = DirectoryReplica(own, TrustSet([identity]))
+        served = ServedReplica("store", ReplicaService(replica, TrustSet([identity])))
+        undo.callback(served.close)
+        undo.callback(served.end)
+        stamp = replica.stamp
+        until(lambda: stamp().replica, "the stamp")
+        if case == "stamp after the membership":
+            monkeypatch.setattr(replica, "stamp", lambda: stamp() if ids else ReplicaIdentity())
+        served.maintain(open_store)
+        until(lambda: ids and served.view()["members"], "the first comparison")
+        if case == "joins again":
+            store.remove_replica(own)
+            shutil.rmtree(own / ".laila")
+            store.add_replica(own)
+        elif case == "another store":
+            store.close()
+            (own / ".laila").rename(tmp_path / "old")
+            ReplicatedStore([own], identity=identity, background=False).close()
+        until(lambda: ids[-1] == stamp().replica != ids[0], "the store to be opened with the new id")
+        until(
+            lambda: [one["id"] for one in served.view()["members"] if one["here"]] == ids[-1:], "its own row"
+        )
 
 
 def test_numbers_of_one_replica(tmp_path: Path) -> None:

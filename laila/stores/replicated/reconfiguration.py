@@ -86,7 +86,9 @@ class Reconfiguration:
         with self._newcomer(view, place) as (member, opened):
             return self._change(view, (*view.members, member), f"add {text}", tell, opened)
 
-    def remove(self, where: str, *, lost: bool = False, progress: Progress | None = None) -> Configuration:
+    def remove(
+        self, where: ReplicaPlace, *, lost: bool = False, progress: Progress | None = None
+    ) -> Configuration:
         """Remove a replica, by location or id. `lost`: it is gone for ever and need not learn of the change."""
         tell = progress or _quiet
         view = self._stable(tell)
@@ -99,7 +101,12 @@ class Reconfiguration:
         return self._change(view, left, f"remove {old.where}", tell, lost=lost)
 
     def replace(
-        self, where: str, place: ReplicaPlace, *, lost: bool = False, progress: Progress | None = None
+        self,
+        where: ReplicaPlace,
+        place: ReplicaPlace,
+        *,
+        lost: bool = False,
+        progress: Progress | None = None,
     ) -> Configuration:
         """Replace a replica by a new one. A member whose disk was exchanged needs no such change: repair rebuilds it.
         `lost`: as for `remove`.
@@ -423,8 +430,9 @@ def _may_not(state: Acceptor | None, id: str, number: int) -> bool:
     return state is None or state.replica != id or (state.silent and state.number >= number)
 
 
-def _find(view: Configuration, which: str) -> Member:
+def _find(view: Configuration, given: ReplicaPlace) -> Member:
     """Return the member with this location or id; eight digits of an id are enough. Raises BadValue."""
+    which = given if isinstance(given, str) else where_of(given)
     found = _at(view, which)
     if found is not None:
         return found
