@@ -104,6 +104,8 @@ def _prepared(operation: int) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not any("::" in word for word in config.args):  # else only some tests of a mark are here
+        _require_exempted(items)
     if not THOROUGH:
         config.hook.pytest_deselected(items=[item for item in items if _repeats(item)])
         items[:] = [item for item in items if not _repeats(item)]
@@ -119,6 +121,20 @@ def _repeats(item: pytest.Item) -> bool:
     """Whether the test is marked `thorough`. `but` lists parts of the names of tests that the mark leaves out."""
     marks = item.iter_markers("thorough")
     return any(not any(part in item.name for part in mark.kwargs.get("but", ())) for mark in marks)
+
+
+def _require_exempted(items: list[pytest.Item]) -> None:
+    """Refuse a part in `but` that matches no test: a test that was renamed would leave the usual suite unnoticed."""
+    matched: dict[tuple[str, str], bool] = {}
+    for item in items:
+        for node, mark in item.iter_markers_with_node("thorough"):
+            for part in mark.kwargs.get("but", ()):
+                key = node.nodeid.partition("[")[0], part
+                matched[key] = matched.get(key, False) or part in item.name
+    if unused := [f"{part!r} in {where}" for (where, part), found in matched.items() if not found]:
+        raise pytest.UsageError(
+            f"no test has this part of its name; correct `thorough(but=…)`: {', '.join(unused)}"
+        )
 
 
 def _group(item: pytest.Item) -> str:
