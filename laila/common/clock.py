@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -12,9 +13,9 @@ from ..errors import BadConfig
 T = TypeVar("T")
 
 QUICK = 0.02
-"""Seconds. A count that took less is never cached."""
+"""Seconds. Work that takes less needs no pause."""
 SHARE = 20
-"""A slower count is cached for this many times its duration."""
+"""Slower work pauses for this many times its duration."""
 BURST = 1.0
 """Maximum saved tokens, in seconds of the rate."""
 
@@ -36,15 +37,32 @@ class Clock:
 SYSTEM = Clock()
 
 
+class Pace:
+    """The pauses of repeated work, so that it takes about 1/20 of the time at most.
+
+    The shorter of the last two runs counts: one run that waited 3 s for a link or a busy machine would otherwise stop
+    the work for a minute.
+    """
+
+    def __init__(self) -> None:
+        self._last = 0.0
+
+    def pause(self, taken: float) -> float:
+        """Return the seconds to wait after a run of `taken` seconds."""
+        usual, self._last = min(taken, self._last), taken
+        return SHARE * usual if usual > QUICK else 0.0
+
+
 class CachedGauge:
     """Caches slow readings, because some stores must be read completely to count them; quick ones are repeated each
-    time. So counting takes at most 1/20 of the time. Threads wait for each other, so that a disk is read only once.
+    time (see `Pace`). Threads wait for each other, so that a disk is read only once.
     """
 
     def __init__(self, clock: Clock = SYSTEM) -> None:
         self._clock = clock
         self._lock = threading.Lock()
         self._known: dict[str, tuple[float, Any]] = {}
+        self._paces = defaultdict[str, Pace](Pace)
 
     def take(self, key: str, read: Callable[[], T]) -> T:
         """The result of `read`, or the cached one. Raises the errors of `read`."""
@@ -56,7 +74,7 @@ class CachedGauge:
                 return found
             value = read()
             taken = self._clock.now() - started
-            self._known[key] = (started + taken + (SHARE * taken if taken > QUICK else 0.0), value)
+            self._known[key] = (started + taken + self._paces[key].pause(taken), value)
             return value
 
 

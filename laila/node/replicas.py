@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.common.clock import SHARE, CachedGauge
+from laila.common.clock import CachedGauge, Pace
 from laila.errors import LailaError
 from laila.node.pools import PoolConfig
 from laila.node.settings import NAME, InvalidSetting, distinct, items, kind_of, path
@@ -53,9 +53,7 @@ _POOL = "pool:"
 EVERY = 1.0
 """Seconds between two checks of a replica that belongs to no store."""
 COMPARED = 4.0
-"""Seconds between two comparisons, at least. A slow comparison runs so rarely that it takes at most 1/20 of
-the time.
-"""
+"""Seconds between two comparisons, at least. Slow comparisons are rarer (see `Pace`)."""
 PATIENCE = 5.0
 """Seconds after which a replica without an answer counts as unreachable."""
 RENEWED = 10.0
@@ -63,7 +61,7 @@ RENEWED = 10.0
 as above.
 """
 LONGEST = 30.0
-"""Seconds between two attempts to open a store whose other members do not answer, at most."""
+"""Seconds between two attempts to open or compare a store while a member does not answer, at most."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +175,7 @@ class ServedReplica:
         self._gauge = CachedGauge()
         self._renew: Callable[[Replica, int], int] | None = None
         self._renew_at = 0.0
+        self._renewals, self._comparisons = Pace(), Pace()
         self._over = threading.Event()
         self._lock = threading.Lock()
         self._store: ReplicatedStore | None = None
@@ -319,7 +318,7 @@ class ServedReplica:
                     log.info("certified signers under every secret", extra=words)
             except LailaError as error:  # the comparison must run also when this fails
                 log.warning("could not certify signers", extra={"replica": self.name, "reason": str(error)})
-            self._renew_at = started + max(RENEWED, SHARE * (time.monotonic() - started))
+            self._renew_at = started + max(RENEWED, self._renewals.pause(time.monotonic() - started))
         found = store.status(timeout=PATIENCE)
         own = next((one for one in found["replicas"] if one["id"] == self._own), None)
         if (own is None or own["state"] == FOREIGN) and self.replica.stamp().replica not in ("", self._own):
@@ -335,7 +334,9 @@ class ServedReplica:
         self._found = found
         if own is not None and own["state"] in (BEHIND, REBUILDING):
             store.anti_entropy.wake(self._own)
-        return max(COMPARED, SHARE * (time.monotonic() - started))
+        pause = max(COMPARED, self._comparisons.pause(time.monotonic() - started))
+        # Waiting for a member that hangs is no work.
+        return min(pause, LONGEST) if any(one["state"] == UNREACHABLE for one in found["replicas"]) else pause
 
 
 def replica_counts(replica: Replica) -> dict[str, Any]:

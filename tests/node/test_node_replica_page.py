@@ -6,7 +6,9 @@ import contextlib
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from browser import Browser
@@ -20,6 +22,7 @@ from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.replica import ReplicaIdentity
 from laila.stores.replicated.replica_service import ReplicaService
 from laila.stores.replicated.store import ReplicatedStore
+from tests.clock import ManualClock
 
 pytestmark = pytest.mark.real
 
@@ -246,6 +249,23 @@ def test_numbers_of_one_replica(tmp_path: Path) -> None:
         for name in ("name1", "name30"):
             replica.mark_suspect(name, "a test")
         assert replica_counts(replica) == {"names": 38, "quarantined": 2, "suspect": 2}
+
+
+def test_waiting_does_not_stop_the_comparisons_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only comparisons that are slow again and again, while all members answer, take 1/20 of the time."""
+    clock = ManualClock()
+    monkeypatch.setattr("laila.node.replicas.time", SimpleNamespace(monotonic=clock.now, time=clock.wall))
+    served = ServedReplica("store", Mock(**{"replica.stamp.return_value": ReplicaIdentity()}))
+
+    def pause_after(seconds: float, state: str = OK) -> float:
+        def status(timeout: float) -> dict[str, Any]:
+            clock.advance(seconds)
+            return found({}, {"state": state})
+
+        return served._compare(Mock(status=status))
+
+    assert [pause_after(seconds) for seconds in (3, 0, 3, 3, 0)] == [4, 4, 4, 60, 4]
+    assert [pause_after(5, UNREACHABLE) for _ in range(3)] == [4, 30, 30]
 
 
 def found(*members: dict[str, Any], quorum: bool = True) -> dict[str, Any]:

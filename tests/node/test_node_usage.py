@@ -40,15 +40,16 @@ def test_quick_pool_is_counted_each_time() -> None:
 
 
 def test_slow_pool_rests_twenty_times_as_long_as_it_took() -> None:
-    """A store that must be walked is walked for a twentieth of the time at most."""
+    """A store that must be walked is walked for a twentieth of the time. One slow count may be a busy machine."""
     clock = ManualClock()
     pool, gauge = Counted(clock, 2.0), CachedGauge(clock)
-    pool_usage("p", pool, gauge)
+    for _ in range(2):
+        pool_usage("p", pool, gauge)
     pool["a"] = 1
     clock.advance(39.0)
-    assert (pool_usage("p", pool, gauge)["count"], pool.times) == (0, 1)
+    assert (pool_usage("p", pool, gauge)["count"], pool.times) == (0, 2)
     clock.advance(2.0)
-    assert (pool_usage("p", pool, gauge)["count"], pool.times) == (1, 2)
+    assert (pool_usage("p", pool, gauge)["count"], pool.times) == (1, 3)
 
 
 def test_closed_pool_is_unusable_even_while_its_count_is_known() -> None:
@@ -57,7 +58,8 @@ def test_closed_pool_is_unusable_even_while_its_count_is_known() -> None:
     pool, good, gauge = Counted(clock, 2.0), MemoryPool(), CachedGauge(clock)
     pools = {"p": pool, "good": good}
     assert complaints(pools) == []
-    pool_usage("p", pool, gauge)
+    for _ in range(2):
+        pool_usage("p", pool, gauge)
     pool.close()
     assert complaints(pools) == [f"pool p: {pool!r} was closed"]
     errors = [pool_usage(name, one, gauge)["error"] for name, one in pools.items()]
