@@ -783,7 +783,8 @@ def test_a_version_that_replaces_a_tombstone_during_a_look_is_seen(
     assert seen == looks[0]
 
 
-def test_a_damaged_version_that_looks_like_an_older_one_is_set_aside(replica, path, author) -> None:
+@pytest.mark.parametrize("first", ["read", "repaired"])
+def test_a_damaged_version_that_looks_like_an_older_one_is_set_aside(replica, path, author, first) -> None:
     """Its digest, which is a part of the tag, became a smaller one."""
     digest = b""
     while not digest or not digest[0] & 1:
@@ -793,6 +794,8 @@ def test_a_damaged_version_that_looks_like_an_older_one_is_set_aside(replica, pa
     data = bytearray((path / "doc.maif").read_bytes())
     data[-20] ^= 1
     (path / "doc.maif").write_bytes(data)
+    if first == "repaired":
+        put(replica, author.version("doc", 2))
     for _ in range(2):
         with pytest.raises(ArtifactError):
             replica.fetch("doc", 0)

@@ -35,7 +35,7 @@ from ...common.durable_files import (
     told,
 )
 from ...common.mounts import Disk, mount_of, remember, require_mounted
-from ...errors import ArtifactCorrupt, Corrupt, StorageError, UnsafeVolume, UntrustedSigner
+from ...errors import ArtifactCorrupt, ArtifactError, Corrupt, StorageError, UnsafeVolume, UntrustedSigner
 from ..shared.store_directory import Fingerprint, admit
 from .directory_layout import READING, DirectoryLayout, Stripes, Suspects, contents
 from .index import File, Index, IndexEntry
@@ -255,8 +255,13 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             yield file
 
     def _place(self, name: str, slot: IndexEntry, stand: VersionInfo, body: AtomicWrite) -> IndexEntry | None:
+        # The tag has the footer's digest, so a file with a damaged footer may look like an older version.
+        damaged = bool(slot.fear and slot.stand) and isinstance(
+            self._whole(name, slot, again=True), ArtifactError
+        )
+
         def change() -> IndexEntry:
-            self._quarantine(name, slot)
+            self._quarantine(name, slot, newest=damaged)
             live, gone = self._layout.live_file(name), self._layout.gone_file(name)
             status = body.publish(gone if stand.gone else live)
             _remove(live if stand.gone else gone)
