@@ -65,9 +65,8 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
     assert illegal
     assert {one["why"]["kind"] for one in illegal} <= {atomic.STALE, atomic.BACK, atomic.LOST}
     bites = [record["spec"] for record in result["facts"]["bites"]]
-    assert bites[:2] == ["partition@leader/east", "pause@west"], "in turns, until the time is over"
-    assert len(bites) > 2
-    assert set(bites) == set(bites[:2])
+    # In turns, until the time is over: on a busy machine the first round takes all of it.
+    assert (set(bites[::2]), set(bites[1::2])) == ({"partition@leader/east"}, {"pause@west"})
     assert "illegal" in (folder / "report.html").read_text()
     assert (folder / "logs" / "leader.log").exists()
     assert run_registry.runs() == []

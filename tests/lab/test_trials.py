@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -31,6 +32,7 @@ from laila.lab.trials.exits import Exit, ExitWatch
 from laila.lab.trials.trial import Plan, Trial, Unrecovered
 from laila.lab.workloads.base import Invocation, Script, Who, Workload
 from laila.lab.workloads.builtin import Register
+from tests.clock import ManualClock
 
 NODES = ("east", "west")
 PROGRAM = """
@@ -139,10 +141,25 @@ def test_a_system_that_is_right_is_ok(tmp_path: Path) -> None:
     done = play(tmp_path, Store())
     assert {one.verdict for one in done.judgements} == {Verdict.OK}
     assert {one.workload for one in done.judgements} == {"register"}
-    assert len(done.ops["register"]) > 50
+    assert len(done.ops["register"]) >= 2 * done.plan.least, "before and after the faults"
     assert {op.node for op in done.ops["register"]} == set(NODES)
     lines = (tmp_path / "history.jsonl").read_text().splitlines()
     assert sum(json.loads(line)["what"] == "invoke" for line in lines) == len(done.ops["register"])
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [(0, "ab"), (20, "ab"), (45, "ababa")])
+def test_turns_are_repeated_until_the_time_is_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seconds: float, expected: str
+) -> None:
+    """Each turn takes 10 s here."""
+    clock, turns = ManualClock(), []
+    monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=clock.advance))
+    monkeypatch.setattr(Trial, "_enough", lambda *_: None)
+    monkeypatch.setattr(Trial, "_turn", lambda _, turn, hold: (turns.append(turn), clock.advance(10)))
+    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), seconds=seconds):
+        made.plan = replace(made.plan, turns=("a", "b"))
+        made._break_things()
+    assert "".join(turns) == expected
 
 
 def test_a_system_that_answers_stale_is_illegal_with_the_operations_that_show_it(tmp_path: Path) -> None:
