@@ -10,6 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -235,6 +236,30 @@ def test_a_node_that_refuses_everything_is_named(tmp_path: Path) -> None:
     with pytest.raises(LabError, match=said):
         for made in trial(tmp_path, start, patience=1.0):
             made.run()
+
+
+@pytest.mark.parametrize(
+    ("refused_from", "served_at", "fails_at"), [(0, 15, None), (25, 40, None), (25, 99, 45), (50, 99, 60)]
+)
+def test_the_time_for_refusals_counts_from_the_first_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused_from: int, served_at: int, fails_at: int | None
+) -> None:
+    """A client that starts slowly after a fault, and is refused once, does not show a system that stays broken."""
+    clock = ManualClock(0.0)
+    client = SimpleNamespace(who=Who("west/0", "west", 0, 1, NODES), served=-1.0, refusal="", queues=False)
+
+    def sleep(seconds: float) -> None:
+        clock.advance(seconds)
+        client.refusal = "QuorumLost" if clock.now() >= refused_from else ""
+        client.served = clock.now() if clock.now() >= served_at else -1.0
+
+    monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=sleep))
+    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), patience=60.0):
+        made.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.0, 0.0, "", ""))
+        monkeypatch.setattr(made, "_players", [client])
+        with pytest.raises(Unrecovered, match="west/0 with QuorumLost") if fails_at else nullcontext():
+            made._all_served("after kill", 0.0)
+    assert round(clock.now()) == (fails_at or served_at)
 
 
 def test_final_reads_that_are_refused_show_a_dead_system(tmp_path: Path) -> None:

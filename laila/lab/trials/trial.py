@@ -30,7 +30,9 @@ from laila.lab.workloads.base import Who, Workload
 
 PATIENCE = 60.0
 _REFUSALS = 20.0
-"""Seconds after a turn of faults in which a system may still refuse operations."""
+"""Seconds after a turn of faults in which a system may still refuse operations. They count from a client's first
+refusal: on a busy machine a client needed 20 s to start again.
+"""
 _BRIEFLY = 10.0
 """Seconds for final reads when it is known that some cannot succeed."""
 AFTERMATH = 5.0
@@ -248,10 +250,14 @@ class Trial:
         """Wait until every client has completed an operation that it began since then. Raises NotServed."""
         began = time.monotonic()
         for player in self._players:
+            first_refusal = math.inf
             while player.served < since:
-                refused = bool(self.records) and player.refusal and not player.queues
-                patience = min(self.plan.patience, _REFUSALS if refused else math.inf)
-                if time.monotonic() > began + patience or self.exits.down(player.who.node):
+                now, patience = time.monotonic(), self.plan.patience
+                late = now > began + patience
+                if self.records and player.refusal and not player.queues:
+                    first_refusal, patience = min(first_refusal, now), min(patience, _REFUSALS)
+                    late = late or now > first_refusal + patience
+                if late or self.exits.down(player.who.node):
                     self._raise_if_refused([player], patience)
                     raise NotServed(
                         f"{phase}: {player.who.name} completed no operation in {patience:g} s with nothing broken"
