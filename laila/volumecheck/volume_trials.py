@@ -41,8 +41,10 @@ GAP = 0.004
 """Seconds between two rounds of a race."""
 LONGEST = MAX_WAIT - 0.5
 """Maximum seconds of one race."""
-ENCORES, ENCORE = 4, 1.0
-"""Maximum number of extra races, and their seconds, when the planned ones gave too few results."""
+EXTRA_RACES = (1.0, 2.0, LONGEST, LONGEST, LONGEST)
+"""Seconds of the races that follow while there are too few results. On a busy machine, three nodes on GlusterFS got
+nine holds in five races of a second.
+"""
 ONE_VOLUME = "one volume"
 RENAME = "atomic rename"
 VERSIONED = "versioned"
@@ -62,13 +64,11 @@ class Unfit(Exception):
 
 
 def _lengths(seconds: float, enough: Callable[[], bool]) -> Iterator[float]:
-    """Yield the lengths of the races that fill `seconds`, and of up to ENCORES more until there is `enough`."""
+    """Yield the lengths of the races that fill `seconds`, and of EXTRA_RACES until there is `enough`."""
     while seconds > 0.05:
         yield min(seconds, LONGEST)
         seconds -= LONGEST
-    for _ in range(ENCORES):
-        if not enough():
-            yield ENCORE
+    yield from (length for length in EXTRA_RACES if not enough())
 
 
 # -- locks ----------------------------------------------------------------------------------------------------------
@@ -230,7 +230,11 @@ def hammer(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     holds: list[HeldSpan] = []
     each = Counter({member.name: 0 for member in party.members})
     tries = Counter(refused=0, rubbish=0)
-    for length in _lengths(seconds, lambda: min(each.values()) >= LEAST_HOLDS and tries["refused"] > 0):
+
+    def enough() -> bool:
+        return (min(each.values()) >= LEAST_HOLDS and tries["refused"] > 0) or bool(overlaps(holds))
+
+    for length in _lengths(seconds, enough):
         clocks = [(member.offset, member.slack) for member in party.members]
         answers = party.together([(member, "hammer", words) for member in party.members], length)
         for member in party.members:

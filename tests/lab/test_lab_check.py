@@ -41,7 +41,9 @@ ALL = ("prepare", "start", "links", "lists", "memory", "stranger", "crash", "dur
 
 
 def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Path) -> None:
-    result, folder = run_check(replicated(), "process", tmp_path, steps=MAIN_JOB)
+    """The load has no time of its own here: as on a slow machine, it must go on until it has done enough."""
+    at_once = replace(QUICK, load_for=0.0)
+    result, folder = run_check(replicated(), "process", tmp_path, steps=MAIN_JOB, thresholds=at_once)
     assert states(result) == dict.fromkeys(ALL, "ok"), result
     assert result.verdict is RunVerdict.OK
     assert run_registry.runs() == []
@@ -167,9 +169,8 @@ def test_a_node_that_cannot_start_makes_it_unknown_with_the_nodes_own_words(tmp_
 
 
 def test_a_run_that_did_too_little_says_nothing(tmp_path: Path) -> None:
-    result, _ = run_check(
-        replicated(2), "process", tmp_path, thresholds=replace(QUICK, least_writes=10**6), steps=only("crash")
-    )
+    too_many = replace(QUICK, least_writes=10**6, heal_within=0.1)
+    result, _ = run_check(replicated(2), "process", tmp_path, thresholds=too_many, steps=only("crash"))
     assert result.verdict is RunVerdict.UNKNOWN
     assert "are needed for a verdict" in evidence(result, "crash")
 

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from laila.volumecheck.verdict import BAD
-from laila.volumecheck.volume_trials import CONTENDED, HeldSpan, judged, lost, overlaps
+from laila.volumecheck.volume_trials import CONTENDED, HeldSpan, judged, lost, overlaps, winners
 
 
 def hold(node: str, entered: float, left: float, number: int = 0, slack: float = 0.0) -> HeldSpan:
@@ -76,3 +80,20 @@ def test_what_is_missing_at_the_end_is_lost() -> None:
     holds = [hold("a", 0, 1, 1), hold("b", 1, 2, 2)]
     assert lost(holds, 1) == 1
     assert lost(holds, None) == 2
+
+
+@pytest.mark.parametrize(
+    ("late", "outcome", "races"), [(0, "ok", 1), (1.5, "ok", 3), (4, "ok", 4), (60, "unknown", 6)]
+)
+def test_races_get_longer_while_a_slow_node_misses_them(late: float, outcome: str, races: int) -> None:
+    """A node begins each race `late` seconds after the others. Further races of the same length would not help."""
+    lengths = []
+
+    def together(steps: Any, seconds: float) -> list[dict[str, Any]]:
+        lengths.append(seconds)
+        return [{"tried": tried, "won": [], "errors": {}} for tried in (100, 100 if seconds > late else 0)]
+
+    members = [SimpleNamespace(name=name) for name in "ab"]
+    party: Any = SimpleNamespace(members=members, together=together, tell=lambda text: None)
+    (found,) = winners(party, "O_EXCL", 0.3)
+    assert (found.outcome, len(lengths)) == (outcome, races)

@@ -45,7 +45,7 @@ class Thresholds:
     array_bytes: int = 64 << 20
     workers: int = 4
     load_for: float = 2.0
-    """How long the load runs undisturbed before a node is killed, and again after it is back."""
+    """The least time that the load runs undisturbed before a node is killed, and again after it is back."""
     least_writes: int = 50
     """Durable writes that must have been acknowledged before the kill; with fewer there is no verdict."""
     least_after: int = 20

@@ -14,7 +14,7 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -75,6 +75,16 @@ class Load:
         written = (op for op in tuple(self.done) if op.op == "memorize" and op.ok)
         return {op.key: op.value for op in written if op.node == owner}
 
+    def succeeded_since(self, owner: str, moment: float) -> int:
+        """The number of successful operations on a node that began after `moment`, in seconds of the run."""
+        return sum(op.ok and op.node == owner and op.start > moment for op in tuple(self.done))
+
+    def go_on(self, enough: Callable[[], bool]) -> None:
+        """Wait for `load_for` seconds, and on a slow machine for up to `heal_within` more, until there is `enough`."""
+        time.sleep(self.context.thresholds.load_for)
+        with suppress(DeadlineExceeded):
+            wait_until(enough, self.context.thresholds.heal_within, "operations")
+
     def _work(self, number: int, client: str, owners: Sequence[str]) -> None:
         """One write, then one read of something that was acknowledged before, again and again."""
         chance = random.Random(f"{client} {number}")  # noqa: S311  repeatable on purpose
@@ -131,7 +141,7 @@ def kill_and_heal(context: CheckContext) -> str:
         moments, lost = _die_and_return(context, victim, survivors, load)
         load.phase = "after"
         context.tell(f"{victim} is back; working on")
-        time.sleep(context.thresholds.load_for)
+        load.go_on(lambda: load.succeeded_since(victim, moments.healed) >= context.thresholds.least_after)
     slowest, healed = max(lost.values()), moments.healed - moments.starting
     cut = sum(op.error.startswith("PeerLost") for op in load.done)
     context.facts["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
@@ -147,10 +157,10 @@ def _die_and_return(
 ) -> tuple[Moments, dict[str, float]]:
     thresholds = context.thresholds
     context.tell(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
-    time.sleep(thresholds.load_for)
+    load.go_on(lambda: len(load.acknowledged(victim)) >= thresholds.least_writes)
     if (count := len(load.acknowledged(victim))) < thresholds.least_writes:
         raise LabError(
-            f"only {count} durable writes were acknowledged in {thresholds.load_for:g} s; "
+            f"only {count} durable writes were acknowledged in {thresholds.load_for + thresholds.heal_within:g} s; "
             f"{thresholds.least_writes} are needed for a verdict"
         )
     load.phase = "down"
@@ -205,7 +215,7 @@ def _judge(context: CheckContext, load: Load, victim: str, moments: Moments) -> 
         context.fail(f"{len(wrong)} of {len(load.done)} operations had a wrong outcome", lines)
     there = [op for op in load.done if op.node == victim]
     cut = sum(op.start < moments.dead and op.error.startswith("PeerLost") for op in there)
-    after = sum(op.ok and op.start > moments.healed for op in there)
+    after = load.succeeded_since(victim, moments.healed)
     if not cut:
         raise LabError("no call was in flight when the node died, so there is no verdict; use more workers")
     if after < context.thresholds.least_after:
