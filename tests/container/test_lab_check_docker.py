@@ -38,7 +38,7 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
     )
     steps = (*READY, *PEERING, *ON_REPLICAS, *trial, *INSIDE)
     result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)
-    assert {step.state for step in result.steps} == {"ok"}, [str(step) for step in result.steps]
+    assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
     facts = result.facts
     assert facts["crash"]["lost_seen"]
     assert {one["what"] for one in facts["bites"]} == {"kill", "isolate", "reset"}

@@ -67,7 +67,7 @@ def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> No
     result, _ = run_check(
         shape, "docker", tmp_path, steps=steps, thresholds=replace(NETWORKED, volume_for=3.0)
     )
-    assert {step.state for step in result.steps} == {"ok"}, [str(step) for step in result.steps]
+    assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
     verdict = result.facts["volume"]
     assert (verdict["answer"], verdict["one_kernel"], verdict["mount"]["fstype"]) == (
         "SAFE",

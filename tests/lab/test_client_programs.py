@@ -6,15 +6,22 @@ import io
 import json
 from collections.abc import Mapping
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import laila
 from laila.errors import BadConfig, DeadlineExceeded
 from laila.lab import clients
+from laila.lab.checks.base import CheckContext
 from laila.lab.clients.base import named, run, valued
-from laila.lab.workloads import WORKLOADS
+from laila.lab.history import History
+from laila.lab.topology import shared_volume
+from laila.lab.trials.client_programs import Programs
+from laila.lab.workloads import WORKLOADS, make
+from laila.lab.workloads.base import Who
 
 TEXTS = ("element-node1/set/0#1.7", "under_score", "ünïcode ☃", "x", "", "UPPER lower")
 
@@ -161,3 +168,17 @@ def test_the_program_answers_lines_and_rubbish(tmp_path: Path) -> None:
 def test_a_subject_that_cannot_be_opened_ends_with_two(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(clients.kind("shared"), {}, streams=(io.StringIO(), io.StringIO())) == 2
     assert "say --set directory=" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("kind", "seconds"), [("docker", 30), ("glusterfs", 60)])
+def test_programs_get_more_time_to_start_where_nodes_do(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, seconds: int
+) -> None:
+    limits: list[float] = []
+    monkeypatch.setattr(Programs, "_opened", lambda _, place, within: limits.append(within))
+    driver: Any = SimpleNamespace(topology=shared_volume(kind=kind))
+    with History(tmp_path / "history.jsonl") as history:
+        programs = CheckContext(driver, history, Mock(), seed=1).programs
+        for name, subject in {"register": "shared", "lock": "locks"}.items():
+            programs.start({name: subject}, make(name), Who("a", "node1", 0, 1, ("node1",)))
+    assert limits == [seconds, seconds]

@@ -131,7 +131,7 @@ class CheckContext:
         """The judgements of the last trial."""
         self.away: set[str] = set()
         """Nodes that a fault is about to end, or that are not back yet."""
-        self.programs = Programs(driver, self.thresholds.replica_timeout)
+        self.programs = Programs(driver, self.thresholds.replica_timeout, self.thresholds.ready_within)
         """The programs beside the nodes, except the clients of their memory."""
 
     @property

@@ -164,7 +164,7 @@ def play(
         clients=order.clients,
         timeout=thresholds.op_timeout,
         least=thresholds.least_tried,
-        patience=max(PATIENCE, thresholds.heal_within),
+        patience=max(PATIENCE, thresholds.heal_within, thresholds.ready_within),
     )
     trial = Trial(
         plan,

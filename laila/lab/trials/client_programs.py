@@ -21,7 +21,7 @@ LEAST_REPLICAS = 3
 PLACE = "lab-trial"
 """The directory of a trial on a shared volume."""
 HELLO = 30.0
-"""Seconds that the start of a workload's program may take; the trial then tries again."""
+"""Seconds that the start of a workload's program may take at least; the trial then tries again."""
 START = 60.0
 """Seconds that the start of a program of a step may take on a busy machine."""
 
@@ -113,6 +113,8 @@ class Programs:
     driver: Driver
     patience: float
     """Seconds for one operation on a replicated store."""
+    ready_within: float
+    """Seconds that a start may take on this machine. A workload's program gets two attempts in them."""
     _open: dict[Place, ProgramClient] = field(default_factory=dict)
     _locks: dict[Place, threading.Lock] = field(default_factory=dict)
     _guard: threading.Lock = field(default_factory=threading.Lock)
@@ -122,10 +124,10 @@ class Programs:
         """Return the program that does a workload's operations for this client. `subjects` maps workloads to subjects;
         an empty one is the topology's own client. Raises as `at` does.
         """
-        subject = subjects[workload.name]
+        subject, within = subjects[workload.name], max(HELLO, self.ready_within / 2)
         if subject in ("", "locks"):
-            return self.at(who.node, subject, who.number, "" if subject else workload.name, HELLO)
-        return self.at(who.node, subject, within=HELLO)
+            return self.at(who.node, subject, who.number, "" if subject else workload.name, within)
+        return self.at(who.node, subject, within=within)
 
     def at(
         self, node: str, subject: str, number: int = 0, part: str = "", within: float = START
