@@ -98,7 +98,7 @@ def _add_check(actions: argparse._SubParsersAction[Parser]) -> None:
         metavar="SECONDS",
         type=float,
         default=10.0,
-        help="total time of the repeated trials; the others, and a slow volume, take some more (default: 10)",
+        help="total time of the repeated trials; the whole check takes longer, most on a slow volume (default: 10)",
     )
     parser.add_argument(
         "--secret-file", metavar="FILE", help="file with the secret of the nodes named HOST:PORT"

@@ -43,7 +43,7 @@ LONGEST = MAX_WAIT - 0.5
 """Maximum seconds of one race."""
 EXTRA_RACES = (1.0, 2.0, LONGEST, LONGEST, LONGEST)
 """Seconds of the races that follow while there are too few results. On a busy machine, three nodes on GlusterFS got
-nine holds in five races of a second.
+nine holds in five races of at most a second.
 """
 ONE_VOLUME = "one volume"
 RENAME = "atomic rename"

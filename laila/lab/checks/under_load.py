@@ -79,7 +79,7 @@ class Load:
         """The number of successful operations on a node that began after `moment`, in seconds of the run."""
         return sum(op.ok and op.node == owner and op.start > moment for op in tuple(self.done))
 
-    def go_on(self, enough: Callable[[], bool]) -> None:
+    def wait_for(self, enough: Callable[[], bool]) -> None:
         """Wait for `load_for` seconds, and on a slow machine for up to `heal_within` more, until there is `enough`."""
         time.sleep(self.context.thresholds.load_for)
         with suppress(DeadlineExceeded):
@@ -141,7 +141,7 @@ def kill_and_heal(context: CheckContext) -> str:
         moments, lost = _die_and_return(context, victim, survivors, load)
         load.phase = "after"
         context.tell(f"{victim} is back; working on")
-        load.go_on(lambda: load.succeeded_since(victim, moments.healed) >= context.thresholds.least_after)
+        load.wait_for(lambda: load.succeeded_since(victim, moments.healed) >= context.thresholds.least_after)
     slowest, healed = max(lost.values()), moments.healed - moments.starting
     cut = sum(op.error.startswith("PeerLost") for op in load.done)
     context.facts["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
@@ -157,7 +157,7 @@ def _die_and_return(
 ) -> tuple[Moments, dict[str, float]]:
     thresholds = context.thresholds
     context.tell(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
-    load.go_on(lambda: len(load.acknowledged(victim)) >= thresholds.least_writes)
+    load.wait_for(lambda: len(load.acknowledged(victim)) >= thresholds.least_writes)
     if (count := len(load.acknowledged(victim))) < thresholds.least_writes:
         raise LabError(
             f"only {count} durable writes were acknowledged in {thresholds.load_for + thresholds.heal_within:g} s; "

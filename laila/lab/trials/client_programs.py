@@ -21,7 +21,7 @@ LEAST_REPLICAS = 3
 PLACE = "lab-trial"
 """The directory of a trial on a shared volume."""
 HELLO = 30.0
-"""Seconds that the start of a workload's program may take at least; the trial then tries again."""
+"""The lowest time limit, in seconds, for the start of a workload's program; after it the trial tries again."""
 START = 60.0
 """Seconds that the start of a program of a step may take on a busy machine."""
 
