@@ -257,6 +257,7 @@ def test_a_quorum_that_went_back_is_noticed_by_who_saw_more(three: Cluster, name
     old = three.file(A, "plan").read_bytes()
     client = three.client()
     client.save("plan", "two")
+    three.settle_down()  # else the reader writes back, and then refuses those replicas by their acknowledgements
     reader = three.client()
     assert reader.text("plan") == "two"
     for id in (A, B, C):
