@@ -1,6 +1,6 @@
 """Writers that are killed with SIGKILL, at every line of their code and at random moments, and what they leave.
 
-    python -m tests.shared.killing lines|moments|naive SHARED KILLS
+    python -m tests.shared.killing lines|renamed|moments|naive SHARED KILLS
 
 Runs in a process of its own, because it forks: each writer is a child that opens the store as a new process would.
 After each kill the artifact is loaded; one JSON object per kill goes to stdout.
@@ -8,6 +8,7 @@ After each kill the artifact is loaded; one JSON object per kill goes to stdout.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import random
@@ -28,12 +29,19 @@ OUR_CODE = (f"{ROOT}/laila/",)
 NAIVE_CODE = (f"{ROOT}/tests/seeds/shared_store.py", f"{ROOT}/tests/shared/seed.py")
 
 
-def kill_me_at(line: int, code: tuple[str, ...]) -> list[int]:
-    """Kill this process before the so many-th line that it runs of `code`; the list's item counts them."""
-    count = [0]
+def kill_me_at(line: int, code: tuple[str, ...], renamed: bool = False) -> list[int]:
+    """Kill this process before the so many-th line that it runs of `code`; the list's item counts them.
+
+    With `renamed`, the count begins when the artifact's file is renamed into place.
+    """
+    count, counting = [0], not renamed
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        nonlocal counting
+        counting = counting or (event == "os.rename" and Path(arguments[1]).name == "doc.maif")
 
     def local(frame: FrameType, event: str, argument: Any) -> Any:
-        if event == "line":
+        if event == "line" and counting:
             count[0] += 1
             if count[0] == line:
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -42,6 +50,7 @@ def kill_me_at(line: int, code: tuple[str, ...]) -> list[int]:
     def begin(frame: FrameType, event: str, argument: Any) -> Any:
         return local if frame.f_code.co_filename.startswith(code) else None
 
+    sys.addaudithook(audit)
     sys.settrace(begin)
     return count
 
@@ -129,14 +138,15 @@ class Naive(Ours):
         return {"text": item["text"].split()[0]}
 
 
-def at_lines(writers: Ours, kills: int) -> Iterator[dict[str, Any]]:
-    """Kills spread evenly over all lines of one write; when a writer got to its end, from the beginning once more.
+def at_lines(writers: Ours, kills: int, renamed: bool) -> Iterator[dict[str, Any]]:
+    """About so many kills, spread evenly over the lines of one write, until a writer gets to its end.
 
-    One write is not as long as another: the lock's tokens, for example, are looked after only now and then.
+    One write is not as long as another: the lock's tokens, for example, are looked after only now and then. So a sweep
+    from the beginning may skip the few lines after the rename; `renamed` sweeps only those.
     """
 
     def count(pipe: int) -> None:
-        lines = kill_me_at(0, writers.code)
+        lines = kill_me_at(0, writers.code, renamed)
         writers.write(-1)
         sys.settrace(None)
         os.write(pipe, str(lines[0]).encode())
@@ -146,24 +156,21 @@ def at_lines(writers: Ours, kills: int) -> Iterator[dict[str, Any]]:
     pid, pipe = in_child(count)
     total = int(read_all(pipe))
     killed(pid)
-    step = max(1.0, total / (kills * 0.85))
-    place = start = 1.0
-    for number in range(1, kills + 1):
-        line = int(place)
+    step = max(1.0, total / kills)
+    for number in itertools.count(1):
+        line = 1 + int((number - 1) * step)
         leftover.touch()
 
         def write(pipe: int, line: int = line, number: int = number) -> None:
-            kill_me_at(line, writers.code)
+            kill_me_at(line, writers.code, renamed)
             writers.write(number)
 
         pid, pipe = in_child(write)
         done = killed(pid)
         os.close(pipe)
         yield {"number": number, "killed": done, "line": line, "of": total, **writers.look()}
-        place += step
         if not done:
-            start += step / 2
-            place = start
+            return
 
 
 def at_moments(writers: Ours, kills: int) -> Iterator[dict[str, Any]]:
@@ -191,7 +198,8 @@ def at_moments(writers: Ours, kills: int) -> Iterator[dict[str, Any]]:
 def main() -> None:
     how, shared, kills = sys.argv[1], sys.argv[2], int(sys.argv[3])
     writers = Naive(shared) if how == "naive" else Ours(shared)
-    for outcome in (at_moments if how == "moments" else at_lines)(writers, kills):
+    outcomes = at_moments(writers, kills) if how == "moments" else at_lines(writers, kills, how == "renamed")
+    for outcome in outcomes:
         print(json.dumps(outcome), flush=True)
 
 
