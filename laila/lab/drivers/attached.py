@@ -33,14 +33,10 @@ class AttachedDriver(ComposeDriver):
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
+        self.guest = True
         self.project = f"adopted by {run.run_id}"
 
     # -- the run
-
-    @property
-    def guest(self) -> bool:
-        """True: the containers stay when the run is removed."""
-        return True
 
     def prepare(self) -> None:
         """Note the state of each container, which `remove` restores. Raises LabError for a container that cannot be a

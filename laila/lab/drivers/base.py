@@ -15,15 +15,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
+import laila.lab.drivers.cgroups as cgroups
 from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import RemoteClient
+from laila.lab.drivers.cgroups import Usage
+from laila.lab.drivers.disks import Disks
 from laila.lab.line_channel import LineChannel, Output, Program, run_to_end
 from laila.lab.run_registry import Run
 from laila.lab.topology import PLAIN, NodeSpec, Topology, VolumeSpec
 
 if TYPE_CHECKING:
-    from laila.lab.drivers.disks import Disks
     from laila.lab.drivers.proxy.control import ProxyControlClient
 
 PEER_PORT = 7400
@@ -118,20 +120,6 @@ class Ending:
     """The kernel killed it because memory ran out."""
 
 
-@dataclass(frozen=True, slots=True)
-class Usage:
-    """Usage and limits of a running node and the programs beside it. A limit of 0 means no limit."""
-
-    memory: int
-    """Bytes."""
-    pids: int
-    """Processes and threads."""
-    memory_limit: int = 0
-    swap_limit: int = 0
-    """Memory and swap together."""
-    pids_limit: int = 0
-
-
 class Driver(abc.ABC):
     """The nodes of one run. As a context manager it removes on exit what it made."""
 
@@ -139,6 +127,12 @@ class Driver(abc.ABC):
     capabilities: ClassVar[DriverCapabilities]
     places: ClassVar[Mapping[str, str]]
     """The paths of `state` and `secret` in a node with files of its own."""
+    near: ClassVar[bool] = True
+    """Whether this machine reaches the nodes' addresses. Where it does not, another machine may answer at them."""
+    guest: bool = False
+    """Whether the nodes' machines or containers stay when the run is removed. A fault that could not be undone then
+    stays too.
+    """
 
     def __init__(self, run: Run, topology: Topology) -> None:
         self.run = run
@@ -150,13 +144,6 @@ class Driver(abc.ABC):
     @classmethod  # noqa: B027  most take every topology
     def check(cls, topology: Topology) -> None:
         """Check that this driver can take a topology here, before anything is made. Raises BadConfig, LabError."""
-
-    @property
-    def guest(self) -> bool:
-        """Whether the nodes' machines or containers stay when the run is removed. A fault that could not be undone then
-        stays too.
-        """
-        return False
 
     @abc.abstractmethod
     def prepare(self) -> None:
@@ -231,11 +218,6 @@ class Driver(abc.ABC):
         `seen_from`.
         """
 
-    @property
-    def near(self) -> bool:
-        """Whether this machine reaches the nodes' addresses. Where it does not, another machine may answer at them."""
-        return True
-
     def reach(self, name: str, port: int) -> str:
         """The `host:port` at which this machine reaches a port of the node."""
         address = self.address(name)
@@ -280,10 +262,8 @@ class Driver(abc.ABC):
 
     @property
     def disks(self) -> Disks:
-        """The disks that hold the nodes' state. Raises LabError without DISK."""
-        raise LabError(
-            f"the {self.name} driver has no disks of its nodes: {self.lever(FaultCapability.DISK)}"
-        )
+        """The disks that hold the nodes' state. Without DISK none of them is attached."""
+        return Disks(self.run.path / "disks", self.topology.state_mib)
 
     @property
     def placement(self) -> Any:
@@ -346,7 +326,7 @@ class Driver(abc.ABC):
 
     def unslowable(self) -> str:
         """Why `slow_disk` cannot be done here, and what to do about it; empty when it can."""
-        return self.lever(FaultCapability.DISK)
+        return self.lever(FaultCapability.DISK) or cgroups.hindrance(cgroups.IO)
 
     def slow_disk(self, name: str, rate: int) -> None:
         """Limit a running node and the programs beside it to `rate` bytes a second written to the node's own disk; 0

@@ -12,12 +12,25 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from laila.errors import LabError, LailaError
-from laila.lab.drivers.base import Usage
 from laila.lab.polling import wait_until
 
 MEMORY, PIDS, IO = "memory", "pids", "io"
 _ROOT = Path("/sys/fs/cgroup")
 _CAME_FROM = Path("/proc/self/cgroup")
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """Usage and limits of a running node and the programs beside it. A limit of 0 means no limit."""
+
+    memory: int
+    """Bytes."""
+    pids: int
+    """Processes and threads."""
+    memory_limit: int = 0
+    swap_limit: int = 0
+    """Memory and swap together."""
+    pids_limit: int = 0
 
 
 @dataclass(frozen=True, slots=True)

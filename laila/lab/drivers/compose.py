@@ -104,6 +104,7 @@ class ComposeDriver(ComposeProject):
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
+        self.guest = bool(topology.attach)
         self.local = LocalPrograms(run.run_id)
         self._restarts: dict[str, tuple[int, float]] = {}
         """For each node, the number of restarts by its policy in a row, and the time of the last one."""
@@ -123,11 +124,6 @@ class ComposeDriver(ComposeProject):
         images = () if topology.compose or topology.attach else topology.images
         if hindrance := engine.hindrance(*images):
             raise LabError(f"the compose driver cannot work here: {hindrance}")
-
-    @property
-    def guest(self) -> bool:
-        """True for a project that ran before this run: it stays."""
-        return bool(self.topology.attach)
 
     def prepare(self) -> None:
         if self.topology.attach:

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from laila.errors import LabError
-from laila.lab.drivers.base import Usage
+from laila.lab.drivers.cgroups import Usage
 from laila.lab.drivers.engine import archive
 from laila.lab.line_channel import LineChannel, Program
 from laila.lab.supervisor import until

@@ -41,10 +41,9 @@ from laila.lab.drivers.base import (
     FaultCapability,
     NodeAddress,
     NodeState,
-    Usage,
     node_environment,
 )
-from laila.lab.drivers.disks import Disks
+from laila.lab.drivers.cgroups import Usage
 from laila.lab.drivers.engine import (
     CONTROLLER_LABEL,
     MODE_LABEL,
@@ -307,10 +306,6 @@ class DockerDriver(Driver):
     def _elsewhere(self) -> str:
         return elsewhere(self._engine)
 
-    @property
-    def disks(self) -> Disks:
-        return Disks(self.run.path / "disks", self.topology.state_mib)
-
     def outside(self, name: str, path: str = "") -> Path:
         self.node(name)
         if why := self._elsewhere:
@@ -344,9 +339,6 @@ class DockerDriver(Driver):
     ) -> None:
         ask = partial(containers.set_limits, self._engine.api, self._container(name).id, memory, swap, pids)
         self._asking(f"limit {name}", ask)
-
-    def unslowable(self) -> str:
-        return self.lever(FaultCapability.DISK) or cgroups.hindrance(cgroups.IO)
 
     def slow_disk(self, name: str, rate: int) -> None:
         if why := self.unslowable():

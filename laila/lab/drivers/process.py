@@ -28,9 +28,8 @@ from laila.lab.drivers.base import (
     FaultCapability,
     NodeAddress,
     NodeState,
-    Usage,
 )
-from laila.lab.drivers.disks import Disks
+from laila.lab.drivers.cgroups import Usage
 from laila.lab.drivers.local_programs import LOOPBACK, LocalProgram
 from laila.lab.drivers.proxy.control import CONTROL, ProxyControlClient, start_proxy
 from laila.lab.drivers.supervised import HostedDriver, programs
@@ -151,10 +150,6 @@ class ProcessDriver(HostedDriver):
             self._links = ProxyControlClient(self._nodes.root / "links" / CONTROL, doors)
         return self._links
 
-    @property
-    def disks(self) -> Disks:
-        return Disks(self.run.path / "disks", self.topology.state_mib)
-
     def outside(self, name: str, path: str = "") -> Path:
         return Path(path or self.state_path(name))
 
@@ -181,9 +176,6 @@ class ProcessDriver(HostedDriver):
                 self._group(name).limit(controller, most, its)
             elif most is not None:
                 self._group(name).unlimit(controller)
-
-    def unslowable(self) -> str:
-        return self.lever(FaultCapability.DISK) or cgroups.hindrance(cgroups.IO)
 
     def slow_disk(self, name: str, rate: int) -> None:
         """See Driver.slow_disk. Of the programs beside the node, only those that start afterwards are limited."""

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from laila.errors import LabError, LailaError
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState, Usage
+from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.cgroups import Usage
 from laila.lab.faults.base import (
     FaultHadNoEffect,
     NotHealed,

@@ -68,6 +68,7 @@ class KubernetesDriver(SupervisedDriver):
     name: ClassVar[str] = "kubernetes"
     capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(pods=True)
     places: ClassVar[Mapping[str, str]] = objects.PLACES
+    near: ClassVar[bool] = False  # pods have addresses in the cluster's own network
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
@@ -213,11 +214,6 @@ class KubernetesDriver(SupervisedDriver):
     def door(self, name: str, seen_from: str = "") -> str:
         self.node(name)
         return objects.door(name)
-
-    @property
-    def near(self) -> bool:
-        """False: pods have addresses in the cluster's own network."""
-        return False
 
     def reach(self, name: str, port: int) -> str:
         """Always raises LabError, with the command that forwards the port: see `near`."""

@@ -36,6 +36,7 @@ class SshDriver(HostedDriver):
 
     name: ClassVar[str] = "ssh"
     capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(resource_limits=False)
+    guest = True
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
@@ -117,11 +118,6 @@ class SshDriver(HostedDriver):
         return f"{connection.bracketed(self._hosts.dialed(name))}:{self._ports(name)[0]}"
 
     # -- for faults
-
-    @property
-    def guest(self) -> bool:
-        """True: the machines stay when the run is removed."""
-        return True
 
     def reached(self, name: str) -> bool:
         """See Driver.reached. Faults are in the node's machine, which stays when the node ends."""
