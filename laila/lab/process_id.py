@@ -7,7 +7,6 @@ other systems it comes from `ps`.
 from __future__ import annotations
 
 import socket
-import subprocess
 from dataclasses import dataclass
 
 from laila.lab import supervisor
@@ -47,15 +46,9 @@ class ProcessId:
 
 
 def _start_time(pid: int) -> str:
-    if not (supervisor.PROC / "self" / "stat").exists():
-        return _start_time_by_ps(pid)
-    return (supervisor.stat_of(pid) or ("", ""))[1]
-
-
-def _start_time_by_ps(pid: int) -> str:
-    shown = subprocess.run(
-        ["ps", "-o", "lstart=", "-p", str(pid)], capture_output=True, text=True, check=False
-    )
+    if (supervisor.PROC / "self" / "stat").exists():
+        return (supervisor.stat_of(pid) or ("", ""))[1]
+    shown = supervisor.run_program(["ps", "-o", "lstart=", "-p", str(pid)], 60)
     return shown.stdout.strip().replace(" ", "-")
 
 

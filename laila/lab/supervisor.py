@@ -121,6 +121,13 @@ def until(done: Callable[[], object], timeout: float, every: float = 0.01) -> bo
     return True
 
 
+def run_program(words: list[str], timeout: float, cwd: str | None = None) -> subprocess.CompletedProcess[str]:
+    """Run a program without input to its end, and collect its outputs. Raises OSError, subprocess.TimeoutExpired."""
+    return subprocess.run(
+        words, stdin=subprocess.DEVNULL, capture_output=True, errors="replace", timeout=timeout, cwd=cwd
+    )
+
+
 def last_line(output: str, default: str) -> str:
     """The last line of a program's output, which usually says why it failed."""
     return (output.strip().splitlines() or [default])[-1]
@@ -201,7 +208,7 @@ def unmount(below: Path) -> list[str]:
 
     def done() -> bool:
         for place in reversed(mounted(below)):
-            subprocess.run(["umount", str(place)], capture_output=True, timeout=20)
+            run_program(["umount", str(place)], 20)
         return not mounted(below)
 
     until(done, SIGNALLED, every=0.1)
@@ -358,9 +365,8 @@ class Supervisor:
     def end_as_root(self, sudo: bool, token: str) -> None:
         program = self.root / "supervisor.py"
         if sudo and os.getuid() and program.exists():
-            words = ["sudo", "-n", sys.executable, "-BIS", str(program), "end", token]
             with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-                subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, timeout=60)
+                run_program(["sudo", "-n", sys.executable, "-BIS", str(program), "end", token], 60)
 
     def op_write(self, node: str, path: str, data: str, first: bool) -> None:
         target = self.inside(node, path)
@@ -390,8 +396,7 @@ class Host(Supervisor):
 
     def op_laila(self) -> dict[str, Any]:
         """The version of laila on this host."""
-        words = [sys.executable, "-m", "laila.cli.main", "version"]
-        done = subprocess.run(words, capture_output=True, text=True, timeout=60, cwd="/")
+        done = run_program([sys.executable, "-m", "laila.cli.main", "version"], 60, cwd="/")
         if done.returncode:
             why = last_line(done.stderr, "it printed nothing")
             raise SupervisorError(f"{sys.executable} has no laila that works: {why}")
@@ -495,9 +500,7 @@ class Host(Supervisor):
         """
         way = [] if os.getuid() == 0 else ["sudo", "-n"]
         try:
-            status = subprocess.run(
-                [*way, "cat", "/proc/self/status"], capture_output=True, text=True, timeout=15
-            )
+            status = run_program([*way, "cat", "/proc/self/status"], 15)
         except (OSError, subprocess.TimeoutExpired):
             return {"root": False}
         if status.returncode:
@@ -507,8 +510,7 @@ class Host(Supervisor):
         with tempfile.TemporaryDirectory() as place:
             program = Path(place) / "agent.py"
             program.write_text(agent, encoding="utf-8")
-            words = [*way, sys.executable, "-BIS", str(program), "--try"]
-            tried = subprocess.run(words, capture_output=True, text=True, timeout=60)
+            tried = run_program([*way, sys.executable, "-BIS", str(program), "--try"], 60)
         if tried.returncode:
             raise SupervisorError(last_line(tried.stderr, "the fault agent cannot be tried"))
         return {**found, "lacks": json.loads(tried.stdout)}
@@ -548,7 +550,7 @@ def make_volume(spec: dict[str, Any]) -> str:
     if os.getuid() != 0:
         return "only root can mount"
     for words in (["--bind", spec["original"], str(path)], ["-o", "remount,bind,ro", str(path)]):
-        done = subprocess.run(["mount", *words], capture_output=True, text=True, timeout=20)
+        done = run_program(["mount", *words], 20)
         if done.returncode:
             return last_line(done.stderr, "mount failed")
     return ""
@@ -562,8 +564,7 @@ def tidy(root: Path) -> None:
     if os.getuid() != 0:
         return
     if names.exists() and any(names.iterdir()):
-        words = [sys.executable, "-BIS", str(root / "agent.py"), "--book", str(names), "--clear"]
-        subprocess.run(words, capture_output=True, timeout=60)
+        run_program([sys.executable, "-BIS", str(root / "agent.py"), "--book", str(names), "--clear"], 60)
     unmount(root)
 
 

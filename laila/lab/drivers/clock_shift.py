@@ -13,7 +13,6 @@ import functools
 import platform
 import shutil
 import struct
-import subprocess
 import sys
 import tempfile
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from pathlib import Path
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.run_registry import Run
-from laila.lab.supervisor import last_line
+from laila.lab.supervisor import last_line, run_program
 
 LIBRARY = "clockshift.so"
 VARIABLE = "LAILA_LAB_CLOCK"
@@ -96,7 +95,7 @@ def library() -> bytes:
     ):
         target = Path(place) / LIBRARY
         words = [str(_compiler()), *_FLAGS, "-o", str(target), str(source)]
-        done = subprocess.run(words, capture_output=True, text=True, check=False, timeout=60)
+        done = run_program(words, 60)
         if done.returncode:
             last = last_line(done.stderr, "it printed nothing")
             raise LabError(f"{words[0]} could not build the library that shifts clocks: {last}")

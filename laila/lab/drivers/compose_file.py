@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, DeadlineExceeded, LabError
+from laila.lab import supervisor
 
 PROJECT_LABEL = "com.docker.compose.project"
 SERVICE_LABEL = "com.docker.compose.service"
@@ -52,14 +53,7 @@ def hindrance() -> str:
     """Why compose cannot be used here, with what to install; empty when it can."""
     if shutil.which("docker") is None:
         return f"there is no program `docker`: {INSTALL}, with the command `docker`"
-    done = subprocess.run(
-        ["docker", "compose", "version", "--short"],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=READING,
-        stdin=subprocess.DEVNULL,
-    )
+    done = supervisor.run_program(["docker", "compose", "version", "--short"], READING)
     version = done.stdout.strip().removeprefix("v")
     if done.returncode or not version:
         return f"`docker` has no compose plugin: {INSTALL}"

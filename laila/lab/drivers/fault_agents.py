@@ -48,13 +48,8 @@ def start_here(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
 def trial() -> Mapping[str, str]:
     """For each packet feature, why this machine's kernel and programs cannot do it; empty when they can."""
     try:
-        done = subprocess.run(
-            [sys.executable, "-I", str(AGENT), "--try"],
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=True,
-        )
+        done = supervisor.run_program([sys.executable, "-I", str(AGENT), "--try"], 60)
+        done.check_returncode()
         found: dict[str, str] = json.loads(done.stdout)
         return found
     except (subprocess.SubprocessError, ValueError) as error:

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from laila.errors import LabError
-from laila.lab.supervisor import mounted
+from laila.lab.supervisor import mounted, run_program
 from laila.lab.topology import VolumeSpec
 
 _STATUS = Path("/proc/self/status")
@@ -96,7 +96,7 @@ def run(name: str, *words: str) -> str:
     if (path := program(name)) is None:
         return f"there is no program `{name}`"
     try:
-        done = subprocess.run([path, *words], capture_output=True, text=True, check=False, timeout=_WITHIN)
+        done = run_program([path, *words], _WITHIN)
     except subprocess.TimeoutExpired:
         return f"{name} did not end within {_WITHIN:g} s"
     said = [line.strip() for line in done.stderr.splitlines() if line.strip() and "dmesg(1)" not in line]
