@@ -73,12 +73,13 @@ def environment_of(pid: int) -> set[bytes]:
             found = (PROC / str(pid) / "environ").read_bytes()
         except ProcessLookupError:
             found = b""
-        if found or _stat_fields(pid)[0] not in "RD" or time.monotonic() > deadline:
+        if found or stat_fields(pid)[0] not in "RD" or time.monotonic() > deadline:
             return set(found.split(b"\0"))
         time.sleep(0.001)
 
 
-def _stat_fields(pid: int) -> list[str]:
+def stat_fields(pid: int) -> list[str]:
+    """The fields of /proc/PID/stat after the name, beginning with the state. Raises OSError."""
     return (PROC / str(pid) / "stat").read_text(errors="replace").rpartition(")")[2].split()
 
 
@@ -89,10 +90,16 @@ def boot() -> str:
 def stat_of(pid: int) -> tuple[str, str] | None:
     """(state, start time) of a process; None when it is gone or a zombie."""
     try:
-        fields = _stat_fields(pid)
+        fields = stat_fields(pid)
     except OSError:
         return None
     return None if fields[0] in "ZX" else (fields[0], fields[19])
+
+
+def missing_capabilities(status: str) -> list[str]:
+    """The capabilities that faults need and a process lacks. `status` is the text of its /proc/PID/status."""
+    effective = int(status.partition("CapEff:")[2].split()[0], 16)
+    return [name for name, bit in (("SYS_ADMIN", 21), ("NET_ADMIN", 12)) if not effective >> bit & 1]
 
 
 def marked(*marks: tuple[str, str]) -> list[int]:
@@ -495,8 +502,8 @@ class Host(Supervisor):
     # -- for faults
 
     def op_powers(self, agent: str) -> dict[str, Any]:
-        """Whether root rights can be had here, and whether by sudo; root's capabilities; and the features that a fault
-        agent lacks.
+        """Whether root rights can be had here, and whether by sudo; whether root may mount; and the features that a
+        fault agent lacks.
         """
         way = [] if os.getuid() == 0 else ["sudo", "-n"]
         try:
@@ -505,15 +512,14 @@ class Host(Supervisor):
             return {"root": False}
         if status.returncode:
             return {"root": False}
-        able = next(line.split()[1] for line in status.stdout.splitlines() if line.startswith("CapEff"))
-        found = {"root": True, "sudo": bool(way), "capabilities": int(able, 16)}
         with tempfile.TemporaryDirectory() as place:
             program = Path(place) / "agent.py"
             program.write_text(agent, encoding="utf-8")
             tried = run_program([*way, sys.executable, "-BIS", str(program), "--try"], 60)
         if tried.returncode:
             raise SupervisorError(last_line(tried.stderr, "the fault agent cannot be tried"))
-        return {**found, "lacks": json.loads(tried.stdout)}
+        mounts = "SYS_ADMIN" not in missing_capabilities(status.stdout)
+        return {"root": True, "sudo": bool(way), "mounts": mounts, "lacks": json.loads(tried.stdout)}
 
     def op_resolve(self, host: str) -> dict[str, Any]:
         try:

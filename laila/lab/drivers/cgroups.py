@@ -6,6 +6,7 @@ group. In v1 each controller (memory, pids, blkio) has its own hierarchy, so a g
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,10 +14,13 @@ from pathlib import Path
 
 from laila.errors import LabError, LailaError
 from laila.lab.polling import wait_until
+from laila.lab.supervisor import PROC, stat_fields
 
 MEMORY, PIDS, IO = "memory", "pids", "io"
 _ROOT = Path("/sys/fs/cgroup")
 _CAME_FROM = Path("/proc/self/cgroup")
+_PARENT, _THREADS = 1, 17
+"""Positions in `stat_fields`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,7 +159,7 @@ class Group:
         """The usage and limits of a node that consists of these processes."""
         return Usage(
             memory=sum(_resident(pid) for pid in pids),
-            pids=self._number(PIDS, "now") or sum(_threads(pid) for pid in pids),
+            pids=self._number(PIDS, "now") or sum(_stat_number(pid, _THREADS) for pid in pids),
             memory_limit=self._number(MEMORY, "limit"),
             pids_limit=self._number(PIDS, "limit"),
         )
@@ -206,7 +210,8 @@ def slow(pid: int, device: str, rate: int) -> None:
 
 def descent(pid: int) -> list[int]:
     """A process and all its descendants."""
-    found, parents = [pid], _parents()
+    parents = {int(one.name): _stat_number(int(one.name), _PARENT) for one in PROC.glob("[0-9]*")}
+    found = [pid]
     for one in found:  # the list grows during this loop
         found += [child for child, parent in parents.items() if parent == one and child not in found]
     return found
@@ -219,10 +224,8 @@ def of_run(prefix: str) -> list[Group]:
 
 
 def _move(pid: int, place: Path) -> None:
-    try:
+    with contextlib.suppress(ProcessLookupError):  # it ended
         (place / "cgroup.procs").write_text(str(pid), encoding="ascii")
-    except ProcessLookupError:
-        return  # it ended
 
 
 def _dissolve(place: Path, target: Path) -> None:
@@ -238,16 +241,11 @@ def _dissolve(place: Path, target: Path) -> None:
     place.rmdir()
 
 
-def _parents() -> dict[int, int]:
-    """The parent pid of every process of this machine."""
-    found = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            text = stat.read_text(encoding="ascii", errors="replace")
-        except OSError:
-            continue  # it ended
-        found[int(stat.parent.name)] = int(text.rpartition(")")[2].split()[1])
-    return found
+def _stat_number(pid: int, position: int) -> int:
+    try:
+        return int(stat_fields(pid)[position])
+    except OSError:
+        return 0  # it ended
 
 
 def _resident(pid: int) -> int:
@@ -256,10 +254,3 @@ def _resident(pid: int) -> int:
     except (OSError, IndexError):
         return 0
     return int(pages) * os.sysconf("SC_PAGE_SIZE")
-
-
-def _threads(pid: int) -> int:
-    try:
-        return len(list(Path(f"/proc/{pid}/task").iterdir()))
-    except OSError:
-        return 0

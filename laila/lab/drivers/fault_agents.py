@@ -30,8 +30,6 @@ IMAGE = "laila-faults:dev"
 CHOICE = "LAILA_LAB_AGENTS"
 AGENT_LABEL = "laila.lab.agent"
 _SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_NEEDED = {21: "SYS_ADMIN", 12: "NET_ADMIN"}
-"""Linux capabilities by number."""
 
 
 def start_here(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
@@ -63,8 +61,7 @@ def no_rights() -> str:
     if os.geteuid() != 0:
         return "you are not root here"
     status = Path("/proc/self/status").read_text(encoding="ascii", errors="replace")
-    effective = int(status.partition("CapEff:")[2].split()[0], 16)
-    missing = [name for number, name in _NEEDED.items() if not effective >> number & 1]
+    missing = supervisor.missing_capabilities(status)
     return f"this process lacks {' and '.join(missing)}" if missing else ""
 
 

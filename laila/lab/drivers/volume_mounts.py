@@ -13,11 +13,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from laila.errors import LabError
-from laila.lab.supervisor import mounted, run_program
+from laila.lab.supervisor import missing_capabilities, mounted, run_program
 from laila.lab.topology import VolumeSpec
 
 _STATUS = Path("/proc/self/status")
-_SYS_ADMIN = 21
 _WITHIN = 20.0
 EMPTY = "laila-lab-gone"
 """The device of an empty file system in the kernel's list of mounts."""
@@ -29,8 +28,7 @@ def hindrance() -> str:
         return "mounting over directories needs Linux"
     if os.geteuid() != 0:
         return "only root may mount: run the lab as root"
-    told = _STATUS.read_text(encoding="ascii", errors="replace")
-    if not int(told.partition("CapEff:")[2].split()[0], 16) >> _SYS_ADMIN & 1:
+    if "SYS_ADMIN" in missing_capabilities(_STATUS.read_text(encoding="ascii", errors="replace")):
         return (
             "root may not mount here (a container without CAP_SYS_ADMIN?): run the lab on the machine itself"
         )

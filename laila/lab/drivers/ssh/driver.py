@@ -25,8 +25,6 @@ from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 from laila.version import VERSION
 
-_SYS_ADMIN = 21
-"""The number of the capability CAP_SYS_ADMIN."""
 _NO_DISKS = "the ssh driver makes no disks on machines that are not its own; use --driver docker or process"
 _NO_LIMITS = "the ssh driver limits nothing on machines that are not its own; use --driver docker or process"
 
@@ -183,7 +181,7 @@ class SshDriver(HostedDriver):
             raise LabError(f"no fault agent for {name}: {why}")
         if host.powers()["sudo"] and not self.run.facts.get("sudo"):
             self.note(sudo=True)  # `remove` then ends the agent with sudo too
-        return LineChannel(host.agent(root, mounts=not _no_mounts(host.powers())))
+        return LineChannel(host.agent(root, mounts=host.powers()["mounts"]))
 
     # -- beside a node
 
@@ -239,7 +237,7 @@ def _version(host: SshHost) -> str:
 
 
 def _no_mounts(powers: dict[str, Any]) -> str:
-    return "" if powers["capabilities"] >> _SYS_ADMIN & 1 else "root may not mount there"
+    return "" if powers["mounts"] else "root may not mount there"
 
 
 def _left(told: dict[SshHost, Any], word: str) -> list[str]:
