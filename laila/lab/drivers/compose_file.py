@@ -8,19 +8,18 @@ author wrote it. The table is written as JSON, which compose accepts too.
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import json
 import os
 import shutil
-import signal
-import subprocess
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from laila.errors import BadConfig, DeadlineExceeded, LabError
+from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
+from laila.lab.drivers.local_programs import LocalProgram
+from laila.lab.line_channel import run_to_end
 
 PROJECT_LABEL = "com.docker.compose.project"
 SERVICE_LABEL = "com.docker.compose.service"
@@ -45,10 +44,6 @@ MARK = "LAILA_NAME"
 Table = dict[str, Any]
 
 
-class Unusable(LabError):
-    """There is no compose on this machine."""
-
-
 def hindrance() -> str:
     """Why compose cannot be used here, with what to install; empty when it can."""
     if shutil.which("docker") is None:
@@ -60,39 +55,27 @@ def hindrance() -> str:
     return f"compose {version} is too old: {INSTALL}" if version.startswith(("0.", "1.")) else ""
 
 
-def run(words: Sequence[str], *, timeout: float, environment: Mapping[str, str] | None = None) -> str:
-    """Run `docker compose WORDS` to its end, and return its stdout. Raises LabError with compose's own message.
+def run(words: Sequence[str], timeout: float, environment: Mapping[str, str] | None) -> tuple[bytes, str]:
+    """Run `docker compose WORDS` to its end. Returns its stdout, and compose's own message when it has failed. Raises
+    LabError when there is no compose here.
 
-    It runs in its own session, so that an interrupt or a timeout kills it with all its children.
+    An interrupt or a timeout kills it with all its children.
     """
+    argv = ["docker", "compose", "--progress", "quiet", *words]
+    what = f"`docker compose {' '.join(words)}`"
     try:
-        process = subprocess.Popen(
-            ["docker", "compose", "--progress", "quiet", *words],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            env={**os.environ, **(environment or {})},
-            start_new_session=True,
-        )
-    except OSError as error:
-        raise Unusable(f"the compose driver cannot work here: {hindrance() or error}") from error
-    with process:
-        try:
-            out, complaints = process.communicate(timeout=timeout)
-        except BaseException as error:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            if isinstance(error, subprocess.TimeoutExpired):
-                raise DeadlineExceeded(
-                    f"waited {timeout:g} s for `docker compose {' '.join(words)}`"
-                ) from None
-            raise
-    if process.returncode:
-        if why := hindrance():
-            raise Unusable(f"the compose driver cannot work here: {why}")
-        raise LabError(last_words(complaints) or f"`docker compose {' '.join(words)}` failed")
-    return out
+        program = LocalProgram(argv, {**os.environ, **(environment or {})})
+    except LabError as error:
+        raise LabError(f"the compose driver cannot work here: {hindrance() or error}") from error
+    try:
+        output = run_to_end(program, timeout, what)
+    finally:
+        program.end()
+    if not output.code:
+        return output.stdout, ""
+    if why := hindrance():
+        raise LabError(f"the compose driver cannot work here: {why}")
+    return output.stdout, last_words(output.stderr.decode("utf-8", "replace")) or f"{what} failed"
 
 
 def last_words(text: str, count: int = 4) -> str:
@@ -107,12 +90,9 @@ def read(file: str, environment: Mapping[str, str] | None = None) -> Table:
     """
     if not Path(file).is_file():
         raise BadConfig(f"there is no compose file {file}")
-    try:
-        text = run(["-f", file, "config", "--format", "json"], timeout=READING, environment=environment)
-    except Unusable:
-        raise
-    except LabError as error:
-        raise BadConfig(f"compose does not take {file}: {error}") from error
+    text, why = run(["-f", file, "config", "--format", "json"], READING, environment)
+    if why:
+        raise BadConfig(f"compose does not take {file}: {why}")
     table: Table = json.loads(text)
     if not table.get("services"):
         raise BadConfig(f"{file} has no services")
@@ -229,12 +209,6 @@ def without(table: Table, unwanted: Iterable[str]) -> Table:
         if depends := service.get("depends_on"):
             service["depends_on"] = {name: how for name, how in depends.items() if name not in gone}
     return {**table, "services": services}
-
-
-def write(table: Table, path: Path) -> None:
-    """Write the table as JSON that only its owner can read, because an environment may hold passwords."""
-    path.touch(mode=0o600)
-    path.write_text(json.dumps(table, indent=1), encoding="utf-8")
 
 
 # -- changes to services for the needs of a run, in place

@@ -67,13 +67,11 @@ class ComposeProject(DockerDriver):
 
     def _make(self) -> None:
         """Make the whole project, without starting it."""
-        compose_file.write(self._fitted(), self._written)
+        supervisor.write_whole(self._written, json.dumps(self._fitted(), indent=1))
         words = ["-p", self.project, "-f", str(self._written), "create"]
-        try:
-            mark = {supervisor.RUN: self.run.run_id}
-            compose_file.run(words, timeout=compose_file.MAKING, environment=mark)
-        except LabError as error:
-            raise LabError(f"compose could not make the project {self.project}: {error}") from error
+        _, why = compose_file.run(words, compose_file.MAKING, {supervisor.RUN: self.run.run_id})
+        if why:
+            raise LabError(f"compose could not make the project {self.project}: {why}")
         if clock_shift.made(self.run):  # a volume can be filled only when a container mounts it
             container = self._container(self.topology.names[0])
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
@@ -87,16 +85,13 @@ class ComposeProject(DockerDriver):
 
     @property
     def _written(self) -> Path:
-        """The adapted compose file of this run."""
+        """The adapted compose file of this run. Only its owner can read it, because it may hold passwords."""
         return self.run.path / "compose.json"
 
     @cached_property
     def _services(self) -> dict[str, Any]:
         """The services of the project; empty for a project that this run did not make."""
-        if not self._written.exists():
-            return {}
-        services: dict[str, Any] = json.loads(self._written.read_text(encoding="utf-8"))["services"]
-        return services
+        return dict(supervisor.read_json(self._written).get("services", {}))
 
     def _fitted(self) -> Table:
         """The table of the compose file, adapted to this run."""
