@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from laila.errors import LabError
 from laila.lab.drivers.cgroups import Usage
-from laila.lab.drivers.engine import archive
+from laila.lab.drivers.engine import tar_of
 from laila.lab.line_channel import LineChannel, Program
 from laila.lab.supervisor import until
 from laila.lab.topology import Topology
@@ -115,27 +115,22 @@ def carry(engine: Any, container: Any, directory: str, files: Mapping[str, bytes
     """Put files into a directory of a running container, readable by all users. Raises LabError, or an error of the
     engine's SDK.
     """
-    if not files:
-        return
-    if not _hidden(container, directory):
-        entries = [(_readable(f"{directory.lstrip('/')}/{name}"), data) for name, data in files.items()]
-        container.put_archive("/", archive(entries))
-        return
     for name, data in files.items():
-        _write_by_shell(engine, container, directory, name, data)
+        if _hidden(container, directory):
+            _write_by_shell(engine, container, directory, name, data)
+        else:
+            container.put_archive("/", tar_of(f"{directory.lstrip('/')}/{name}", data, 0o755, 0))
 
 
-def entry(container: Any, path: str) -> tarfile.TarInfo:
-    """Owner and mode of a file in a container, with its plain name. Raises errors of the engine's SDK."""
+def fetch(container: Any, path: str) -> tuple[tarfile.TarInfo, bytes | None]:
+    """Owner, mode and plain name of a path in a container, and its bytes if it is a file. Raises errors of the engine's
+    SDK.
+    """
     parts, _ = container.get_archive(path)
     with tarfile.open(fileobj=io.BytesIO(b"".join(parts))) as packed:
-        return packed.getmembers()[0]
-
-
-def _readable(name: str) -> tarfile.TarInfo:
-    info = tarfile.TarInfo(name)
-    info.mode = 0o755
-    return info
+        info = packed.getmembers()[0]  # the path itself; the files of a directory follow it
+        file = packed.extractfile(info) if info.isfile() else None
+        return info, None if file is None else file.read()
 
 
 def _hidden(container: Any, directory: str) -> bool:

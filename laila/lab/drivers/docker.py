@@ -14,7 +14,6 @@ node.
 from __future__ import annotations
 
 import importlib
-import io
 import platform
 import tarfile
 import time
@@ -370,23 +369,21 @@ class DockerDriver(Driver):
 
         def put() -> None:
             try:
-                info = containers.entry(container, target)
+                info, _ = containers.fetch(container, target)
             except self._errors.NotFound:
                 info = tarfile.TarInfo(file)
                 if not self.topology.foreign:
                     info.uid, info.gid, info.mode = NODE_UID, NODE_UID, 0o600
-            container.put_archive(parent, archive([(info, data)]))
+            container.put_archive(parent, archive(info, data))
 
         self._asking(f"write {path} of {name}", put)
 
     def read(self, name: str, path: str) -> bytes:
         target, container = self._state_path(name, path), self._container(name)
-        parts, _ = self._asking(f"read {path} of {name}", lambda: container.get_archive(target))
-        with tarfile.open(fileobj=io.BytesIO(b"".join(parts))) as packed:
-            member = packed.next()  # the path itself; the files of a directory follow it
-            if member is not None and member.isfile() and (file := packed.extractfile(member)) is not None:
-                return file.read()
-        raise LabError(f"cannot read {path} of {name}: it is no file")
+        _, data = self._asking(f"read {path} of {name}", lambda: containers.fetch(container, target))
+        if data is None:
+            raise LabError(f"cannot read {path} of {name}: it is no file")
+        return data
 
     def describe(self) -> dict[str, str]:
         images = [f"{image} {self._engine.images.get(image).short_id}" for image in self.topology.images]

@@ -9,7 +9,7 @@ import platform
 import socket
 import tarfile
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from typing import Any
@@ -127,13 +127,13 @@ def tar_of(name: str, data: bytes, mode: int, uid: int) -> bytes:
     info.mode = mode
     if name == ".":
         info.type = tarfile.DIRTYPE
-    return archive([(info, data)])
+    return archive(info, data)
 
 
-def archive(entries: Iterable[tuple[tarfile.TarInfo, bytes]]) -> bytes:
+def archive(info: tarfile.TarInfo, data: bytes) -> bytes:
+    """An archive with one entry."""
+    info.size, info.mtime = len(data), int(time.time())
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as packed:
-        for info, data in entries:
-            info.size, info.mtime = len(data), int(time.time())
-            packed.addfile(info, io.BytesIO(data))
+        packed.addfile(info, io.BytesIO(data))
     return buffer.getvalue()
