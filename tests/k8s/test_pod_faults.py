@@ -80,7 +80,7 @@ class TestFaultsOfPods(FaultConformance):
         for name in driver.topology.names:
             pod = driver.cluster.core.read_namespaced_pod(objects.pod_name(name), driver.namespace)
             for one in pod.spec.ephemeral_containers or ():
-                if objects.runs(pod, one.name, ephemeral=True):
+                if objects.runs(pod, one.name):
                     words = ["python3", "-c", KILL_AGENTS]
                     where = (driver.namespace, pod.metadata.name, one.name)
                     program = PodProgram(driver.cluster, where, words, stdin=False)

@@ -48,7 +48,7 @@ def run_of(shape: topology.Topology) -> run_registry.Run:
 
 
 def pod_of(shape: topology.Topology, name: str = "node1", *, claimed: bool = False) -> dict[str, Any]:
-    made = objects.stateful_set(run_of(shape), shape, name, claimed=claimed, more={})
+    made = objects.stateful_set(run_of(shape), shape, name, claimed=claimed)
     pod: dict[str, Any] = made["spec"]["template"]["spec"]
     return pod
 
@@ -105,7 +105,7 @@ def test_everything_bears_the_run_and_lies_in_its_namespace() -> None:
         objects.budget(run),
         objects.policy(run),
         objects.claim(run, "volume-shared", "ReadWriteMany", "1Gi", "nfs"),
-        objects.stateful_set(run, shape, "node1", claimed=True, more={}),
+        objects.stateful_set(run, shape, "node1", claimed=True),
     ]
     for one in made:
         assert one["metadata"]["labels"][objects.RUN_LABEL] == run.run_id
@@ -216,7 +216,10 @@ def waiting(reason: str, message: str = "") -> Any:
         waiting=SimpleNamespace(reason=reason, message=message), running=None, terminated=None
     )
     status = SimpleNamespace(
-        container_statuses=[SimpleNamespace(name="node", state=state)], conditions=[], phase="Pending"
+        container_statuses=[SimpleNamespace(name="node", state=state)],
+        ephemeral_container_statuses=None,
+        conditions=[],
+        phase="Pending",
     )
     return SimpleNamespace(status=status, metadata=SimpleNamespace(deletion_timestamp=None))
 

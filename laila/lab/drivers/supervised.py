@@ -56,6 +56,10 @@ class SupervisorClient:
         self._hello: dict[str, Any] = {}
         self._asking = threading.Lock()
 
+    @property
+    def connected(self) -> bool:
+        return (client := self._client) is not None and not client.gone
+
     def ask(self, op: str, *, timeout: float = 30.0, **words: Any) -> dict[str, Any]:
         """Send a request and return its result. Raises SupervisorGone, or LabError with the supervisor's message."""
         with self._asking:

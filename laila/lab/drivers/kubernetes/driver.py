@@ -77,14 +77,14 @@ class KubernetesDriver(SupervisedDriver):
             str(facts.get("context") or spec.context), str(facts.get("kubeconfig") or spec.kubeconfig)
         )
         self.namespace = objects.namespace_name(run.run_id)
-        self._links: dict[str, SupervisorClient] = {}
-        self._linking = threading.Lock()
+        self._supervisors = {
+            name: SupervisorClient(name, partial(self._supervise, name)) for name in topology.all_names
+        }
         self._debugging: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
     def close(self) -> None:
         """Close the connections. The nodes go on."""
-        for name in list(self._links):
-            self._unlink(name)
+        self._disconnect(*self.topology.all_names)
         self.cluster.close()
 
     # -- the run
@@ -124,8 +124,7 @@ class KubernetesDriver(SupervisedDriver):
         self.note(claimed=bool(state_class), hindrances=unlimited)
 
     def remove(self) -> list[str]:
-        for name in list(self._links):
-            self._unlink(name)
+        self._disconnect(*self.topology.all_names)
         self.placement.uncordon()
         if self._found_namespace() is None:
             return self.remains()
@@ -162,11 +161,9 @@ class KubernetesDriver(SupervisedDriver):
     # -- one node
 
     def start(self, name: str) -> None:
-        state = self.need(name, DOWN, "start")
-        if state is NodeState.ABSENT:
-            more, claimed = {supervisor.RUN: self.run.run_id}, bool(self.run.facts.get("claimed"))
-            made = objects.stateful_set(self.run, self.topology, name, claimed=claimed, more=more)
-            self.cluster.create(made)
+        if self.need(name, DOWN, "start") is NodeState.ABSENT:
+            claimed = bool(self.run.facts.get("claimed"))
+            self.cluster.create(objects.stateful_set(self.run, self.topology, name, claimed=claimed))
         self._wait_pod(name)
         if self._ask(name, "state")["state"] != NodeState.RUNNING.value:  # a new pod starts its node itself
             self._ask(name, "start", environment={})
@@ -190,14 +187,11 @@ class KubernetesDriver(SupervisedDriver):
         self.node(name)
         if "namespace" not in self.run.facts:
             return NodeState.ABSENT
-        linked = name in self._links
-        for _ in range(2):
-            if not linked and not objects.runs(self._pod(name), CONTAINER):
+        for _ in range(2):  # a connection can end while its pod goes on
+            if not self._supervisor(name).connected and not objects.runs(self._pod(name), CONTAINER):
                 break
-            try:
+            with contextlib.suppress(SupervisorGone):
                 return NodeState(self._ask(name, "state")["state"])
-            except SupervisorGone:
-                linked = False  # a connection can end while its pod goes on
         find = self.cluster.apps.read_namespaced_stateful_set
         there = self.cluster.find(f"find {name}", find, name, self.namespace)
         return NodeState.ABSENT if there is None else NodeState.EXITED
@@ -225,7 +219,7 @@ class KubernetesDriver(SupervisedDriver):
 
     @cached_property
     def placement(self) -> PodPlacement:
-        return PodPlacement(self.cluster, self.run, self.namespace, self._claimed, self._unlink)
+        return PodPlacement(self.cluster, self.run, self.namespace, self._claimed, self._disconnect)
 
     def _claimed(self) -> bool:
         """Whether the nodes' states are on claims, which outlive pods; before `prepare`, whether they will be."""
@@ -273,7 +267,7 @@ class KubernetesDriver(SupervisedDriver):
         pod = self._living(name)
         known = [one.name for one in pod.spec.ephemeral_containers or ()]
         for one in known:
-            if objects.runs(pod, one, ephemeral=True):
+            if objects.runs(pod, one):
                 return str(one)
         label = {"metadata": {"labels": {objects.ENFORCE: "privileged"}}}
         self.cluster.ask("admit a debug container", self.cluster.core.patch_namespace, self.namespace, label)
@@ -289,9 +283,9 @@ class KubernetesDriver(SupervisedDriver):
 
         def works() -> bool:
             pod = self._living(name)
-            if why := objects.trouble(pod, made, ephemeral=True):
+            if why := objects.trouble(pod, made):
                 raise LabError(f"no fault agent for {name}, because its image {objects.AGENT_IMAGE}: {why}")
-            return objects.runs(pod, made, ephemeral=True)
+            return objects.runs(pod, made)
 
         wait_until(works, 120.0, f"the debug container of {name}", every=0.2)
         return made
@@ -327,22 +321,17 @@ class KubernetesDriver(SupervisedDriver):
         return self._supervisor(name).ask(op, node=name, **words)
 
     def _supervisor(self, name: str) -> SupervisorClient:
-        self.node(name)
-        with self._linking:
-            if name not in self._links:
-                self._links[name] = SupervisorClient(name, partial(self._supervise, name))
-            return self._links[name]
+        return self._supervisors[self.node(name).name]
 
     def _supervise(self, name: str) -> Program:
         if not objects.runs(pod := self._pod(name), CONTAINER):
             raise LabError(objects.progress(pod))
         return self._program(name, {}, ["serve"], stdin=True)
 
-    def _unlink(self, name: str) -> None:
-        with self._linking:
-            link = self._links.pop(name, None)
-        if link is not None:
-            link.close()
+    def _disconnect(self, *names: str) -> None:
+        """Close the connections to these nodes' supervisors. The next request connects again."""
+        for name in names:
+            self._supervisor(name).close()
 
     def _pod(self, name: str) -> Any | None:
         return self.placement.read_pod(self.node(name).name)

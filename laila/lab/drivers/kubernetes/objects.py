@@ -159,11 +159,9 @@ def door(name: str) -> str:
     return f"{pod_name(name)}.{SERVICE}:{PEER_PORT}"
 
 
-def stateful_set(
-    run: Run, topology: Topology, name: str, *, claimed: bool, more: Mapping[str, str]
-) -> Object:
+def stateful_set(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
     """The StatefulSet of one node. Its state is on a claim when `claimed`, else in a directory that is deleted with its
-    pod. `more` is added to its environment.
+    pod.
     """
     selected = {RUN_LABEL: run.run_id, NODE_LABEL: name}
     return {
@@ -178,13 +176,13 @@ def stateful_set(
                     "labels": labels(run, name),
                     "annotations": {"kubectl.kubernetes.io/default-container": CONTAINER},
                 },
-                "spec": _pod(topology, name, claimed=claimed, more=more),
+                "spec": _pod(run, topology, name, claimed=claimed),
             },
         },
     }
 
 
-def _pod(topology: Topology, name: str, *, claimed: bool, more: Mapping[str, str]) -> Object:
+def _pod(run: Run, topology: Topology, name: str, *, claimed: bool) -> Object:
     secret_name = topology.node(name).secret
     memory = {"medium": "Memory", "sizeLimit": "64Mi"}
     state: Object = (
@@ -219,7 +217,7 @@ def _pod(topology: Topology, name: str, *, claimed: bool, more: Mapping[str, str
         },
         "nodeSelector": {"kubernetes.io/os": "linux"},
         "affinity": _apart(),
-        "containers": [_container(topology, name, more)],
+        "containers": [_container(run, topology, name)],
         "volumes": volumes,
     }
 
@@ -233,9 +231,10 @@ def _apart() -> Object:
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": terms}}
 
 
-def _container(topology: Topology, name: str, more: Mapping[str, str]) -> Object:
+def _container(run: Run, topology: Topology, name: str) -> Object:
     limits = topology.resources
-    settings = {**node_environment(topology, name, door, PLACES), supervisor.PLACE: PLACE, **more}
+    settings = node_environment(topology, name, door, PLACES)
+    settings |= {supervisor.PLACE: PLACE, supervisor.RUN: run.run_id}
     mounts: list[Object] = [
         {"name": "state", "mountPath": STATE_DIR},
         {"name": "secret", "mountPath": SECRETS_DIR, "readOnly": True},
@@ -325,22 +324,22 @@ _REMEDIES = {
 }
 
 
-def status_of(pod: Any, name: str, *, ephemeral: bool = False) -> Any | None:
-    """The status of one container, None while there is none."""
-    statuses = pod.status.ephemeral_container_statuses if ephemeral else pod.status.container_statuses
-    return next((one for one in statuses or () if one.name == name), None)
+def status_of(pod: Any, name: str) -> Any | None:
+    """The status of a container or of a debug container, whose names differ in a pod; None while there is none."""
+    statuses = [*(pod.status.container_statuses or ()), *(pod.status.ephemeral_container_statuses or ())]
+    return next((one for one in statuses if one.name == name), None)
 
 
-def runs(pod: Any | None, name: str, *, ephemeral: bool = False) -> bool:
+def runs(pod: Any | None, name: str) -> bool:
     if pod is None or pod.metadata.deletion_timestamp is not None:
         return False
-    status = status_of(pod, name, ephemeral=ephemeral)
+    status = status_of(pod, name)
     return status is not None and status.state.running is not None
 
 
-def trouble(pod: Any, name: str, *, ephemeral: bool = False) -> str:
+def trouble(pod: Any, name: str) -> str:
     """Why a container will not run, with what to do; empty while it still may."""
-    status = status_of(pod, name, ephemeral=ephemeral)
+    status = status_of(pod, name)
     waiting = None if status is None else status.state.waiting
     if waiting is None or waiting.reason not in HOPELESS:
         return ""
