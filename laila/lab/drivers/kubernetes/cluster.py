@@ -56,7 +56,7 @@ def library() -> Any:
 
 def short(error: BaseException) -> str:
     """The API server's message, in one line."""
-    body = getattr(error, "body", None)
+    body = getattr(error, "body", None) or getattr(error, "resp_body", None)  # the second is a websocket's
     if body:
         try:
             return str(json.loads(body)["message"])[:300]
@@ -72,27 +72,23 @@ class Cluster:
     def __init__(self, context: str = "", kubeconfig: str = "") -> None:
         kubernetes = library()
         self.context = context or os.environ.get(CONTEXT, "")
-        self.kubeconfig = kubeconfig
+        # The client reads KUBECONFIG only at its import.
+        self.kubeconfig = kubeconfig or os.environ.get("KUBECONFIG", "")
         self.client: Any = kubernetes.client
         self.errors: Any = importlib.import_module("kubernetes.client.exceptions")
-        self._lost: tuple[type[BaseException], ...] = (
-            importlib.import_module("urllib3.exceptions").HTTPError,
-            OSError,
-        )
-        self._bad_yaml: type[Exception] = importlib.import_module("yaml").YAMLError
+        self._lost: type[Exception] = importlib.import_module("urllib3.exceptions").HTTPError
+        bad_yaml: type[Exception] = importlib.import_module("yaml").YAMLError
         self.configuration = self.client.Configuration()
         config: Any = kubernetes.config
         try:
             config.load_kube_config(
-                config_file=kubeconfig
-                or os.environ.get("KUBECONFIG")
-                or None,  # the client reads KUBECONFIG only at its import
+                config_file=self.kubeconfig or None,
                 context=self.context or None,
                 client_configuration=self.configuration,
             )
         except config.ConfigException as error:
             self._inside(config, error)
-        except (OSError, ValueError, TypeError, KeyError, self._bad_yaml) as error:
+        except (OSError, ValueError, TypeError, KeyError, bad_yaml) as error:
             raise LabError(f"the kubeconfig cannot be read ({short(error)}): {_HOW}") from error
         self.configuration.retries = False
         self.api = self.client.ApiClient(self.configuration)
@@ -105,12 +101,9 @@ class Cluster:
         """Without a kubeconfig and a context, use the service account of the pod in which this runs. Raises
         LabError.
         """
-        if not self.context and not os.environ.get("KUBECONFIG") and not self.kubeconfig:
-            try:
+        if not self.context and not self.kubeconfig:
+            with contextlib.suppress(config.ConfigException):
                 config.load_incluster_config(client_configuration=self.configuration)
-            except config.ConfigException:
-                pass
-            else:
                 return
         raise LabError(f"no cluster is known here ({short(why)}): {_HOW}") from why
 
@@ -119,10 +112,8 @@ class Cluster:
 
     def paths(self) -> str:
         """The paths of the kubeconfig's files, so that another command finds the same ones."""
-        given = self.kubeconfig or os.environ.get("KUBECONFIG", "")
-        return os.pathsep.join(
-            str(Path(one).expanduser().absolute()) for one in given.split(os.pathsep) if one
-        )
+        files = filter(None, self.kubeconfig.split(os.pathsep))
+        return os.pathsep.join(str(Path(one).expanduser().absolute()) for one in files)
 
     def ask(self, doing: str, ask: Callable[..., T], *words: Any, **more: Any) -> T:
         """Send a request to the API server. Its errors become a LabError that says what the cluster did not do."""
@@ -135,7 +126,7 @@ class Cluster:
             raise LabError(
                 f"the cluster did not {doing}: {short(error)}{hint.get(error.status, '')}"
             ) from error
-        except self._lost as error:
+        except (self._lost, OSError) as error:
             raise LabError(f"{self.where} does not answer ({short(error)}): {_HOW}") from error
 
     def create(self, body: Mapping[str, Any]) -> None:
@@ -332,9 +323,6 @@ def _connect(cluster: Cluster, url: str, doing: str) -> Any:
             enable_multithread=True,
             skip_utf8_validation=True,
         )
-    except websocket.WebSocketBadStatusException as error:
-        error.body = error.resp_body
-        raise LabError(f"the cluster did not {doing}: {short(error)}") from error
     except (websocket.WebSocketException, OSError) as error:
         raise LabError(f"the cluster did not {doing}: {short(error)}") from error
     made.settimeout(None)
