@@ -9,7 +9,6 @@ on reports of the proxy.
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import os
 import secrets
@@ -35,8 +34,6 @@ _STARTS = 60.0
 """Seconds that the proxy may take until it answers, on a busy machine."""
 _SOON = 1.0
 """Seconds within which a connection is made when no rule delays it."""
-_LONGEST_PATH = 100
-"""The longest path, in bytes, that fits into the address of a unix socket on every system."""
 Pair = tuple[str, str]
 
 
@@ -75,7 +72,6 @@ class ProxyControlClient:
     def __init__(self, place: Path, doors: Mapping[str, Mapping[str, int]]) -> None:
         self._place = place
         self._doors = doors
-        self._numbers = itertools.count(1)
         self._lock = threading.Lock()
         self._dialing = threading.Lock()
         self._control: tuple[socket.socket, BinaryIO] | None = None
@@ -175,25 +171,22 @@ class ProxyControlClient:
     def _dial(self, source: str, target: str, deadline: float) -> Pipe:
         """Make a new connection, and return both of its ends. Raises OSError as dialing a node would."""
         self._check([(source, target)])
-        with socket.socket() as end:
+        with socket.socket() as end, contextlib.ExitStack() as on_error:
             end.bind((HOST, 0))
             end.listen(1)
-            near = socket.socket()
+            near = on_error.enter_context(socket.socket())
+            near.bind((HOST, 0))
+            port = near.getsockname()[1]
+            self._ask("measure", port=port, to=end.getsockname()[1])
             try:
-                near.bind((HOST, 0))
-                port = near.getsockname()[1]
-                self._ask("measure", port=port, to=end.getsockname()[1])
-                try:
-                    near.settimeout(_left(deadline))
-                    near.connect((HOST, self._doors[target][source]))
-                    if end not in _wait([end, near], [], deadline):
-                        raise ConnectionResetError("ended as soon as it was there")
-                    far, _ = end.accept()
-                finally:
-                    self._ask("measure", port=port, to=0)
-            except BaseException:
-                near.close()
-                raise
+                near.settimeout(_left(deadline))
+                near.connect((HOST, self._doors[target][source]))
+                if end not in _wait([end, near], [], deadline):
+                    raise ConnectionResetError("ended as soon as it was there")
+                far, _ = end.accept()
+            finally:
+                self._ask("measure", port=port, to=0)
+            on_error.pop_all()
         for sock in (near, far):
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -216,8 +209,7 @@ class ProxyControlClient:
         """Send a request to the proxy, and return the result. Raises LabError with the last line of the proxy's log
         when it does not answer.
         """
-        number = next(self._numbers)
-        line = json.dumps({"id": number, "op": op, **words}, separators=(",", ":")).encode() + b"\n"
+        line = json.dumps({"op": op, **words}, separators=(",", ":")).encode() + b"\n"
         with self._lock:
             try:
                 if self._control is None:
@@ -251,24 +243,19 @@ class ProxyControlClient:
 
 
 def _connected(place: Path) -> socket.socket:
-    """Connect to the control socket. Long paths are shortened, because the address of a unix socket has room for about
-    a hundred bytes. Raises OSError.
+    """Connect to the control socket by a descriptor of its directory, because the address of a unix socket has room
+    for about a hundred bytes. Raises OSError.
     """
-    control = socket.socket(socket.AF_UNIX)
-    try:
-        control.settimeout(_ANSWER)
-        if len(os.fsencode(place)) < _LONGEST_PATH:
-            control.connect(str(place))
-            return control
-        directory = os.open(place.parent, os.O_RDONLY)
+    directory = os.open(place.parent, os.O_RDONLY)
+    with contextlib.ExitStack() as on_error:
         try:
+            control = on_error.enter_context(socket.socket(socket.AF_UNIX))
+            control.settimeout(_ANSWER)
             control.connect(f"/proc/self/fd/{directory}/{place.name}")
         finally:
             os.close(directory)
-        return control
-    except BaseException:
-        control.close()
-        raise
+        on_error.pop_all()
+    return control
 
 
 def _wait(

@@ -195,9 +195,7 @@ class Forwarder:
 
     def _listening(self, queue: int) -> socket.socket:
         if self._listener is None:
-            self._listener = socket.socket()
-            self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            self._listener.bind((HOST, self.port))
+            self._listener = socket.create_server((HOST, self.port), backlog=queue)
             self._listener.setblocking(False)
         self._listener.listen(queue)
         return self._listener
@@ -321,7 +319,7 @@ class ProxyProgram:
 
     def op_rule(
         self, client: object, rule: str, pairs: Sequence[Pair], seconds: float = 0.0, **effect: Any
-    ) -> dict[str, Any]:
+    ) -> None:
         """Add a rule, with the fields of `ProxyRule`. It replaces the rule with the same name."""
         made = ProxyRule(rule, frozenset((a, b) for a, b in pairs), None if seconds else client, **effect)
         self.rules[rule] = made
@@ -333,21 +331,18 @@ class ProxyProgram:
                 connection.close(reset=True)
         if seconds:
             asyncio.get_running_loop().call_later(seconds, self._drop, [made])
-        return {}
 
-    def op_clear(self, client: object, rule: str) -> dict[str, Any]:
+    def op_clear(self, client: object, rule: str) -> None:
         self._drop([self.rules[rule]] if rule in self.rules else [])
-        return {}
 
     def op_connections(self, client: object, rule: str) -> int | None:
         return self.rules[rule].connections if rule in self.rules else None
 
-    def op_measure(self, client: object, port: int, to: int) -> dict[str, Any]:
+    def op_measure(self, client: object, port: int, to: int) -> None:
         """Forward connections from `port` to the port `to` instead of to a node; 0 ends that."""
         self.measured.pop(port, None)
         if to:
             self.measured[port] = (client, to)
-        return {}
 
     def _drop(self, rules: Iterable[ProxyRule]) -> None:
         """Remove those of the rules that are still in effect."""
