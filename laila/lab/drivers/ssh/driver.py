@@ -104,7 +104,8 @@ class SshDriver(HostedDriver):
 
     def close(self) -> None:
         """Close the connections; nodes go on."""
-        self._hosts.close()
+        for host in self._hosts:
+            host.close()
 
     # -- one node
 

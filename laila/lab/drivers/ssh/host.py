@@ -110,9 +110,7 @@ class SshHost:
     def _supervise(self) -> Program:
         text = programs()["supervisor.py"].encode()
         marks = {RUN: self._run, HELPER: "1"}
-        program = self._run_marked(
-            marks, [self.spec.python, _PYTHON, "-c", _BOOT, str(len(text)), "serve", self.spec.home]
-        )
+        program = self._python(marks, "-c", _BOOT, str(len(text)), "serve", self.spec.home)
         with contextlib.suppress(OSError):  # it ended first; its stderr says why
             program.send(text)
         return program
@@ -140,7 +138,7 @@ class SshHost:
 
     def beside(self, marks: Mapping[str, str], words: Sequence[str], root: str) -> Program:
         """Start the supervisor's program for a program beside a node."""
-        return self._run_marked(marks, [self.spec.python, _PYTHON, f"{root}/supervisor.py", *words])
+        return self._python(marks, f"{root}/supervisor.py", *words)
 
     def agent(self, root: str, *, mounts: bool) -> Program:
         """Start a fault agent with root rights on the host, with a lease of AGENT_LEASE seconds. No fault affects the
@@ -157,9 +155,10 @@ class SshHost:
         sudo = ["sudo", "-n"] if powers["sudo"] else []  # it removes the environment, so `env` is below it
         return self._execute(shlex.join([*sudo, *with_marks(marks, ["/bin/sh", "-c", script])]), marks[TOKEN])
 
-    def _run_marked(self, marks: Mapping[str, str], words: Sequence[str]) -> Program:
-        """Start a program below a shell, whose exit code for a signal is 128 and the signal's number."""
-        return self._execute(f"{shlex.join(with_marks(marks, words))}; exit $?", marks.get(TOKEN, ""))
+    def _python(self, marks: Mapping[str, str], *words: str) -> Program:
+        """Start Python below a shell, whose exit code for a signal is 128 and the signal's number."""
+        argv = with_marks(marks, [self.spec.python, _PYTHON, *words])
+        return self._execute(f"{shlex.join(argv)}; exit $?", marks.get(TOKEN, ""))
 
     def _execute(self, script: str, token: str) -> Program:
         """Run a script by /bin/sh, independent of the user's login shell."""
@@ -222,16 +221,15 @@ class SshHosts:
 
     def __init__(self, topology: Topology, run_id: str) -> None:
         """Makes no connection yet. Raises BadConfig when a node has no host."""
-        if missing := [node.name for node in topology.nodes if node.host is None]:
+        named = {node.name: node.host for node in topology.all_nodes if node.host is not None}
+        if missing := [name for name in topology.names if name not in named]:
             raise BadConfig(
                 f"the ssh driver needs to know where {', '.join(missing)} can run: give each node a host, such as "
                 'host = {address = "10.0.0.5", user = "root", key = "~/.ssh/id_ed25519"}'
             )
         self._topology = topology
-        self._hosts: dict[HostSpec, SshHost] = {}
-        for name in topology.all_names:
-            spec = self._key(name)
-            self._hosts.setdefault(spec, SshHost(spec, run_id))
+        self._specs = {name: named.get(name, named[topology.names[0]]) for name in topology.all_names}
+        self._hosts = {key: SshHost(key, run_id) for key in map(self._key, topology.all_names)}
 
     def __iter__(self) -> Iterator[SshHost]:
         return iter(self._hosts.values())
@@ -241,10 +239,7 @@ class SshHosts:
         return self._hosts[self._key(name)]
 
     def spec(self, name: str) -> HostSpec:
-        found = self._topology.node(name).host or self._topology.nodes[0].host
-        if found is None:
-            raise BadConfig(f"{name} has no host")
-        return found
+        return self._specs[self._topology.node(name).name]
 
     def dialed(self, name: str) -> str:
         """The address at which other nodes dial a node."""
@@ -266,9 +261,7 @@ class SshHosts:
                 return error
 
         asked = list(self if hosts is None else hosts)
-        if not asked:
-            return {}
-        with ThreadPoolExecutor(min(len(asked), _AT_ONCE)) as pool:
+        with ThreadPoolExecutor(_AT_ONCE) as pool:
             return dict(zip(asked, pool.map(one, asked), strict=True))
 
     def everywhere(self, ask: Callable[[SshHost], T]) -> dict[SshHost, T]:
@@ -277,10 +270,6 @@ class SshHosts:
         if failed := [str(answer) for answer in found.values() if isinstance(answer, LabError)]:
             raise LabError("; ".join(failed))
         return {host: answer for host, answer in found.items() if not isinstance(answer, LabError)}
-
-    def close(self) -> None:
-        for host in self:
-            host.close()
 
     def _key(self, name: str) -> HostSpec:
         """The description of a node's host; it is equal for two nodes on one host."""
@@ -342,10 +331,8 @@ class SshVolumes:
                 time.sleep(0.2)
 
     def _words(self, volume: VolumeSpec, root: str) -> dict[str, Any]:
-        original = ""
-        if volume.read_only_of:
-            known = {other.name: other for other in self.topology.volumes}
-            original = self.place(known[volume.read_only_of], root)
+        known = {other.name: other for other in self.topology.volumes}
+        original = self.place(known[volume.read_only_of], root) if volume.read_only_of else ""
         return {**dataclasses.asdict(volume), "path": self.place(volume, root), "original": original}
 
     def _mounters(self, volume: VolumeSpec) -> list[SshHost]:
