@@ -103,7 +103,7 @@ def ask(client: RemoteClient, op: str, key: str, value: object = None, timeout: 
 def told(op: str, outcome: Outcome) -> tuple[str, object]:
     """As a trial understands it."""
     found = answer(Invocation(op, ""), outcome)
-    return found.outcome, found.result
+    return found.outcome, found.value
 
 
 def test_operations_go_through(client: RemoteClient, request: pytest.FixtureRequest) -> None:

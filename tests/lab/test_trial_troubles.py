@@ -14,12 +14,12 @@ import pytest
 
 from laila.errors import LabError
 from laila.lab import workloads
-from laila.lab.checkers.operations import OK, UNKNOWN
+from laila.lab.checkers.operations import UNKNOWN
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.faults import FaultContext, FaultRecord, schedule
 from laila.lab.history import History
 from laila.lab.trials import trial
-from laila.lab.trials.client import Client, Completion
+from laila.lab.trials.client import Client, ClientResult, ok, unknown
 from laila.lab.trials.trial import Plan, Trial, Unrecovered
 from laila.lab.workloads.base import Invocation
 
@@ -42,19 +42,18 @@ class Program(Client):
     answered: int = 0
     dead: bool = field(default=False)
 
-    def invoke(self, invocation: Invocation, timeout: float) -> Completion:
-        began = time.monotonic()
+    def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         if self.dies(self.answered):
             self.dead = True
-            return Completion(UNKNOWN, began, time.monotonic(), error="ClientGone", died="out of cheese")
+            return ClientResult(UNKNOWN, error="ClientGone", died="out of cheese")
         if self.refused(invocation.op):
-            return Completion(UNKNOWN, began, time.monotonic(), error="QuorumLost: 1 of 3")
+            return unknown("QuorumLost: 1 of 3")
         self.answered += 1
         with self.lock:
             if invocation.op == "write":
                 self.data[invocation.key] = invocation.value
             result = self.data.get(invocation.key) if invocation.op == "read" else None
-        return Completion(OK, began, time.monotonic(), result)
+        return ok(result)
 
     @property
     def gone(self) -> bool:

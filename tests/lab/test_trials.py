@@ -391,7 +391,7 @@ class Gives:
 def test_a_python_client_that_gives_another_shape_has_said_nothing(op: str, gives: Any, wrong: str) -> None:
     """Neither does that fell a judge, nor is a right system accused by it."""
     told = ObjectClient(Gives(gives)).invoke(Invocation(op, "k", ["a", "b"]), 5.0)
-    assert (told.outcome, told.result) == (UNKNOWN, None)
+    assert (told.outcome, told.value) == (UNKNOWN, None)
     assert f"the client's answer to {op} is invalid" in told.lie
     assert wrong in told.lie
 
@@ -409,7 +409,7 @@ def test_a_python_client_that_gives_another_shape_has_said_nothing(op: str, give
 )
 def test_what_a_python_client_gives_is_kept_as_json(op: str, gives: Any, result: Any) -> None:
     told = ObjectClient(Gives(gives)).invoke(Invocation(op, "k"), 5.0)
-    assert (told.outcome, told.result, told.lie) == (OK, result, "")
+    assert (told.outcome, told.value, told.lie) == (OK, result, "")
 
 
 def test_a_list_that_grows_after_it_was_given_is_what_it_was(tmp_path: Path) -> None:

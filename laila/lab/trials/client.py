@@ -28,18 +28,31 @@ DEAD = ("ClientGone", "NoAnswer")
 
 
 @dataclass(frozen=True, slots=True)
-class Completion:
-    """The result of an invocation. Times are by the controller's monotonic clock, around request and answer."""
+class ClientResult:
+    """The outcome of an operation. A client in Python makes it with `ok`, `fail` or `unknown`."""
 
     outcome: str
-    started: float
-    ended: float
-    result: Any = None
+    value: Any = None
     error: str = ""
     lie: str = ""
-    """Why the answer is invalid: the client reported success, with a result that the operation cannot have."""
+    """Set by the lab: why the answer is invalid, such as a success with a result that the operation cannot have."""
     died: str = ""
-    """Why the client ended or hung, with the end of its stderr."""
+    """Set by the lab: why the client ended or hung, with the end of its stderr."""
+
+
+def ok(value: Any = None) -> ClientResult:
+    """The operation succeeded. `value`: the value read, whether it was swapped, the token, the elements; else None."""
+    return ClientResult(OK, value)
+
+
+def fail(reason: str = "refused") -> ClientResult:
+    """The operation certainly had no effect, and never will."""
+    return ClientResult(FAIL, error=reason)
+
+
+def unknown(reason: str = "no answer") -> ClientResult:
+    """It is unknown whether the operation had an effect, or will have one: a timeout, a broken connection."""
+    return ClientResult(UNKNOWN, error=reason)
 
 
 class Client(abc.ABC):
@@ -51,7 +64,7 @@ class Client(abc.ABC):
     """The operations that it says it supports; empty when it does not say."""
 
     @abc.abstractmethod
-    def invoke(self, invocation: Invocation, timeout: float) -> Completion:
+    def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         """Run an operation. Never raises for errors of the system, and always returns within `timeout` and a margin."""
 
     @property
@@ -75,7 +88,7 @@ class ProgramClient(Client):
     name: str = ""
     """`NODE/PART/NUMBER`, for the history."""
 
-    def invoke(self, invocation: Invocation, timeout: float) -> Completion:
+    def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         words = protocol.request(invocation)
         outcome = self.client.call(invocation.op, timeout=timeout, **words)
         told = answer(invocation, outcome)
@@ -89,30 +102,6 @@ class ProgramClient(Client):
 
     def close(self) -> None:
         """Do nothing: `client_programs.Programs` ends the program."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClientResult:
-    """The outcome of an operation, as a client in Python reports it: see `ok`, `fail`, `unknown`."""
-
-    outcome: str
-    value: Any = None
-    error: str = ""
-
-
-def ok(value: Any = None) -> ClientResult:
-    """The operation succeeded. `value`: the value read, whether it was swapped, the token, the elements; else None."""
-    return ClientResult(OK, value)
-
-
-def fail(reason: str = "refused") -> ClientResult:
-    """The operation certainly had no effect, and never will."""
-    return ClientResult(FAIL, error=reason)
-
-
-def unknown(reason: str = "no answer") -> ClientResult:
-    """It is unknown whether the operation had an effect, or will have one: a timeout, a broken connection."""
-    return ClientResult(UNKNOWN, error=reason)
 
 
 class ObjectClient(Client):
@@ -129,23 +118,19 @@ class ObjectClient(Client):
         self._thread = threading.Thread(target=self._work, name="a client in Python", daemon=True)
         self._thread.start()
 
-    def invoke(self, invocation: Invocation, timeout: float) -> Completion:
-        started = time.monotonic()
+    def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         self._asked.put(invocation)
         try:
             said = self._told.get(timeout=timeout + MARGIN)
         except queue.Empty:
             self._hangs = True
             late = f"invoke({invocation.op}) did not come back within {timeout + MARGIN:g} s"
-            text = f"{late}: give the client's own requests a shorter timeout"
-            return Completion(UNKNOWN, started, time.monotonic(), error=late, died=text)
-        when = (started, time.monotonic())
+            return replace(unknown(late), died=f"{late}: give the client's own requests a shorter timeout")
         if not isinstance(said, ClientResult):
-            lie = f"invoke({invocation.op}) gave {said!r} instead of ok(…), fail(…) or unknown(…)"
-            return Completion(UNKNOWN, *when, error=lie, lie=lie)
+            return _invalid(f"invoke({invocation.op}) gave {said!r} instead of ok(…), fail(…) or unknown(…)")
         if said.outcome != OK:
-            return Completion(said.outcome, *when, error=said.error)
-        return _succeeded(invocation, when, protocol.given, said.value)
+            return ClientResult(said.outcome, error=said.error)
+        return _succeeded(invocation, protocol.given, said.value)
 
     @property
     def gone(self) -> bool:
@@ -169,28 +154,25 @@ class ObjectClient(Client):
             end()
 
 
-def answer(invocation: Invocation, outcome: Outcome) -> Completion:
-    """Convert a program's outcome to a Completion."""
-    when = (outcome.started, outcome.ended)
+def answer(invocation: Invocation, outcome: Outcome) -> ClientResult:
+    """Convert a program's outcome to a ClientResult."""
     if outcome.error == BAD_ANSWER:
-        return Completion(UNKNOWN, *when, error=outcome.message, lie=outcome.message)
+        return _invalid(outcome.message)
     if not outcome.ok:
-        certain = outcome.executed == "no"
-        return Completion(
-            FAIL if certain else UNKNOWN, *when, error=f"{outcome.error}: {outcome.message}"[:300]
-        )
-    return _succeeded(invocation, when, protocol.result, outcome.result)
+        return ClientResult(FAIL if outcome.executed == "no" else UNKNOWN, error=str(outcome)[:300])
+    return _succeeded(invocation, protocol.result, outcome.result)
 
 
-def _succeeded(
-    invocation: Invocation, when: tuple[float, float], result: Callable[[str, Any], Any], value: Any
-) -> Completion:
-    """The Completion of a reported success. `result` raises ValueError for one that the operation cannot have."""
+def _succeeded(invocation: Invocation, result: Callable[[str, Any], Any], value: Any) -> ClientResult:
+    """Check a reported success. `result` raises ValueError for a value that the operation cannot have."""
     try:
-        return Completion(OK, *when, result(invocation.op, value))
+        return ok(result(invocation.op, value))
     except ValueError as error:
-        said = f"the client's answer to {invocation.op} is invalid: {error}"
-        return Completion(UNKNOWN, *when, error=said, lie=said)
+        return _invalid(f"the client's answer to {invocation.op} is invalid: {error}")
+
+
+def _invalid(why: str) -> ClientResult:
+    return ClientResult(UNKNOWN, error=why, lie=why)
 
 
 # -- a client at work
@@ -330,19 +312,23 @@ class ClientProcess:
         if invocation.op == "release":
             self.holding = ""
         self.writing = invocation.op in protocol.CHANGES
+        started = time.monotonic()
         told = invoker.invoke(invocation, invocation.timeout or self.timeout)
+        ended = time.monotonic()
         self.writing = False
         if told.lie:
             self.lies.append(f"{who.name}: {told.died or told.lie}")
         elif told.died:
-            self._trouble(told.started, f"{told.died} (asked for {invocation.op})")
-        op = self._op(invocation, who, told)
+            self._trouble(started, f"{told.died} (asked for {invocation.op})")
+        end = math.inf if told.outcome == UNKNOWN else round(ended - self.began, 6)
+        what = (who.name, who.node, invocation.op, invocation.key, invocation.value, told.value)
+        op = Op(*what, round(started - self.began, 6), end, told.outcome, told.error)
         if op.op == "acquire" and op.ok and op.value is None:
             self.holding = op.key
         if op.outcome != UNKNOWN:
-            self._worked = min(self._worked, told.ended)
+            self._worked = min(self._worked, ended)
         if op.ok:
-            self.served = told.started
+            self.served = started
         self.refusal = "" if op.ok or told.died or told.lie else told.error or "refused without a reason"
         self.queues = op.op == "acquire" and op.outcome == FAIL
         self.sink(self.workload, op)
@@ -351,9 +337,3 @@ class ClientProcess:
     def _trouble(self, began: float, text: str) -> None:
         ended, text = time.monotonic(), f"{self.who.name}: {text}"
         self.troubles.append(Trouble(self.who.node, began, ended, text, self._worked))
-
-    def _op(self, invocation: Invocation, who: Who, told: Completion) -> Op:
-        end = math.inf if told.outcome == UNKNOWN else round(told.ended - self.began, 6)
-        result = told.result if told.outcome == OK else None
-        what = (who.name, who.node, invocation.op, invocation.key, invocation.value, result)
-        return Op(*what, round(told.started - self.began, 6), end, told.outcome, told.error)
