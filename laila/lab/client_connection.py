@@ -11,8 +11,8 @@ import itertools
 import json
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeout
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,6 +21,8 @@ from laila.lab.line_channel import LineChannel
 
 BAD_ANSWER = "BadAnswer"
 """The error of a malformed answer: its parts do not have the types that the protocol requires."""
+DEAD = ("ClientGone", "NoAnswer")
+"""Errors of a call after which the client does not work any more."""
 MARGIN = 3.0
 """Seconds that an answer may be late before it counts as a hang: time for scheduling and for the way there and back."""
 AGENT_START = 30.0
@@ -43,10 +45,6 @@ class Outcome:
     @property
     def ok(self) -> bool:
         return not self.error
-
-    @property
-    def seconds(self) -> float:
-        return self.ended - self.started
 
     def __str__(self) -> str:
         return "ok" if self.ok else f"{self.error}: {self.message}"
@@ -76,7 +74,7 @@ class RemoteClient:
         future = self._send(number, {"id": number, "op": op, "timeout": timeout, **words})
         try:
             answer = future.result(timeout + MARGIN)
-        except FutureTimeout:
+        except TimeoutError:
             with self._lock:
                 self._waiting.pop(number, None)
             late = f"no answer to {op} for {timeout + MARGIN:g} s, though it was bounded by {timeout:g} s"
@@ -103,6 +101,28 @@ class RemoteClient:
         if not outcome.ok:
             raise LabError(f"{op} beside {self.node}: {outcome}{self.complaints()}")
         return outcome.result
+
+    def greet(
+        self, what: str, timeout: float, *, optional: bool = False, wanted: Callable[[], bool] = lambda: True
+    ) -> dict[str, Any]:
+        """Wait for the program's answer to `hello`, as long as it is `wanted`, and return the result.
+
+        Without one, it ends the program and raises LabError: `what` did not start. `optional`: an error is an answer
+        too, because not every client knows `hello`.
+        """
+        answers: list[Outcome] = []
+        asking = threading.Thread(
+            target=lambda: answers.append(self.call("hello", timeout=timeout)), daemon=True
+        )
+        asking.start()
+        asking.join(0.25)
+        while asking.is_alive() and wanted():
+            asking.join(0.25)
+        if answers and (answers[0].ok or (optional and answers[0].error not in DEAD)):
+            return answers[0].result
+        said = self.complaints() or "".join(f" ({hello})" for hello in answers)
+        self.close(0.5)
+        raise LabError(f"{what} did not start{said}")
 
     def complaints(self) -> str:
         """The program's last line on stderr, in parentheses, for messages."""
@@ -156,12 +176,7 @@ class AgentClient(RemoteClient):
     def __init__(self, channel: LineChannel, node: str) -> None:
         super().__init__(channel, node)
         self._closed = threading.Event()
-        hello = self.call("hello", timeout=AGENT_START)
-        if not hello.ok:
-            complaint = self.complaints() or f" ({hello})"
-            super().close(0.5)
-            raise LabError(f"the fault agent of {node} did not start{complaint}")
-        self.lease = float(hello.result["lease"])
+        self.lease = float(self.greet(f"the fault agent of {node}", AGENT_START)["lease"])
         if self.lease:
             threading.Thread(target=self._renew, name=f"lease of {node}", daemon=True).start()
 

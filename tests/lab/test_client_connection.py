@@ -68,7 +68,7 @@ def test_silence_is_a_hang_after_the_bound_and_the_margin(monkeypatch: pytest.Mo
     outcome = made.call("remember", timeout=0.1)
     assert outcome.error == "NoAnswer"
     assert "bounded by 0.1 s" in outcome.message
-    assert outcome.seconds >= 0.2
+    assert outcome.ended - outcome.started >= 0.2
     made.close()
 
 
@@ -127,3 +127,10 @@ def test_must_says_where_and_why() -> None:
     with pytest.raises(LabError, match=r"peers beside node1: ClientGone: .* \(last words\)"):
         made.must("peers", timeout=1)
     made.close()
+
+
+def test_a_program_that_is_not_wanted_any_more_is_not_waited_for() -> None:
+    made, end = client()
+    with pytest.raises(LabError, match=r"the client did not start \(last words\)"):
+        made.greet("the client", 600, wanted=lambda: False)
+    assert end.closed

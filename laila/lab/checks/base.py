@@ -7,7 +7,6 @@ other error means that nothing could be judged. Every operation goes through `Ch
 from __future__ import annotations
 
 import random
-import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures import wait as wait_for_futures
@@ -196,34 +195,14 @@ class CheckContext:
 
         Raises LabError with the node's last log line.
         """
-
-        def ended() -> LabError:
-            return LabError(f"{name} ended right after its start: {self.last_words(name)}")
-
+        within = self.thresholds.ready_within
         try:
-            client = self.driver.client(name, wait=self.thresholds.ready_within)
+            client = self.driver.client(name, wait=within)
+            client.greet(f"the client beside {name}", within + START, wanted=lambda: self.runs(name))
         except LabError as error:
-            if self.driver.state(name) is NodeState.RUNNING:
-                raise
-            raise ended() from error
-        answers: list[Outcome] = []
-        asking = threading.Thread(
-            target=lambda: answers.append(client.call("hello", timeout=self.thresholds.ready_within + START)),
-            daemon=True,
-        )
-        asking.start()
-        while asking.is_alive():
-            asking.join(0.25)
-            if asking.is_alive() and self.driver.state(name) is not NodeState.RUNNING:
-                client.close(0.1)
-                raise ended()
-        if not answers or not answers[0].ok:
-            complaint = client.complaints() or f" ({answers[0]})"
-            client.close(0.1)
-            if self.driver.state(name) is not NodeState.RUNNING:
-                raise ended()
-            words = self.last_words(name)
-            raise LabError(f"the client beside {name} did not get through{complaint}; {name} says: {words}")
+            what = f"{error}; {name} says" if self.runs(name) else f"{name} ended right after its start"
+            lines = self.driver.logs(name).decode("utf-8", "replace").strip().splitlines()
+            raise LabError(f"{what}: {lines[-1] if lines else 'nothing'}") from error
         former, self.clients[name] = self.clients.get(name), ProgramClient(client, name=name)
         if former is not None:  # the client of the node's previous run
             former.client.close(0.1)
@@ -237,9 +216,8 @@ class CheckContext:
         if (client := self.clients.pop(name, None)) is not None:
             client.client.close()
 
-    def last_words(self, name: str) -> str:
-        lines = self.driver.logs(name).decode("utf-8", "replace").strip().splitlines()
-        return lines[-1] if lines else "nothing"
+    def runs(self, name: str) -> bool:
+        return self.driver.state(name) is NodeState.RUNNING
 
     def each(self, work: Callable[[T], R], names: Sequence[T]) -> list[R]:
         """Run `work` for all names in parallel; the first error is raised after all have ended."""

@@ -15,7 +15,7 @@ from laila.lab import faults, workloads
 from laila.lab.checkers.verdict import Verdict, worst
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Unsupported
 from laila.lab.checks.links import all_up
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import Driver
 from laila.lab.faults import FaultContext, FaultSpec, Schedule, Unrecovered
 from laila.lab.faults.damage import Damage
 from laila.lab.faults.kill_client import KillClient
@@ -172,7 +172,7 @@ def play(
         context.history,
         start,
         settled=partial(all_up, context, thresholds.heal_within, " after all faults were healed"),
-        alive=lambda node: node not in context.away and context.driver.state(node) is NodeState.RUNNING,
+        alive=lambda node: node not in context.away and context.runs(node),
         exits=ExitWatch(
             context.driver, context.away.__contains__, partial(_ends, context), fault_context.ready
         ),

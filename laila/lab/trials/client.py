@@ -19,12 +19,9 @@ from typing import Any
 
 from laila.errors import LailaError
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
-from laila.lab.client_connection import BAD_ANSWER, MARGIN, Outcome, RemoteClient
+from laila.lab.client_connection import BAD_ANSWER, DEAD, MARGIN, Outcome, RemoteClient
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation, Script, Who, Workload
-
-DEAD = ("ClientGone", "NoAnswer")
-"""Errors of a call after which the client does not work any more."""
 
 
 @dataclass(frozen=True, slots=True)

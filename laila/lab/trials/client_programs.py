@@ -14,7 +14,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver
 from laila.lab.topology import STORE, Topology
-from laila.lab.trials.client import DEAD, ProgramClient
+from laila.lab.trials.client import ProgramClient
 from laila.lab.workloads.base import Who, Workload
 
 LEAST_REPLICAS = 3
@@ -159,12 +159,8 @@ class Programs:
             client = self.driver.client(node, argv=argv(self.driver, node, subject, part, self.patience))
         else:
             client = RemoteClient(self.driver.open_client(node, number), node)
-        hello = client.call("hello", timeout=within)
-        if hello.error in DEAD:  # any other error is an answer: not every client knows `hello`
-            said = client.complaints() or f" ({hello.message})"
-            client.close(0.1)
-            raise LabError(f"the client beside {node} did not start{said}")
-        pid, ops = hello.result.get("pid"), hello.result.get("ops")
+        hello = client.greet(f"the client beside {node}", within, optional=True)
+        pid, ops = hello.get("pid"), hello.get("ops")
         offers = tuple(str(op) for op in ops) if isinstance(ops, list) else ()
         name = f"{node}/{part or subject}/{number}"
         return ProgramClient(client, pid if isinstance(pid, int) else 0, offers, name)
