@@ -7,6 +7,7 @@ other error means that nothing could be judged. Every operation goes through `Ch
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures import wait as wait_for_futures
@@ -102,6 +103,14 @@ class Unsupported(Exception):
     """The machine or driver lacks something that this step needs: the step is skipped with this reason."""
 
 
+def remaining(find: Callable[[], T], within: float, every: float = 0.02) -> T:
+    """Call `find` until it finds nothing, for at most `within` seconds. Return its last result."""
+    deadline = time.monotonic() + within
+    while (found := find()) and time.monotonic() <= deadline:
+        time.sleep(every)
+    return found
+
+
 class CheckContext:
     """The state of one check, shared by its steps."""
 
@@ -189,6 +198,11 @@ class CheckContext:
 
     def fail(self, message: str, evidence: Sequence[str] = ()) -> NoReturn:
         raise CheckFailed(message, evidence)
+
+    def fail_on(self, findings: Sequence[str], message: str) -> None:
+        """Fail the step if there are findings; they are its evidence."""
+        if findings:
+            self.fail(message, findings)
 
     def join(self, name: str, watch: bool = True) -> None:
         """Connect a client beside a node that was just started, and `watch` the node's links from now on.

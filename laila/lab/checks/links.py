@@ -9,10 +9,9 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from laila.errors import DeadlineExceeded, LabError
+from laila.errors import LabError
 from laila.lab import values
-from laila.lab.checks.base import CheckContext, Thresholds
-from laila.lab.polling import wait_until
+from laila.lab.checks.base import CheckContext, Thresholds, remaining
 from laila.lab.topology import Topology
 
 CRASH = re.compile(r'"event": ?"crashed"|^Traceback \(most recent call last\)|^Fatal Python error')
@@ -56,8 +55,7 @@ def both_ends_list(context: CheckContext) -> str:
             listed = sorted(str(item.get("peer_name")) for item in found if item.get("state") == "up")
             if listed != expected:
                 wrong.append(f"{name}, by {witness}, lists {listed or 'nobody'} instead of {expected}")
-    if wrong:
-        context.fail(f"{len(wrong)} of {views} views are wrong", wrong)
+    context.fail_on(wrong, f"{len(wrong)} of {views} views are wrong")
     return f"{views} views agree: the node's own, its status page's, and through every other node"
 
 
@@ -75,12 +73,9 @@ def all_up(context: CheckContext, within: float, since: str = "", node: str = ""
             context.tell(f"{len(links) - len(found)} of {len(links)} links are up")
         return found
 
-    try:
-        wait_until(lambda: not down(), within, "links", every=0.02)
-    except DeadlineExceeded:
-        if missing := [f"{a} does not see {b}{_complaint(context, a, b)}" for a, b in down()]:
-            count = f"{len(missing)} of {len(links)} directed links"
-            context.fail(f"{count} did not come up within {within:g} s{since}", missing)
+    missing = [f"{a} does not see {b}{_complaint(context, a, b)}" for a, b in remaining(down, within)]
+    count = f"{len(missing)} of {len(links)} directed links"
+    context.fail_on(missing, f"{count} did not come up within {within:g} s{since}")
 
 
 # -- the nodes' logs
@@ -96,8 +91,7 @@ def no_node_crashed_inside(context: CheckContext) -> str:
         if crashes:
             found.append(f"{name}, {len(crashes)} times; the first: {_brief(crashes[0])}")
             context.history.event("bad", f"{name} logged a crash", node=name)
-    if found:
-        context.fail("a node logged unexpected errors", found)
+    context.fail_on(found, "a node logged unexpected errors")
     if not lines:
         raise LabError("no node has written a line, so its log cannot be judged")
     return f"{lines} lines of their logs, no crash"
@@ -183,9 +177,8 @@ def _one_direction(
 
     context.must(worker, "forget", at=owner, ids=ids, **words)
     left = context.must(owner, "exists", ids=ids, **words)["exists"]
-    if any(left):
-        there = [label for label, yes in zip(labels, left, strict=True) if yes]
-        context.fail(f"{who}: still there after forget", there)
+    there = [label for label, yes in zip(labels, left, strict=True) if yes]
+    context.fail_on(there, f"{who}: still there after forget")
     after = context.op(worker, "remember", at=owner, ids=ids[:1], **words)
     if after.error != "EntryNotFound":
         context.fail(f"{who}: remember after forget gave {after} instead of EntryNotFound")

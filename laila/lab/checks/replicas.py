@@ -13,7 +13,7 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.lab.checkers.operations import short
-from laila.lab.checks.base import CheckContext
+from laila.lab.checks.base import CheckContext, remaining
 from laila.lab.checks.links import all_up
 from laila.lab.topology import STORE
 from laila.lab.trials.client import ProgramClient
@@ -59,22 +59,16 @@ def _settle(
     """
     within = within or context.thresholds.converge_within
     began = time.monotonic()
-
-    def left(since: float, seconds: float) -> list[str]:
-        while (found := missing(_look(context))) and time.monotonic() - since <= seconds:
-            time.sleep(_BETWEEN_LOOKS)
-        return found
-
-    if not (late := left(began, within)):
+    if not (late := remaining(lambda: missing(_look(context)), within, _BETWEEN_LOOKS)):
         return time.monotonic() - began, _BY_THEMSELVES
     context.tell(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
     for line in late[:_NOTED]:
         context.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
     context.must(_store(context, context.names[0]), "repair", timeout=2 * context.thresholds.file_timeout)
-    if still := left(time.monotonic(), context.thresholds.converge_within):
-        context.fail(
-            f"{what}: not within {within:g} s, and not by an explicit scrub and repair either", still[:_NOTED]
-        )
+    still = remaining(lambda: missing(_look(context)), context.thresholds.converge_within, _BETWEEN_LOOKS)
+    context.fail_on(
+        still[:_NOTED], f"{what}: not within {within:g} s, and not by an explicit scrub and repair either"
+    )
     return (
         time.monotonic() - began,
         f"all but {len(late)} within {within:g} s {_BY_THEMSELVES}, the rest by one explicit scrub and repair",
@@ -115,12 +109,9 @@ def _left_by_a_writer(context: CheckContext, node: str) -> list[str]:
     context.programs.dismiss(writer)
     if end.ok or end.error != "ClientGone":
         raise LabError(f"the writer beside {node} should have died during its save, but answered: {end}")
-    until = time.monotonic() + context.thresholds.heal_within
-    while _load(context, reader, name) != new:
-        if time.monotonic() > until:  # nothing is proven
-            raise LabError(
-                f"the dead writer's version of {name} was not read within {context.thresholds.heal_within:g} s"
-            )
+    within = context.thresholds.heal_within
+    if remaining(lambda: _load(context, reader, name) != new, within):  # nothing is proven
+        raise LabError(f"the dead writer's version of {name} was not read within {within:g} s")
     context.driver.pause(node)
     try:
         others = [other for other in context.names if other != node]
@@ -194,11 +185,11 @@ def damage_is_repaired(context: CheckContext) -> str:
     what = f"the damaged files of {victim} are repaired"
     seconds, by = _settle(context, not_good, what, context.thresholds.repair_within)
     kept = context.must(surgeon, "names", path=f"{place}/.laila/quarantine")["names"]
-    if lost := [name for name in (_FLIPPED, _CUT) if not any(file.startswith(f"{name}.") for file in kept)]:
-        lines = [f"{name}: {_CASES[name]}" for name in lost]
-        context.fail(
-            f"{len(lost)} damaged files of {victim} were thrown away instead of put into quarantine", lines
-        )
+    lost = [name for name in (_FLIPPED, _CUT) if not any(file.startswith(f"{name}.") for file in kept)]
+    context.fail_on(
+        [f"{name}: {_CASES[name]}" for name in lost],
+        f"{len(lost)} damaged files of {victim} were thrown away instead of put into quarantine",
+    )
     facts |= {"seconds": seconds, "by": by}
     return (
         f"{len(_CASES)} files of {victim} damaged ({', '.join(_CASES.values())}): {loads} loads through "

@@ -15,13 +15,13 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
-from laila.lab.checks.base import CheckContext
+from laila.lab.checks.base import CheckContext, remaining
 from laila.lab.checks.links import all_up
 from laila.lab.link_monitor import EVERY, Observation
 from laila.lab.polling import wait_until
@@ -82,8 +82,7 @@ class Load:
     def wait_for(self, enough: Callable[[], bool]) -> None:
         """Wait for `load_for` seconds, and on a slow machine for up to `heal_within` more, until there is `enough`."""
         time.sleep(self.context.thresholds.load_for)
-        with suppress(DeadlineExceeded):
-            wait_until(enough, self.context.thresholds.heal_within, "operations")
+        remaining(lambda: not enough(), self.context.thresholds.heal_within, 0.05)
 
     def _work(self, number: int, client: str, owners: Sequence[str]) -> None:
         """One write, then one read of something that was acknowledged before, again and again."""
@@ -190,10 +189,8 @@ def _loss_seen(
     def unaware() -> list[str]:
         return [f"{name} still lists {victim}" for name in survivors if context.watch.up(name, victim)]
 
-    with suppress(DeadlineExceeded):
-        wait_until(lambda: not unaware(), killing + allowed - time.monotonic(), "the loss", every=0.02)
-    if late := unaware():
-        context.fail(f"{allowed:.1f} s after {victim} died, not all peers saw it", late)
+    late = remaining(unaware, killing + allowed - time.monotonic())
+    context.fail_on(late, f"{allowed:.1f} s after {victim} died, not all peers saw it")
     seen = context.watch.matrix()
     return {name: max(0.0, seen[name, victim].seen - killing) for name in survivors if (name, victim) in seen}
 
@@ -291,7 +288,7 @@ def stranger_is_refused(context: CheckContext) -> str:
     with load.work([(node, [other for other in context.names if other != node]) for node in context.names]):
         try:
             context.join(name)
-            counted = _wait_until_counted(context, refused_before)
+            times = _wait_until_counted(context, name, refused_before)
             _knock(context, name)
             time.sleep(context.thresholds.stranger_stays)
             _nobody_listed(context, name)
@@ -300,7 +297,6 @@ def stranger_is_refused(context: CheckContext) -> str:
     context.driver.stop(name, grace=5)
     context.history.event("down", f"{name} stopped", node=name)
     _undisturbed(context, links_before, load.done)
-    times = sum(counted.values())
     return f"refused {times} times, listed by no node; {len(load.done)} operations succeeded meanwhile"
 
 
@@ -326,25 +322,24 @@ def refusals(context: CheckContext, node: str) -> float:
     return float(sum(number for name, number in samples.items() if "_created" not in name))
 
 
-def _wait_until_counted(context: CheckContext, before: dict[str, float]) -> dict[str, int]:
+def _wait_until_counted(context: CheckContext, name: str, before: dict[str, float]) -> int:
+    """Wait until every node has refused the stranger. Return the number of refusals."""
     counted = dict.fromkeys(context.names, 0)
-    deadline = time.monotonic() + _COUNTED_WITHIN
-    while not all(counted.values()) and time.monotonic() < deadline:
+
+    def silent() -> list[str]:
         for node in context.names:
-            if _lists(context, node, context.topology.stranger.name):
+            if _lists(context, node, name):
                 context.fail(f"{node} accepted the stranger as a peer")
             new = int(refusals(context, node) - before[node])
             if new and not counted[node]:
-                context.history.event(
-                    "refused", f"{node} refused {context.topology.stranger.name}", node=node
-                )
+                context.history.event("refused", f"{node} refused {name}", node=node)
             counted[node] = new
         context.tell(f"refused by {sum(map(bool, counted.values()))} of {len(counted)} nodes")
-        time.sleep(0.2)
-    if silent := [node for node, count in counted.items() if not count]:
-        lines = [f"{node} counted no refusal" for node in silent]
-        context.fail(f"within {_COUNTED_WITHIN:g} s, not every node refused the stranger", lines)
-    return counted
+        return [f"{node} counted no refusal" for node, count in counted.items() if not count]
+
+    late = remaining(silent, _COUNTED_WITHIN, 0.2)
+    context.fail_on(late, f"within {_COUNTED_WITHIN:g} s, not every node refused the stranger")
+    return sum(counted.values())
 
 
 def _knock(context: CheckContext, name: str) -> None:
@@ -362,16 +357,14 @@ def _knock(context: CheckContext, name: str) -> None:
             wrong.append(f"{node} accepted a client with the wrong secret")
         elif not words or "AuthenticationFailed" not in words[-1]:
             wrong.append(f"{node}: no AuthenticationFailed, but {words[-1:] or 'nothing'} (exit {left.code})")
-    if wrong:
-        context.fail("a client with the wrong secret was not refused as it should be", wrong)
+    context.fail_on(wrong, "a client with the wrong secret was not refused as it should be")
 
 
 def _nobody_listed(context: CheckContext, name: str) -> None:
     wrong = [f"{node} lists {name}" for node in context.names if _lists(context, node, name)]
     if found := context.must(name, "peers")["peers"]:
         wrong.append(f"{name} lists {', '.join(str(item.get('peer_name')) for item in found)}")
-    if wrong:
-        context.fail("the stranger is a peer", wrong)
+    context.fail_on(wrong, "the stranger is a peer")
 
 
 def _lists(context: CheckContext, node: str, name: str) -> bool:
@@ -386,7 +379,6 @@ def _undisturbed(context: CheckContext, before: Mapping[tuple[str, str], object]
         if now.get((a, b)) != was
     ]
     wrong += [f"an operation failed: {done}" for done in work if not done.ok or done.result != done.value][:5]
-    if wrong:
-        context.fail("the stranger disturbed the others", wrong)
+    context.fail_on(wrong, "the stranger disturbed the others")
     if len(work) < len(before):
         context.fail(f"only {len(work)} operations were done beside the stranger")

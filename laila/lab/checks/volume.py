@@ -167,8 +167,8 @@ def full_loses_nothing(context: CheckContext) -> str:
     programs = context.each(lambda node: _files(context, node, READER, spec.name), names)
 
     def all_load(expected: str, when: str) -> None:
-        if wrong := _not_loaded(context, "kept", expected, "store", spec.name):
-            context.fail(f"not every node loads the last acknowledged version {when}", wrong)
+        wrong = _not_loaded(context, "kept", expected, "store", spec.name)
+        context.fail_on(wrong, f"not every node loads the last acknowledged version {when}")
 
     first = _create(context, programs[0], "kept", "store")
     all_load(first, "before")
@@ -177,8 +177,7 @@ def full_loses_nothing(context: CheckContext) -> str:
     )
     with broken(fault_context, [FaultSpec("disk-full", {"volume": spec.name})], lambda turn: None) as turns:
         refused, wrong = _refused(context, programs, "kept", "store", lambda outcome: outcome.reason in _FULL)
-        if wrong:
-            context.fail("a create on a full volume was not refused as it should be", wrong)
+        context.fail_on(wrong, "a create on a full volume was not refused as it should be")
         all_load(first, "while it is full")
     again = [_create(context, program, "kept", "store") for program in programs]
     all_load(again[-1], "after there was room again")
@@ -217,15 +216,13 @@ def readers_read_and_change_nothing(context: CheckContext) -> str:
     for turn in range(_VERSIONS):
         expected = _create(context, _files(context, context.names[turn % len(context.names)]), name)
         wrong += _not_loaded(context, name, expected, volume=spec.name)
-    if wrong:
-        context.fail(
-            f"{len(wrong)} of {loads} loads through read-only mounts did not give the newest version", wrong
-        )
+    context.fail_on(
+        wrong, f"{len(wrong)} of {loads} loads through read-only mounts did not give the newest version"
+    )
     right = ("StorageError", "LockUnavailable")
     told, wrong = _refused(context, readers, name, STORE, lambda outcome: outcome.error in right)
     wrong += [f"afterwards {line}" for line in _not_loaded(context, name, expected)]
-    if wrong:
-        context.fail("a reader on a read-only mount could publish, or got the wrong error", wrong)
+    context.fail_on(wrong, "a reader on a read-only mount could publish, or got the wrong error")
     context.programs.dismiss(*readers)
     return (
         f"{len(readers)} readers on a read-only mount (a plain write there: EROFS) made {loads} loads, each of the "
@@ -263,8 +260,7 @@ def damage_is_refused(context: CheckContext) -> str:
     context.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/old")
     newest = _create(context, surgeon, _NAME)
     good = context.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
-    if wrong := _not_loaded(context, _NAME, newest):
-        context.fail("a node cannot load the version just created", wrong)
+    context.fail_on(_not_loaded(context, _NAME, newest), "a node cannot load the version just created")
     findings: list[str] = []
     done: list[dict[str, Any]] = []
     cases = _cases(context, surgeon)
@@ -277,8 +273,7 @@ def damage_is_refused(context: CheckContext) -> str:
             f"after the good file was put back: {line}" for line in _not_loaded(context, _NAME, newest)
         ]
     context.facts["damage"] = {"cases": done, "wrong": len(findings)}
-    if findings:
-        context.fail(f"{len(findings)} loads of damaged, forged or old files had a wrong outcome", findings)
+    context.fail_on(findings, f"{len(findings)} loads of damaged, forged or old files had a wrong outcome")
     loads = len(cases) * len(context.names) * len(HOW)
     return (
         f"{len(cases)} cases beside {node} (a bit of every section flipped, truncations, unknown signers,"
