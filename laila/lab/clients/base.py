@@ -16,6 +16,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from typing import IO, Any, ClassVar
 
 from laila.common import startup
@@ -45,7 +46,16 @@ class ClientBase:
     """How many operations may run at once; with 1, answers come in the order of the requests."""
 
     def __init__(self, options: Mapping[str, str]) -> None:
-        """Raises BadConfig for options that are missing."""
+        self.resources = ExitStack()
+        """Everything that `close` releases."""
+        try:
+            self.open(options)
+        except BaseException:
+            self.close()
+            raise
+
+    def open(self, options: Mapping[str, str]) -> None:
+        """Open the part of laila that the program works on. Raises BadConfig for options that are missing."""
 
     def hello(self, words: Words, timeout: float) -> dict[str, Any]:
         """Return the process and the operations; the program is then ready."""
@@ -90,7 +100,7 @@ class ClientBase:
                 pool.submit(handle, request)
 
     def close(self) -> None:
-        """Release all resources."""
+        self.resources.close()
 
 
 def run(

@@ -13,6 +13,7 @@ import random
 import uuid
 import warnings
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -36,12 +37,12 @@ class Files(ClientBase):
     )
     parallel = 1
 
-    def __init__(self, options: Mapping[str, str]) -> None:
+    def open(self, options: Mapping[str, str]) -> None:
         self.root = Path(option(options, "directory"))
         if not self.root.is_dir():
             raise BadConfig(f"{self.root} is no directory")
         self._stores: dict[str, SharedArtifactStore] = {}
-        self._steps = StepRunner()
+        self._steps = self.resources.enter_context(closing(StepRunner()))
 
     def hello(self, words: Words, timeout: float) -> dict[str, Any]:
         return {**super().hello(words, timeout), "uid": os.getuid(), "device": self.root.stat().st_dev}
@@ -52,11 +53,6 @@ class Files(ClientBase):
         if not isinstance(relative, str) or relative.startswith("/") or ".." in relative.split("/"):
             raise BadValue(f"{relative!r} is not inside the volume")
         return self.root / relative
-
-    def close(self) -> None:
-        self._steps.close()
-        for store in self._stores.values():
-            store.close()
 
     # -- files
 
@@ -127,7 +123,7 @@ class Files(ClientBase):
         """The store in a directory of the volume, opened once."""
         place = str(self.path(words, "store"))
         if place not in self._stores:
-            self._stores[place] = SharedArtifactStore(place)
+            self._stores[place] = self.resources.enter_context(SharedArtifactStore(place))
         return self._stores[place]
 
     def forge(self, words: Words, timeout: float) -> dict[str, Any]:

@@ -35,21 +35,17 @@ class NodeClient(ClientBase):
         *("peers", "ping", "status", "metrics"),
     )
 
-    def __init__(self, options: Mapping[str, str]) -> None:
+    def open(self, options: Mapping[str, str]) -> None:
         from laila import codec
         from laila.macros.defaults import DefaultPolicy
 
         codec.register(values.Colour)
         codec.register(values.Point)
         self._status = options.get("status", "")
-        self.policy = DefaultPolicy(name=CLIENT_NAME)
-        try:
-            secret = Path(option(options, "secret")).read_text(encoding="ascii").strip()
-            until = time.monotonic() + float(options.get("wait", "0"))
-            self.own = self._dial(option(options, "connect"), secret, until)
-        except BaseException:
-            self.policy.close()
-            raise
+        self.policy = self.resources.enter_context(DefaultPolicy(name=CLIENT_NAME))
+        secret = Path(option(options, "secret")).read_text(encoding="ascii").strip()
+        until = time.monotonic() + float(options.get("wait", "0"))
+        self.own = self._dial(option(options, "connect"), secret, until)
 
     def _dial(self, address: str, secret: str, until: float) -> str:
         """Connect to the node. Tries again until `until`, because a node that has just started may not listen yet."""
@@ -134,9 +130,6 @@ class NodeClient(ClientBase):
         with urllib.request.urlopen(f"http://{self._status}{path}", timeout=timeout) as answer:
             return bytes(answer.read(1 << 20))
 
-    def close(self) -> None:
-        self.policy.close()
-
 
 class Memory(NodeClient):
     """The durable pools of all nodes, each key in one of them. More options: `nodes` (their names, by commas), `own`
@@ -145,10 +138,10 @@ class Memory(NodeClient):
 
     ops = ("read", "write", "peers")
 
-    def __init__(self, options: Mapping[str, str]) -> None:
+    def open(self, options: Mapping[str, str]) -> None:
         self._names = sorted(option(options, "nodes").split(","))
         self._own, self._pool = option(options, "own"), options.get("pool", "durable")
-        super().__init__({"secret": os.environ.get("LAILA_SECRET_FILE", ""), "wait": "40", **options})
+        super().open({"secret": os.environ.get("LAILA_SECRET_FILE", ""), "wait": "40", **options})
 
     def write(self, words: Words, timeout: float) -> dict[str, Any]:
         key = text(words, "key")

@@ -35,19 +35,17 @@ class Replicas(ClientBase):
 
     ops = ("read", "write", "add", "remove", "list", "digest", "write_and_die", "repair")
 
-    def __init__(self, options: Mapping[str, str]) -> None:
+    def open(self, options: Mapping[str, str]) -> None:
+        from laila.macros.defaults import DefaultPolicy
         from laila.stores.replicated.store import ReplicatedStore
 
         nodes = dict(word.split("=", 1) for word in option(options, "nodes").split(",") if word)
         places = option(options, "replicas").split(",")
         self._directory = Path(option(options, "directory"))
-        self._policy = _join(nodes, int(options.get("links", len(nodes) // 2 + 1)))
-        try:
-            patience = float(options.get("patience", "5"))
-            self._store = ReplicatedStore(places, timeout=patience, policy=self._policy)
-        except BaseException:
-            self._policy.close()
-            raise
+        policy = self.resources.enter_context(DefaultPolicy(name=CLIENT_NAME))
+        _join(policy, nodes, int(options.get("links", len(nodes) // 2 + 1)))
+        patience = float(options.get("patience", "5"))
+        self._store = self.resources.enter_context(ReplicatedStore(places, timeout=patience, policy=policy))
 
     def write(self, words: Words, timeout: float) -> dict[str, Any]:
         self._save(text(words, "key"), json.dumps(words.get("value")))
@@ -106,37 +104,22 @@ class Replicas(ClientBase):
         """Let every replica verify all its files, and repair all names. Returns both reports as text."""
         return {"scrub": str(self._store.scrub()), "repair": str(self._store.repair())}
 
-    def close(self) -> None:
-        self._store.close()
-        self._policy.close()
-
     def _save(self, name: str, value: str) -> None:
         artifact = create_maif("lab-check")
         artifact.add_text(value)
         self._store.save(name, artifact)
 
 
-def _join(nodes: Mapping[str, str], needed: int) -> DefaultPolicy:
-    """A policy that keeps a link to every node (name to `host:port`), once `needed` of them are up."""
-    from laila.macros.defaults import DefaultPolicy
-
+def _join(policy: DefaultPolicy, nodes: Mapping[str, str], needed: int) -> None:
+    """Keep a link to every node (name to `host:port`), and wait until `needed` of them are up."""
     secret = known_secret()
     if secret is None:
         raise BadValue("LAILA_SECRET_FILE names no secret, so every node refuses this program")
-    policy = DefaultPolicy(name=CLIENT_NAME)
     until = time.monotonic() + JOIN
-    try:
-        for address in nodes.values():
-            host, _, port = address.rpartition(":")
-            policy.communication.maintain(host, int(port), secret)
-        while (
-            len(up := {link.peer_name for link in policy.communication.links() if link.state == "up"})
-            < needed
-        ):
-            if time.monotonic() > until:
-                raise DeadlineExceeded(f"no link to {', '.join(sorted(set(nodes) - up))}")
-            time.sleep(0.02)
-    except BaseException:
-        policy.close()
-        raise
-    return policy
+    for address in nodes.values():
+        host, _, port = address.rpartition(":")
+        policy.communication.maintain(host, int(port), secret)
+    while len(up := {link.peer_name for link in policy.communication.links() if link.state == "up"}) < needed:
+        if time.monotonic() > until:
+            raise DeadlineExceeded(f"no link to {', '.join(sorted(set(nodes) - up))}")
+        time.sleep(0.02)

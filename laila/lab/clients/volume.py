@@ -29,8 +29,9 @@ class Shared(ClientBase):
 
     ops = ("read", "write", "cas")
 
-    def __init__(self, options: Mapping[str, str]) -> None:
-        self._store = SharedArtifactStore(option(options, "directory"), timeout=PATIENCE)
+    def open(self, options: Mapping[str, str]) -> None:
+        directory = option(options, "directory")
+        self._store = self.resources.enter_context(SharedArtifactStore(directory, timeout=PATIENCE))
         self._turn = 0
 
     def write(self, words: Words, timeout: float) -> dict[str, Any]:
@@ -46,9 +47,8 @@ class Shared(ClientBase):
             return {"value": json.loads(load(text(words, "key")).get_content_list()[-1]["text"])}
         except ArtifactNotFound:
             return {"value": None}
-        except (
-            ArtifactError
-        ) as error:  # no client damages artifacts, so this is a wrong value and not a refusal
+        except ArtifactError as error:
+            # no client damages artifacts, so this is a wrong value and not a refusal
             return {"value": f"{type(error).__name__}: {error}"}
 
     def cas(self, words: Words, timeout: float) -> dict[str, Any]:
@@ -61,9 +61,6 @@ class Shared(ClientBase):
                 artifact.add_text(new)
         return {"swapped": same}
 
-    def close(self) -> None:
-        self._store.close()
-
 
 class Locks(ClientBase):
     """Options: `service`, a directory on the volume or the address of a lock service; `values`, a directory for plain
@@ -72,14 +69,15 @@ class Locks(ClientBase):
 
     ops: tuple[str, ...] = ("acquire", "release", "read", "write")
 
-    def __init__(self, options: Mapping[str, str]) -> None:
-        self._service = connect(option(options, "service"))
+    def open(self, options: Mapping[str, str]) -> None:
+        self._service = self.resources.enter_context(connect(option(options, "service")))
         self._values = Path(options.get("values", ""))
         if "values" in options:
             self._values.mkdir(parents=True, exist_ok=True)
         else:
             self.ops = ("acquire", "release")
         self._holds: dict[str, Hold] = {}
+        self.resources.callback(self._release_all)
         self._lock = threading.Lock()
 
     def acquire(self, words: Words, timeout: float) -> dict[str, Any]:
@@ -126,10 +124,9 @@ class Locks(ClientBase):
             os.close(file)
         return {}
 
-    def close(self) -> None:
+    def _release_all(self) -> None:
         for hold in self._holds.values():
             hold.release()
-        self._service.close()
 
 
 class Agents(ClientBase):
@@ -137,7 +134,7 @@ class Agents(ClientBase):
 
     ops = ("add", "list")
 
-    def __init__(self, options: Mapping[str, str]) -> None:
+    def open(self, options: Mapping[str, str]) -> None:
         self._root = Path(option(options, "directory"))
         self._readers: dict[str, DistributedAgent] = {}
         self._lock = threading.Lock()
@@ -162,9 +159,6 @@ class Agents(ClientBase):
     def _reader(self, key: str) -> DistributedAgent:
         with self._lock:
             if key not in self._readers:
-                self._readers[key] = DistributedAgent("lab-reader", str(self._root / key), expiry=EXPIRY)
+                reader = DistributedAgent("lab-reader", str(self._root / key), expiry=EXPIRY)
+                self._readers[key] = self.resources.enter_context(reader)
             return self._readers[key]
-
-    def close(self) -> None:
-        for reader in self._readers.values():
-            reader.close()
