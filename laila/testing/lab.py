@@ -301,7 +301,7 @@ class Lab:
     ) -> TrialResult:
         def work(context: CheckContext) -> str:
             if not self.topology.foreign:
-                context.each(context.join, context.names)
+                context.each(context.join)
                 links.shake_hands(context)
             return play(context, order)
 

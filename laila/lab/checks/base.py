@@ -26,7 +26,6 @@ from laila.lab.trials.client import ProgramClient
 from laila.lab.trials.client_programs import START, Programs
 
 T = TypeVar("T")
-R = TypeVar("R")
 
 
 class CheckFailed(Exception):
@@ -233,15 +232,16 @@ class CheckContext:
     def runs(self, name: str) -> bool:
         return self.driver.state(name) is NodeState.RUNNING
 
-    def each(self, work: Callable[[T], R], names: Sequence[T]) -> list[R]:
-        """Run `work` for all names in parallel; the first error is raised after all have ended."""
+    def each(self, work: Callable[[str], T], names: Sequence[str] = ()) -> dict[str, T]:
+        """Run `work` for these nodes, by default all, in parallel; the first error is raised after all have ended."""
+        names = names or self.names
         pool = ThreadPoolExecutor(max_workers=len(names))
         try:
-            futures = [pool.submit(work, name) for name in names]
-            wait_for_futures(futures)
+            futures = {name: pool.submit(work, name) for name in names}
+            wait_for_futures(futures.values())
         finally:
             pool.shutdown(wait=False, cancel_futures=True)  # an interrupt must not wait for slow nodes
-        return [future.result() for future in futures]
+        return {name: future.result() for name, future in futures.items()}
 
     def close(self) -> None:
         """End all programs; the nodes keep running."""

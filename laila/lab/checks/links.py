@@ -25,12 +25,10 @@ def start(context: CheckContext) -> str:
         context.history.event("up", f"{name} started", node=name)
     if context.topology.foreign:
         context.tell("waiting for nodes to be ready")
-        context.each(
-            lambda name: context.driver.wait_ready(name, context.thresholds.ready_within), context.names
-        )
+        context.each(lambda name: context.driver.wait_ready(name, context.thresholds.ready_within))
         return f"{len(context.names)} nodes are ready"
     context.tell("waiting for nodes to answer their clients")
-    context.each(context.join, context.names)
+    context.each(context.join)
     return f"{len(context.names)} nodes, each with a client beside it"
 
 

@@ -46,8 +46,7 @@ def _new_value(chance: random.Random, unique: str) -> str:
 
 def _look(context: CheckContext) -> Digests:
     """Read the replica files of all nodes in parallel."""
-    found = context.each(lambda node: context.must(_store(context, node), "digest")["digests"], context.names)
-    return dict(zip(context.names, found, strict=True))
+    return context.each(lambda node: context.must(_store(context, node), "digest")["digests"])
 
 
 def _settle(
@@ -86,7 +85,7 @@ def what_was_read_stays(context: CheckContext) -> str:
     return the same version.
     """
     wrong: list[str] = []
-    context.each(lambda node: _store(context, node), context.names)
+    context.each(lambda node: _store(context, node))
     for node in context.names:
         context.tell(f"a writer dies beside {node}; later reads must not go back")
         wrong += _left_by_a_writer(context, node)
@@ -121,7 +120,7 @@ def _left_by_a_writer(context: CheckContext, node: str) -> list[str]:
         all_up(context, context.thresholds.heal_within, f" after {node} was resumed", node)
     return [
         f"{name} was {short(new)} when it was read through {node}, and through {other} it was {short(value)} afterwards"
-        for other, value in zip(others, found, strict=True)
+        for other, value in found.items()
         if value != new
     ]
 
@@ -255,4 +254,4 @@ def _load_everywhere(context: CheckContext, good: Mapping[str, str]) -> list[str
                 wrong.append(f"a load of {name} through {node} gave {got} instead of {short(value)}")
         return wrong
 
-    return [line for lines in context.each(work, context.names) for line in lines]
+    return [line for lines in context.each(work).values() for line in lines]

@@ -8,7 +8,9 @@ where the stores of this check find it: on an UNSAFE volume they must refuse to 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from laila.errors import DeadlineExceeded, LabError, PeerLost
@@ -70,10 +72,10 @@ class ProgramNode(NodeLink):
 def locks_exclude(context: CheckContext) -> str:
     """Check the volume; fail for UNSAFE, and raise LabError for UNKNOWN."""
     spec = context.volume
-    nodes = context.each(lambda node: ProgramNode(context, node), context.names)
+    nodes = context.each(lambda node: ProgramNode(context, node))
     verdict = check.run(
         context.driver.volume_path(context.names[0], spec.name),
-        nodes,
+        list(nodes.values()),
         seconds=context.thresholds.volume_for,
         tell=lambda line: context.tell(line.strip()),
     )
@@ -101,52 +103,51 @@ def _store_refuses(context: CheckContext, node: str) -> str:
 # -- versions on the volume
 
 
-def _create(context: CheckContext, program: ProgramClient, name: str, store: str = STORE) -> str:
-    """Create a new version and return its fingerprint."""
-    seed = context.random.randrange(1 << 40)
-    return str(context.must(program, "create", store=store, name=name, seed=seed)["print"])
+@dataclass(frozen=True, slots=True)
+class _Artifact:
+    """One name in a store on a volume: by default the checks' store on the shared volume."""
 
+    context: CheckContext
+    name: str
+    store: str = STORE
+    volume: str = ""
 
-def _refused(
-    context: CheckContext,
-    programs: Sequence[ProgramClient],
-    name: str,
-    store: str,
-    right: Callable[[Outcome], bool],
-) -> tuple[str, list[str]]:
-    """Try to create with every program. Returns the errors, and the outcomes that are not `right`."""
-    told, wrong = set(), []
-    for program in programs:
-        seed, timeout = context.random.randrange(1 << 40), context.thresholds.file_timeout
-        outcome = context.op(program, "create", timeout=timeout, store=store, name=name, seed=seed)
-        told.add(f"{outcome.error} {outcome.reason}".strip())
-        if not right(outcome):
-            wrong.append(f"create by {program.name} gave {outcome}")
-    return ", ".join(sorted(told)), wrong
+    def readers(self) -> list[ProgramClient]:
+        """Return the reader beside each node; missing ones start in parallel."""
+        return [*self.context.each(lambda node: _files(self.context, node, READER, self.volume)).values()]
 
+    def create(self, program: ProgramClient) -> str:
+        """Create a new version and return its fingerprint."""
+        seed = self.context.random.randrange(1 << 40)
+        return str(self.context.must(program, "create", store=self.store, name=self.name, seed=seed)["print"])
 
-def _load_everywhere(
-    context: CheckContext, name: str, how: str, store: str = STORE, volume: str = ""
-) -> list[tuple[str, Outcome]]:
-    """Load on every node in parallel; return the outcome for each node. `volume`: another one than the shared one."""
+    def refused(self, right: Callable[[Outcome], bool]) -> tuple[str, list[str]]:
+        """Try to create with every reader. Returns the errors, and the outcomes that are not `right`."""
+        told, wrong = set(), []
+        for program in self.readers():
+            outcome = self._op(program, "create", seed=self.context.random.randrange(1 << 40))
+            told.add(f"{outcome.error} {outcome.reason}".strip())
+            if not right(outcome):
+                wrong.append(f"create by {program.name} gave {outcome}")
+        return ", ".join(sorted(told)), wrong
 
-    def work(node: str) -> tuple[str, Outcome]:
-        program, timeout = _files(context, node, READER, volume), context.thresholds.file_timeout
-        return node, context.op(program, "load", timeout=timeout, store=store, name=name, how=how)
+    def load(self, how: str) -> dict[str, Outcome]:
+        """Load on every node in parallel."""
+        reader = partial(_files, self.context, number=READER, volume=self.volume)
+        return self.context.each(lambda node: self._op(reader(node), "load", how=how))
 
-    return context.each(work, context.names)
+    def not_loaded(self, expected: str) -> list[str]:
+        """Load on every node, with and without the cache. Returns the results that are not this version."""
+        return [
+            f"{how} on {node} gave {'another version' if got.ok else got}"
+            for how in HOW
+            for node, got in self.load(how).items()
+            if got.result.get("print") != expected
+        ]
 
-
-def _not_loaded(
-    context: CheckContext, name: str, expected: str, store: str = STORE, volume: str = ""
-) -> list[str]:
-    """Load on every node, with and without the cache. Returns the results that are not this version."""
-    return [
-        f"{how} on {node} gave {'another version' if got.ok else got}"
-        for how in HOW
-        for node, got in _load_everywhere(context, name, how, store, volume)
-        if got.result.get("print") != expected
-    ]
+    def _op(self, program: ProgramClient, op: str, **words: Any) -> Outcome:
+        timeout = self.context.thresholds.file_timeout
+        return self.context.op(program, op, timeout=timeout, store=self.store, name=self.name, **words)
 
 
 # -- a full volume
@@ -164,23 +165,19 @@ def full_loses_nothing(context: CheckContext) -> str:
         raise Unsupported("the topology has no volume with a size limit")
     if hindrance := context.driver.hindrance(spec.name):
         raise Unsupported(f"no volume of {spec.size_mib} MiB can be made here: {hindrance}")
-    programs = context.each(lambda node: _files(context, node, READER, spec.name), names)
-
-    def all_load(expected: str, when: str) -> None:
-        wrong = _not_loaded(context, "kept", expected, "store", spec.name)
-        context.fail_on(wrong, f"not every node loads the last acknowledged version {when}")
-
-    first = _create(context, programs[0], "kept", "store")
-    all_load(first, "before")
+    kept = _Artifact(context, "kept", "store", spec.name)
+    programs, missed = kept.readers(), "not every node loads the last acknowledged version"
+    first = kept.create(programs[0])
+    context.fail_on(kept.not_loaded(first), f"{missed} before")
     fault_context = FaultContext(
         context.driver, names, context.random, tell=context.tell, within=context.thresholds.heal_within
     )
     with broken(fault_context, [FaultSpec("disk-full", {"volume": spec.name})], lambda turn: None) as turns:
-        refused, wrong = _refused(context, programs, "kept", "store", lambda outcome: outcome.reason in _FULL)
+        refused, wrong = kept.refused(lambda outcome: outcome.reason in _FULL)
         context.fail_on(wrong, "a create on a full volume was not refused as it should be")
-        all_load(first, "while it is full")
-    again = [_create(context, program, "kept", "store") for program in programs]
-    all_load(again[-1], "after there was room again")
+        context.fail_on(kept.not_loaded(first), f"{missed} while it is full")
+    again = [kept.create(program) for program in programs]
+    context.fail_on(kept.not_loaded(again[-1]), f"{missed} after there was room again")
     context.programs.dismiss(*programs)
     return (
         f"{turns[0].proof.partition(';')[0]}: {len(programs)} creates refused ({refused}), the old version loaded on "
@@ -198,12 +195,14 @@ def readers_read_and_change_nothing(context: CheckContext) -> str:
     node publishes, and every read-only reader must load the new version at once.
     """
     context.need_safe()
-    name, shared = "read-only", context.volume.name
+    shared = context.volume.name
     spec = next((one for one in _mounted_by_all(context) if one.read_only_of == shared), None)
     if spec is None:
         raise Unsupported("the topology has no second, read-only mount of its volume")
-    readers = context.each(lambda node: _files(context, node, READER, spec.name), context.names)
-    _create(context, _files(context, context.names[0]), name)
+    artifact = _Artifact(context, "read-only")
+    read_only = replace(artifact, volume=spec.name)
+    readers = read_only.readers()
+    artifact.create(_files(context, context.names[0]))
     driver = context.driver
     if writable := [
         node
@@ -214,14 +213,14 @@ def readers_read_and_change_nothing(context: CheckContext) -> str:
         raise Unsupported(f"{', '.join(writable)} can write: no read-only mount can be made here: {why}")
     loads, wrong, expected = _VERSIONS * len(HOW) * len(context.names), [], ""
     for turn in range(_VERSIONS):
-        expected = _create(context, _files(context, context.names[turn % len(context.names)]), name)
-        wrong += _not_loaded(context, name, expected, volume=spec.name)
+        expected = artifact.create(_files(context, context.names[turn % len(context.names)]))
+        wrong += read_only.not_loaded(expected)
     context.fail_on(
         wrong, f"{len(wrong)} of {loads} loads through read-only mounts did not give the newest version"
     )
     right = ("StorageError", "LockUnavailable")
-    told, wrong = _refused(context, readers, name, STORE, lambda outcome: outcome.error in right)
-    wrong += [f"afterwards {line}" for line in _not_loaded(context, name, expected)]
+    told, wrong = read_only.refused(lambda outcome: outcome.error in right)
+    wrong += [f"afterwards {line}" for line in artifact.not_loaded(expected)]
     context.fail_on(wrong, "a reader on a read-only mount could publish, or got the wrong error")
     context.programs.dismiss(*readers)
     return (
@@ -254,13 +253,13 @@ def damage_is_refused(context: CheckContext) -> str:
     """
     context.need_safe()
     node = context.random.choice(context.names)
-    surgeon = _files(context, node)
+    surgeon, artifact = _files(context, node), _Artifact(context, _NAME)
     for _ in range(_VERSIONS - 1):
-        _create(context, surgeon, _NAME)
+        artifact.create(surgeon)
     context.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/old")
-    newest = _create(context, surgeon, _NAME)
+    newest = artifact.create(surgeon)
     good = context.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
-    context.fail_on(_not_loaded(context, _NAME, newest), "a node cannot load the version just created")
+    context.fail_on(artifact.not_loaded(newest), "a node cannot load the version just created")
     findings: list[str] = []
     done: list[dict[str, Any]] = []
     cases = _cases(context, surgeon)
@@ -269,9 +268,7 @@ def damage_is_refused(context: CheckContext) -> str:
         context.must(surgeon, case.op, **case.words)
         done.append(_one_case(context, case, good, newest, findings))
         context.must(surgeon, "copy", path=f"{_ASIDE}/good", to=_FILE)
-        findings += [
-            f"after the good file was put back: {line}" for line in _not_loaded(context, _NAME, newest)
-        ]
+        findings += [f"after the good file was put back: {line}" for line in artifact.not_loaded(newest)]
     context.facts["damage"] = {"cases": done, "wrong": len(findings)}
     context.fail_on(findings, f"{len(findings)} loads of damaged, forged or old files had a wrong outcome")
     loads = len(cases) * len(context.names) * len(HOW)
@@ -329,7 +326,7 @@ def _one_case(
     said: dict[str, list[dict[str, Any]]] = {node: [] for node in context.names}
     served = 0
     for how in HOW:
-        for node, got in _load_everywhere(context, _NAME, how):
+        for node, got in _Artifact(context, _NAME).load(how).items():
             cached = how == "load_cached"
             same = got.result.get("print") == newest
             fine = (
