@@ -50,21 +50,31 @@ def _look(context: CheckContext) -> Digests:
 
 
 def _settle(
-    context: CheckContext, missing: Callable[[Digests], list[str]], what: str, within: float = 0.0
+    context: CheckContext, wanted: Callable[[Digests], Mapping[str, str]], what: str, within: float = 0.0
 ) -> tuple[float, str]:
-    """Wait until nothing is missing; if it takes more than `within` seconds, request one explicit scrub and repair.
+    """Wait until all nodes have the `wanted` digests; after `within` seconds, request one explicit scrub and repair.
 
     Returns the seconds that it took, and a text that says how it was done. Fails when the repair was not enough.
     """
     within = within or context.thresholds.converge_within
     began = time.monotonic()
-    if not (late := remaining(lambda: missing(_look(context)), within, _BETWEEN_LOOKS)):
+
+    def missing() -> list[str]:
+        found = _look(context)
+        return [
+            f"{node} has {'other bytes' if name in there else 'nothing'} as {name}"
+            for node, there in found.items()
+            for name in _CASES
+            if name not in there or there[name] != wanted(found).get(name)
+        ]
+
+    if not (late := remaining(missing, within, _BETWEEN_LOOKS)):
         return time.monotonic() - began, _BY_THEMSELVES
     context.tell(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
     for line in late[:_NOTED]:
         context.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
     context.must(_store(context, context.names[0]), "repair", timeout=2 * context.thresholds.file_timeout)
-    still = remaining(lambda: missing(_look(context)), context.thresholds.converge_within, _BETWEEN_LOOKS)
+    still = remaining(missing, context.thresholds.converge_within, _BETWEEN_LOOKS)
     context.fail_on(
         still[:_NOTED], f"{what}: not within {within:g} s, and not by an explicit scrub and repair either"
     )
@@ -172,17 +182,8 @@ def damage_is_repaired(context: CheckContext) -> str:
             f"{len(served)} of {loads} loads did not give the newest version after one replica was damaged",
             served[:_NOTED],
         )
-
-    def not_good(found: Digests) -> list[str]:
-        return [
-            f"{node} has {'other bytes' if name in there else 'nothing'} as {name}"
-            for node, there in found.items()
-            for name in good
-            if there.get(name) != digests[name]
-        ]
-
     what = f"the damaged files of {victim} are repaired"
-    seconds, by = _settle(context, not_good, what, context.thresholds.repair_within)
+    seconds, by = _settle(context, lambda found: digests, what, context.thresholds.repair_within)
     kept = context.must(surgeon, "names", path=f"{place}/.laila/quarantine")["names"]
     lost = [name for name in (_FLIPPED, _CUT) if not any(file.startswith(f"{name}.") for file in kept)]
     context.fail_on(
@@ -204,21 +205,15 @@ def _save_everywhere(
     values: dict[str, str] = {}
     before: Mapping[str, str] = {}
 
-    def missing(found: Digests) -> list[str]:
+    def newest(found: Digests) -> dict[str, str]:
         """After a save most replicas have the new version. So it is on all nodes when all of them are equal."""
-        known = found[victim]
-        return [
-            f"{node} has no newest {name}"
-            for node, there in found.items()
-            for name in _CASES
-            if there.get(name) in (None, before.get(name)) or there[name] != known.get(name)
-        ]
+        return {name: digest for name, digest in found[victim].items() if digest != before.get(name)}
 
     for turn in ("older", "newer"):
         for name in _CASES:
             values[name] = _new_value(context.random, turn)
             context.must(_store(context, victim), "write", key=name, value=values[name])
-        _settle(context, missing, f"the {turn} versions are on all nodes")
+        _settle(context, newest, f"the {turn} versions are on all nodes")
         if turn == "older":
             before = _look(context)[victim]
             for name in _CASES:
