@@ -117,7 +117,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
 def test_who_dies_while_things_are_broken_and_works_afterwards_is_excused(play: Any) -> None:
     made = play(lambda answered: bool(NOW["broken"]))
     assert {one.verdict for one in made.judgements} == {Verdict.OK}
-    assert len([one for player in made._players for one in player.troubles]) >= 3
+    assert len(made.troubles) >= 3
 
 
 def test_who_dies_right_after_a_fault_before_it_answered_anything_is_excused(play: Any) -> None:

@@ -14,7 +14,7 @@ import random
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from laila.errors import LailaError
@@ -198,15 +198,15 @@ class ClientProcess:
     who: Who
     start: Callable[[Workload, Who], Client]
     sink: Callable[[Workload, Op], None]
+    troubles: list[Trouble]
+    lies: list[str]
+    """All clients of a trial add to the same two lists."""
     alive: Callable[[str], bool]
     """Whether a client can be started beside a node now."""
     seed: int
     began: float
     timeout: float
     over: threading.Event
-    troubles: list[Trouble] = field(default_factory=list)
-    """Times when the client ended or hung, or could not be started though its node ran."""
-    lies: list[str] = field(default_factory=list)
     holding: str = ""
     """The key of the lock that it holds now, not shared."""
     writing: bool = False

@@ -79,6 +79,9 @@ class Trial:
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     records: list[FaultRecord] = field(default_factory=list)
     judgements: list[Judgement] = field(default_factory=list)
+    troubles: list[Trouble] = field(default_factory=list)
+    """Times when a client ended or hung, or could not be started though its node ran."""
+    lies: list[str] = field(default_factory=list)
     _players: list[ClientProcess] = field(default_factory=list)
     _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
     """By workload and kind: the last operation that succeeded (True), and the last that did not."""
@@ -140,7 +143,7 @@ class Trial:
         common = (self.alive, plan.seed, self.history.began, plan.timeout, self._over)
         for workload, node, number in itertools.product(plan.workloads, nodes, range(plan.clients)):
             who = Who(f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes)
-            yield ClientProcess(workload, who, self.start, self._sink, *common)
+            yield ClientProcess(workload, who, self.start, self._sink, self.troubles, self.lies, *common)
 
     def _sink(self, workload: Workload, op: Op) -> None:
         with self._lock:
@@ -337,9 +340,9 @@ class Trial:
 
     def _check_clients(self) -> None:
         """Raises LabError when clients gave invalid answers or failed with nothing broken: nothing is shown then."""
-        if lies := [lie for player in self._players for lie in player.lies]:
-            raise LabError(f"{len(lies)} answers were invalid, first: {lies[0]}")
-        if broken := [one for one in self._troubles() if not self._excused(one)]:
+        if self.lies:
+            raise LabError(f"{len(self.lies)} answers were invalid, first: {self.lies[0]}")
+        if broken := [one for one in self.troubles if not self._excused(one)]:
             raise LabError(
                 f"{len(broken)} times a client did not work, with nothing broken: {broken[0].text}"
             )
@@ -360,13 +363,8 @@ class Trial:
             for record in self.records
         )
 
-    def _troubles(self) -> list[Trouble]:
-        found = [trouble for player in self._players for trouble in player.troubles]
-        return sorted(found, key=lambda trouble: trouble.ended)
-
     def _last_trouble(self) -> str:
-        lies = [lie for player in self._players for lie in player.lies]
-        texts = lies[:1] or [trouble.text for trouble in self._troubles()[-1:]]
+        texts = self.lies[:1] or [trouble.text for trouble in self.troubles[-1:]]
         texts += [exits] if (exits := self.exits.summary()) else []
         return "".join(f"; {text}" for text in texts)
 
