@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 from laila.lab.checks import links, replicas, trials, under_load, volume
 from laila.lab.checks.base import Step
 from laila.lab.checks.trials import TrialOptions
-from laila.lab.topology import STORE, Topology, VolumeSpec
-from laila.lab.trials.client_programs import LEAST_REPLICAS
+from laila.lab.topology import Topology, VolumeSpec
+from laila.lab.trials.client_programs import serve_a_store
 
 READY: tuple[Step, ...] = (
     Step("start", "start nodes and clients", links.start, vital=True),
@@ -85,7 +85,7 @@ def _standard_steps(topology: Topology) -> tuple[Step, ...]:
     shared = topology.common_volume
     on_the_volume = ON_THE_VOLUME if shared is not None else ()
     peering = PEERING if shared is None or not shared.networked else ()
-    on_replicas = ON_REPLICAS if _replicated(topology) else ()
+    on_replicas = ON_REPLICAS if serve_a_store(topology) else ()
     return (*READY, *on_the_volume, *peering, *on_replicas)
 
 
@@ -99,7 +99,7 @@ def _usual_trial(topology: Topology) -> TrialOptions | None:
         if shared.networked:
             return TrialOptions(trials.OF_A_NETWORK, usual=trials.ON_A_NETWORK)
         return TrialOptions(usual=trials.ON_A_VOLUME)
-    return TrialOptions(usual=trials.ON_REPLICAS) if _replicated(topology) else None
+    return TrialOptions(usual=trials.ON_REPLICAS) if serve_a_store(topology) else None
 
 
 def for_faults(topology: Topology, trial: TrialOptions | None) -> Topology:
@@ -124,7 +124,3 @@ def with_requirements(topology: Topology) -> Topology:
     known = {volume.name for volume in topology.volumes}
     more = [volume for volume in added if volume.name not in known]
     return replace(topology, volumes=(*topology.volumes, *more))
-
-
-def _replicated(topology: Topology) -> bool:
-    return len(topology.nodes) >= LEAST_REPLICAS and all(n.replica(STORE) for n in topology.nodes)

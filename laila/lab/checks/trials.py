@@ -305,10 +305,8 @@ def _idle(spec: FaultSpec, driver: Driver, played: Collection[str]) -> str:
     """Return why the fault has no target; empty when it has one, or when that is not known."""
     if spec.kind == "kill-holder" and "lock" not in played and set(played) <= set(workloads.WORKLOADS):
         return f"none of the workloads has locks ({', '.join(played)}); add lock"
-    replicas = any(node.replicas for node in driver.topology.nodes)
-    if issubclass(faults.known(spec), Damage) and "files" not in spec.options and not replicas:
-        return f"the nodes serve no replica with files to damage; write {spec.kind}:files=PATTERN"
-    return ""
+    kind = faults.known(spec)
+    return kind.hindrance_of(driver, spec) if issubclass(kind, Damage) else ""
 
 
 def _unasked(spec: FaultSpec, driver: Driver) -> str:

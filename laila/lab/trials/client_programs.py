@@ -26,13 +26,16 @@ START = 60.0
 """Seconds that the start of a program of a step may take on a busy machine."""
 
 
+def serve_a_store(topology: Topology) -> bool:
+    return len(topology.nodes) >= LEAST_REPLICAS and all(node.replica(STORE) for node in topology.nodes)
+
+
 def offered(topology: Topology) -> dict[str, str]:
     """The workloads that laila's own nodes offer, with their default subjects; replicas before a shared volume."""
     found = {"peering": "memory", "sessions": "memory"}
     if topology.common_volume is not None:
         found |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}
-    replicas = all(node.replica(STORE) for node in topology.nodes)
-    if replicas and len(topology.nodes) >= LEAST_REPLICAS:
+    if serve_a_store(topology):
         found |= {"register": "replicas", "set": "replicas", "convergence": "replicas"}
     return found
 
