@@ -19,6 +19,7 @@ from typing import Any
 
 from laila.artifacts import Signer, UnsignedWarning, create_maif, default_identity, layout, load_maif
 from laila.artifacts.trust import known_secret
+from laila.common.durable_files import replace_durably
 from laila.errors import BadConfig, BadValue
 from laila.lab.clients.base import ClientBase, Words, option, text
 from laila.stores.shared import SharedArtifactStore
@@ -69,12 +70,7 @@ class Files(ClientBase):
         """Copy one file over another with a rename, as `cp` and `mv` would, without a lock."""
         source, target = self.path(words), self.path(words, "to")
         target.parent.mkdir(parents=True, exist_ok=True)
-        temporary = target.with_name(f"{target.name}.copied")
-        with temporary.open("wb") as file:
-            file.write(source.read_bytes())
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(target)
+        replace_durably(target, source.read_bytes(), mode=None)
         return _seen(target)
 
     def flip(self, words: Words, timeout: float) -> dict[str, Any]:
