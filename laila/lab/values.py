@@ -44,7 +44,14 @@ class Point:
 
 _EAST = dt.timezone(dt.timedelta(hours=5, minutes=45), "NPT")
 
-PLAIN: Mapping[str, Callable[[], Any]] = {
+
+def _numpy() -> Any:
+    import numpy as np  # an optional extra, loaded only to make arrays
+
+    return np
+
+
+_MAKERS: Mapping[str, Callable[[], Any]] = {
     "none": lambda: None,
     "true": lambda: True,
     "false": lambda: False,
@@ -90,16 +97,6 @@ PLAIN: Mapping[str, Callable[[], Any]] = {
     "enum": lambda: Colour.GREEN,
     "dataclass": lambda: Point(1.5, -2.0, "here"),
     "nested": lambda: {"points": [Point(0.0, 1.0), (Colour.RED, {uuid.UUID(int=1): b"\0"})]},
-}
-
-
-def _numpy() -> Any:
-    import numpy as np  # an optional extra, loaded only to make arrays
-
-    return np
-
-
-ARRAYS: Mapping[str, Callable[[], Any]] = {
     "array-float64": lambda: _numpy().linspace(0, 1, 1000).reshape(10, 100),
     "array-fortran": lambda: _numpy().asfortranarray(_numpy().arange(12, dtype="i4").reshape(3, 4)),
     "array-strided": lambda: _numpy().arange(100, dtype="u2")[::7],
@@ -116,7 +113,7 @@ ARRAYS: Mapping[str, Callable[[], Any]] = {
     "scalar-datetime": lambda: _numpy().datetime64("2024-02-29T12:00:00", "ms"),
 }
 
-TYPED: tuple[str, ...] = (*PLAIN, *ARRAYS)
+TYPED: tuple[str, ...] = tuple(_MAKERS)
 """Names of all typed values."""
 
 
@@ -126,7 +123,7 @@ def make(words: Mapping[str, Any]) -> Any:
     """
     kind, seed = words.get("kind"), words.get("seed", 0)
     if kind == "typed":
-        maker = PLAIN.get(words.get("name", "")) or ARRAYS.get(words.get("name", ""))
+        maker = _MAKERS.get(words.get("name", ""))
         if maker is None:
             raise BadValue(f"no typed value {words.get('name')!r}; there are {', '.join(TYPED)}")
         return maker()
