@@ -10,20 +10,13 @@ import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from xml.etree import ElementTree as xml
 
 from laila.lab.result import RunResult
 
-FILE = "junit.xml"
 _NOT_XML = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _STATES: Mapping[str, str] = {"failed": "failure", "illegal": "failure", "error": "error", "unknown": "error"}
 """Bad states of a step, a judgement or a run, and the XML element for each."""
-
-
-def write(result: RunResult, folder: Path) -> None:
-    """Write the file beside the report."""
-    (folder / FILE).write_bytes(render(result))
 
 
 def render(result: RunResult) -> bytes:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from laila.lab import junit, report, run_folder, saved_history
+from laila.lab import report, run_folder, saved_history
 from laila.lab.checkers import verdict as verdicts
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.result import RunResult, RunVerdict, StepResult
@@ -68,9 +68,7 @@ def _recheck(run: run_folder.SavedRun, write: bool) -> Rechecked:
     result = _again(run, found)
     differing = _differences(run.result, found)
     if write:
-        page = report.render(result, run.told, run.environment, run.files)
-        (run.path / "report.html").write_text(page, encoding="utf-8")
-        junit.write(result, run.path)
+        report.publish(replace(run, result=result))
     same = not differing and not run.interrupted and result.verdict is run.result.verdict
     return Rechecked(result.verdict, found, same, _text(run, result, found, differing))
 

@@ -20,9 +20,8 @@ from typing import TYPE_CHECKING, Any
 
 from laila.lab import evidence_page, junit, run_folder
 from laila.lab.evidence_page import tile
-from laila.lab.history import Told
 from laila.lab.result import RunResult, StepResult
-from laila.lab.run_folder import Folder
+from laila.lab.run_folder import ENVIRONMENT, HISTORY, JUNIT, REPORT, RESULT, Folder, SavedRun
 
 if TYPE_CHECKING:
     from laila.lab.checks.base import CheckContext
@@ -96,17 +95,19 @@ def write(
         left_behind=tuple(left),
     )
     result.save(folder.result)
-    junit.write(result, folder.path)
-    folder.report.write_text(render(result, context.history, environment), encoding="utf-8")
+    publish(SavedRun(folder.path, result, context.history, environment))
     return result
 
 
-def render(
-    result: RunResult, told: Told, environment: Mapping[str, Any], files: Sequence[str] | None = None
-) -> str:
-    """The page as text. `files` are the files beside it that it links to; None: all files that a run writes."""
-    data = page_data(result, told, environment)
-    data["files"] = list(files) if files is not None else _files(data["lanes"])
+def publish(run: SavedRun) -> None:
+    """Write junit.xml and the page into the run's folder."""
+    (run.path / JUNIT).write_bytes(junit.render(run.result))
+    (run.path / REPORT).write_text(render(run), encoding="utf-8")
+
+
+def render(run: SavedRun) -> str:
+    """The page as text."""
+    result, data = run.result, page_data(run)
     page = _page()
     fills = {
         "TITLE": html.escape(f"{result.verdict.value}: laila lab, {result.topology}"),
@@ -126,20 +127,24 @@ def render(
 def from_folder(folder: str | Path) -> str:
     """The page of a run, made again from its folder alone. Raises BadConfig when it is not the folder of a run."""
     with run_folder.trusting(folder):
-        run = run_folder.read(folder)
-        return render(run.result, run.told, run.environment, run.files)
+        return render(run_folder.read(folder))
 
 
-def page_data(result: RunResult, told: Told, environment: Mapping[str, Any]) -> dict[str, Any]:
+def page_data(run: SavedRun) -> dict[str, Any]:
     """All data that the page draws. Times are seconds since the run began."""
-    events = told.events
+    result, events, environment = run.result, run.told.events, run.environment
     end = max([result.seconds, *(event["t"] for event in events)])
     faults = evidence_page.faults(result.facts, events, end)
-    ops = evidence_page.operations(told)
+    ops = evidence_page.operations(run.told)
     stranger = str((environment.get("topology") or {}).get("stranger", {}).get("name", "stranger"))
     named = [*result.nodes, *(event["node"] for event in events if event.get("node") == stranger)]
     named += [node for fault in faults for node in fault["nodes"]] + ops["tables"]["node"]
     names = list(dict.fromkeys(named))
+    lanes = [
+        {**lane(name, names, name in result.nodes, events, end), "stranger": name == stranger}
+        for name in names
+    ]
+    logs = [f"logs/{one['name']}.log" for one in lanes if one["life"] or not one["stranger"]]
     fields = {key: value for key, value in result.to_dict().items() if key != "facts"}
     return {
         "result": fields,
@@ -153,21 +158,15 @@ def page_data(result: RunResult, told: Told, environment: Mapping[str, Any]) -> 
         "notShown": evidence_page.not_shown(result, environment),
         "whys": evidence_page.whys(result.facts),
         "faults": faults,
-        "lanes": [
-            {**lane(name, names, name in result.nodes, events, end), "stranger": name == stranger}
-            for name in names
-        ],
+        "lanes": lanes,
         "ops": ops,
         "shared": evidence_page.volume(result.facts),
         "events": events[-EVENTS:],
         "environment": environment,
+        "files": [
+            name for name in (HISTORY, RESULT, ENVIRONMENT, JUNIT, *logs) if (run.path / name).is_file()
+        ],
     }
-
-
-def _files(lanes: Iterable[Mapping[str, Any]]) -> list[str]:
-    """The files that every run writes beside its report."""
-    logs = [f"logs/{lane['name']}.log" for lane in lanes if lane["life"] or not lane["stranger"]]
-    return ["history.jsonl", "result.json", "environment.json", "junit.xml", *logs]
 
 
 def _page() -> str:

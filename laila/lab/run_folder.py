@@ -26,6 +26,7 @@ from laila.lab.history import Told
 from laila.lab.result import RunResult, StepResult
 
 HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
+REPORT, JUNIT = "report.html", "junit.xml"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ class Folder:
 
     @property
     def report(self) -> Path:
-        return self.path / "report.html"
+        return self.path / REPORT
 
     def write_environment(self, facts: dict[str, Any]) -> None:
         text = json.dumps(facts, indent=1, default=str) + "\n"
@@ -107,18 +108,8 @@ class SavedRun:
     result: RunResult
     told: Told
     environment: Mapping[str, Any]
-    interrupted: bool
+    interrupted: bool = False
     """Whether the folder has no result, because the run was killed."""
-
-    @property
-    def files(self) -> list[str]:
-        """The files in the folder beside the report, for links."""
-        known = (HISTORY, RESULT, ENVIRONMENT, "junit.xml")
-        logs = sorted((self.path / "logs").glob("*.log"))
-        return [
-            *(name for name in known if (self.path / name).is_file()),
-            *(f"logs/{log.name}" for log in logs),
-        ]
 
 
 def read(folder: str | Path, *, history: bool = True) -> SavedRun:
@@ -127,6 +118,8 @@ def read(folder: str | Path, *, history: bool = True) -> SavedRun:
     Raises BadConfig when it is not the folder of a run, or when its result cannot be read.
     """
     path = Path(folder)
+    if not (path / HISTORY).is_file():
+        raise BadConfig(f"{path} is no folder of a run: it has no {HISTORY}")
     environment = _json(path / ENVIRONMENT) or {}
     found = _json(path / RESULT)
     told = Told()
@@ -155,13 +148,8 @@ def trusting(folder: str | Path) -> Iterator[None]:
 
 
 def lines(folder: Path) -> Iterator[str]:
-    """The history's lines as text. Raises BadConfig when there is no history."""
-    try:
-        file = (folder / HISTORY).open(encoding="utf-8", errors="replace")
-    except OSError as error:
-        said = error.strerror or error
-        raise BadConfig(f"{folder} is no folder of a run, its {HISTORY} cannot be read: {said}") from error
-    with file:
+    """The history's lines as text."""
+    with (folder / HISTORY).open(encoding="utf-8", errors="replace") as file:
         yield from file
 
 

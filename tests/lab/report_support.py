@@ -12,13 +12,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from laila.lab import junit, report
+from laila.lab import report
 from laila.lab.checkers import integrity
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.faults import FaultRecord
 from laila.lab.history import History
 from laila.lab.result import RunResult, StepResult
+from laila.lab.run_folder import SavedRun
 from laila.lab.workloads import make
 
 sys.path.append(
@@ -149,9 +150,8 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
         environment = {"topology": {"name": "replicated", "nodes": [{"name": name} for name in NODES]}}
         environment |= {"seed": 7, "command": command, "driver": {"name": "docker"}}
         (path / "environment.json").write_text(json.dumps(environment))
-        (path / "report.html").write_text(report.render(result, history, environment), encoding="utf-8")
     result.save(path / "result.json")
-    junit.write(result, path)
+    report.publish(SavedRun(path, result, history, environment))
     return Made(path, list(ops), judgements, result)
 
 

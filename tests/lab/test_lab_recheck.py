@@ -173,7 +173,7 @@ def test_a_run_without_anything_to_judge_says_so(tmp_path: Path) -> None:
 
 
 def test_a_folder_that_is_none_of_a_run_says_so(tmp_path: Path) -> None:
-    with pytest.raises(BadConfig, match=r"history\.jsonl cannot be read"):
+    with pytest.raises(BadConfig, match=r"is no folder of a run: it has no history\.jsonl"):
         recheck(tmp_path)
 
 

@@ -57,10 +57,10 @@ def page(made: RunResult, folder: Path) -> Path:
         history.op(
             "remember", Outcome(history.began + 2, history.began + 3), client="a", at="b", phase="memory"
         )
-        text = report.render(made, history, {"topology": {"stranger": {"name": "stranger"}}})
-    path = folder / "report.html"
-    path.write_text(text, encoding="utf-8")
-    return path
+    (folder / "logs").mkdir()
+    (folder / "logs" / "a.log").touch()
+    report.publish(folders.SavedRun(folder, made, history, {"topology": {"stranger": {"name": "stranger"}}}))
+    return folder / "report.html"
 
 
 @pytest.mark.parametrize(
@@ -298,14 +298,13 @@ def test_a_page_is_made_again_from_its_folder_alone(tmp_path: Path) -> None:
         return told
 
     before, after = data(first), data(again)
-    assert set(after.pop("files")) == {
+    assert set(after["files"]) == {
         "history.jsonl",
         "result.json",
         "environment.json",
         "junit.xml",
         *(f"logs/{n}.log" for n in NODES),
     }
-    before.pop("files")
     assert after == before
 
 
@@ -328,7 +327,7 @@ def test_an_interrupted_run_still_gives_a_page_that_is_unknown(tmp_path: Path) -
 
 
 def test_a_folder_that_is_none_of_a_run_says_so(tmp_path: Path) -> None:
-    with pytest.raises(BadConfig, match=r"is no folder of a run, its history\.jsonl cannot be read"):
+    with pytest.raises(BadConfig, match=r"is no folder of a run: it has no history\.jsonl"):
         report.from_folder(tmp_path)
     (tmp_path / "history.jsonl").write_text("")
     for text in ("[]", "{", '{"steps": 3}', '{"steps": [{"key": "a"}]}'):

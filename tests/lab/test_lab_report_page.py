@@ -17,6 +17,7 @@ from laila.lab.checkers.operations import FAIL, UNKNOWN, Op
 from laila.lab.client_connection import Outcome
 from laila.lab.history import History
 from laila.lab.result import RunResult, StepResult
+from laila.lab.run_folder import SavedRun
 
 pytestmark = pytest.mark.real
 
@@ -325,7 +326,7 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Window, tmp_path: 
         for number in range(40):
             outcome = Outcome(began + 1 + number / 20, began + 1.02 + number / 20)
             history.op("remember", outcome, client="node2", at="node1", phase="before", pool="durable")
-        (tmp_path / "report.html").write_text(report.render(made, history, {}), encoding="utf-8")
+        report.publish(SavedRun(tmp_path, made, history, {}))
     window.open((tmp_path / "report.html").as_uri())
     assert window.text("#count") == "40 operations"
     assert "kill -9 under load, and heal: failed" in window.text("#problems")

@@ -15,6 +15,7 @@ from laila.lab import evidence_page, report
 from laila.lab.checkers.operations import Op
 from laila.lab.history import History
 from laila.lab.result import RunResult, RunVerdict, StepResult
+from laila.lab.run_folder import SavedRun
 
 VERDICT = {
     "name": "shared",
@@ -92,7 +93,7 @@ def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:
 def test_a_browser_draws_it(tmp_path: Path) -> None:
     with History(tmp_path / "history.jsonl") as history:
         facts = {**FACTS, "damage": {"cases": [CASE], "wrong": 1}}
-        page = report.render(result(**facts), history, {"topology": {"stranger": {"name": "stranger"}}})
+        page = report.render(SavedRun(tmp_path, result(**facts), history, {}))
     path = tmp_path / "report.html"
     path.write_text(page, encoding="utf-8")
     assert not re.search(r'(src|href)="', page)

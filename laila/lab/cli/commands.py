@@ -141,28 +141,20 @@ def _command(options: argparse.Namespace, driver: str, seed: int) -> str:
 
 
 def recheck(options: argparse.Namespace) -> int:
-    found = rechecking.recheck(_folder(options), write=options.write)
+    found = rechecking.recheck(options.folder, write=options.write)
     judged = [one.to_dict() for one in found.judgements]
     tell(options, {"verdict": found.verdict.value, "same": found.same, "judgements": judged}, found.text)
     return found.verdict.exit_code
 
 
 def report(options: argparse.Namespace) -> int:
-    folder = _folder(options)
-    out = Path(options.out) if options.out else folder / "report.html"
+    out = Path(options.out) if options.out else Path(options.folder, run_folder.REPORT)
     try:
-        out.write_text(page.from_folder(folder), encoding="utf-8")
+        out.write_text(page.from_folder(options.folder), encoding="utf-8")
     except OSError as error:
         raise BadConfig(f"cannot write {out}: {error.strerror}; choose another with --out") from error
     tell(options, {"report": str(out)}, f"report: {out}")
     return 0
-
-
-def _folder(options: argparse.Namespace) -> Path:
-    path = Path(options.folder)
-    if not (path / run_folder.HISTORY).is_file():
-        raise BadConfig(f"{path} is no folder of a run: it has no history.jsonl")
-    return path
 
 
 # -- labs that stay ----------------------------------------------------------------------------------------
