@@ -1,7 +1,8 @@
-"""The evidence of a run in the report: results, skipped parts, faults, explanations of illegal histories, the
-checks of a shared volume, and all operations as columns of small numbers: some twenty bytes for each.
+"""The data of a run's page: results, skipped parts, faults, explanations of illegal histories, the nodes over time, and
+all operations as columns of small numbers: some twenty bytes for each.
 
-All data comes from the facts that the steps stored and from the events of the history; the page only draws it.
+All data comes from the facts that the steps stored and from the events of the history. The page only draws it, so the
+data can be tested without a browser.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import json
 import math
 import re
+import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
@@ -17,6 +19,7 @@ from laila.lab.checkers.locks import ACQUIRE, tenures
 from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, short
 from laila.lab.history import Invoked, Told
 from laila.lab.result import RunResult
+from laila.lab.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
 
 T = TypeVar("T")
 NAMES = 24
@@ -28,8 +31,88 @@ VERBS: Mapping[str, str] = {"get": "reads", "put": "writes", "cas": "swaps", "li
 SHOWN = 32
 """The most characters of a value that the page shows."""
 TABLES = ("client", "node", "workload", "op", "key")
+EVENTS = 2000
+"""The most events that are listed, the last ones."""
+_ENDINGS: Mapping[str, str] = {"kill": "killed", "exit": "exited by itself", "down": "stopped"}
+"""Events that end a node, with the page's words for them."""
+_LIFE = ("up", *_ENDINGS)
+MEANING: Mapping[str, str] = {
+    "prepare": "The lab could not make the nodes' network, volumes or secrets, so no check ran. The reason is the "
+    "engine's or the system's.",
+    "start": "A node or the client beside it did not come up. Its own log, linked below, says why.",
+    "links": "Every node must list every other one as connected. A missing link means that "
+    "a node was not reachable at its advertised address, or that the two did not accept each "
+    "other's secret.",
+    "lists": "Peering is symmetric: when one node lists another, the other must list it too, whichever "
+    "node is asked.",
+    "memory": "A node works on another's memory as on its own. A stored value must come back with the same "
+    "type and bytes, its owner must see a replacement, and a forgotten entry must be gone.",
+    "stranger": "A node that does not know the secret must get no link, must be in no list of peers, and must not "
+    "disturb the others.",
+    "crash": "A node may die at any moment. Its peers must see that in time, calls in flight must end with "
+    "PeerLost, never with a wrong value or a hang, and the links must come back without help.",
+    "durable": "An acknowledged write into a durable pool must survive kill -9.",
+    "volume": "Nodes can share files only where locks exclude each other and loads see all writes. An UNSAFE volume is "
+    "no fault of the nodes: use another volume, or a lock service beside it, as the reason says.",
+    "full": "A full volume must refuse writes and keep the old version; when there is room again, writes must succeed.",
+    "read-only": "A reader on a read-only mount must be able to load all versions, new ones too, and to change none.",
+    "damage": "Changed bytes, versions signed with an unknown key and old versions that were put back must never be "
+    "served.",
+    "judge-register": "Reads and writes through all nodes must behave as on a single store: no read may give an older "
+    "version than an earlier one. A writer that dies at any instruction leaves the old version or the new one, whole.",
+    "judge-lock": "Two holders of one lock at the same time overwrite each other's work. The next holder must have a "
+    "greater fencing token, so that storage can refuse a late write of a dead one.",
+    "judge-registrations": "Every node must list every acknowledged registration.",
+    "judge-convergence": "After all faults are healed, replicas must become equal without help.",
+    "judge-set": "An acknowledged element must stay on every list. A removed one must not come back, for example "
+    "from a node that missed the removal.",
+    "hurt": "Bytes that a disk damaged must never be served, must be found, and must be repaired from other replicas.",
+    "inside": "A node goes on after an unexpected error, but may have dropped the operation. Its log has "
+    "the details.",
+    "remove": "A run must leave nothing behind. `laila lab gc` removes what is still there.",
+}
 
 Facts = Mapping[str, Any]
+
+
+def page_data(run: SavedRun) -> dict[str, Any]:
+    """All data that the page draws. Times are seconds since the run began."""
+    result, events, environment = run.result, run.told.events, run.environment
+    end = max([result.seconds, *(event["t"] for event in events)])
+    struck = faults(result.facts, events, end)
+    ops = operations(run.told)
+    stranger = str((environment.get("topology") or {}).get("stranger", {}).get("name", "stranger"))
+    named = [*result.nodes, *(event["node"] for event in events if event.get("node") == stranger)]
+    named += [node for fault in struck for node in fault["nodes"]] + ops["tables"]["node"]
+    names = list(dict.fromkeys(named))
+    lanes = [
+        {**lane(name, names, name in result.nodes, events, end), "stranger": name == stranger}
+        for name in names
+    ]
+    logs = [f"logs/{one['name']}.log" for one in lanes if one["life"] or not one["stranger"]]
+    fields = {key: value for key, value in result.to_dict().items() if key != "facts"}
+    return {
+        "result": fields,
+        "when": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(result.started)),
+        "end": end,
+        "tiles": tiles(result, events),
+        "meaning": {
+            step.key: MEANING.get(step.key, "") for step in result.steps if step.state in ("failed", "error")
+        },
+        "shown": shown(result),
+        "notShown": not_shown(result, environment),
+        "whys": whys(result.facts),
+        "faults": struck,
+        "lanes": lanes,
+        "ops": ops,
+        "volume": result.facts.get("volume"),
+        "damage": result.facts.get("damage", {}).get("cases", []),
+        "events": events[-EVENTS:],
+        "environment": environment,
+        "files": [
+            name for name in (HISTORY, RESULT, ENVIRONMENT, JUNIT, *logs) if (run.path / name).is_file()
+        ],
+    }
 
 
 # -- results ------------------------------------------------------------------------------------------------
@@ -148,8 +231,9 @@ def told(row: Mapping[str, Any]) -> str:
 # -- numbers ------------------------------------------------------------------------------------------------
 
 
-def tiles(facts: Facts) -> list[dict[str, Any]]:
+def tiles(result: RunResult, events: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """The numbers that readers need first."""
+    facts, nodes = result.facts, len(result.nodes)
     found: list[dict[str, Any]] = []
     if judged := facts.get("judgements", ()):
         counts = Counter(one["verdict"] for one in judged)
@@ -167,6 +251,23 @@ def tiles(facts: Facts) -> list[dict[str, Any]]:
         found.append(tile(answer, f"locks on the volume ({where})", answer == "UNSAFE"))
     if (bad_files := facts.get("damage")) is not None:
         found.append(_refused(bad_files))
+    seen = {
+        (event["node"], event["peer"])
+        for event in events
+        if event["what"] == "link" and event["peer"] in result.nodes
+    }
+    if seen or any(step.key == "links" for step in result.steps):
+        found.append(tile(f"{len(seen)} / {nodes * (nodes - 1)}", "directed links shook hands"))
+    operations = sum(facts.get("operations", {}).values())
+    found.append(tile(f"{operations:,}", "operations from inside the nodes"))
+    if crash := facts.get("crash"):
+        late = max(crash["lost_seen"].values())
+        found.append(tile(f"{late:.2f} s", f"until all saw {crash['victim']} die"))
+        found.append(tile(f"{crash['healed']:.1f} s", "from its start to all links healed"))
+    if "acknowledged" in facts:
+        known, lost = facts["acknowledged"], facts.get("lost", 0)
+        text = f"of {known:,} acknowledged writes lost" if lost else "acknowledged writes, none lost"
+        found.append(tile(f"{lost or known:,}", text, bool(lost)))
     return found
 
 
@@ -192,20 +293,57 @@ def tile(number: str, text: str, bad: bool = False) -> dict[str, Any]:
     return {"number": number, "text": text, **({"bad": True} if bad else {})}
 
 
-# -- a shared volume ----------------------------------------------------------------------------------------
+# -- nodes over time --------------------------------------------------------------------------------------
 
 
-def volume(facts: Facts) -> dict[str, Any]:
-    """The verdict on the volume, and each node's answer to each bad file; empty when the nodes share none."""
-    if "volume" not in facts:
-        return {}
-    cases: Sequence[Mapping[str, Any]] = facts.get("damage", {}).get("cases", ())
-    nodes = list(cases[0]["said"]) if cases else []
-    rows = [
-        {"what": c["what"], "proof": c["proof"], "said": [c["said"].get(node, []) for node in nodes]}
-        for c in cases
-    ]
-    return {"verdict": facts["volume"], "damage": {"nodes": nodes, "rows": rows} if cases else None}
+def lane(
+    name: str, names: Sequence[str], member: bool, events: Sequence[Mapping[str, Any]], end: float
+) -> dict[str, Any]:
+    """One node over time. Its view of its peers is drawn for members only, because a stranger has no peers."""
+    own = [event for event in events if event.get("node") == name]
+    return {
+        "name": name,
+        "life": life(name, events, end),
+        "sees": {peer: sight(name, peer, events, end) for peer in names if member and peer != name},
+        "refused": [event["t"] for event in own if event["what"] == "refused"],
+        "bad": [[event["t"], event["text"]] for event in own if event["what"] == "bad"],
+    }
+
+
+def life(node: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
+    """The times at which the node ran, each with its end (`_ENDINGS`; empty: it still ran at the end of the run).
+
+    An `up` event of a running node starts no new span: the node was only paused.
+    """
+    own = (event for event in events if event.get("node") == node)
+    return _spans(((one["t"], _ENDINGS.get(one["what"], "")) for one in own if one["what"] in _LIFE), end)
+
+
+def sight(node: str, peer: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
+    """The times at which `node` itself listed `peer` as connected. A span that ended while both ran says `lost`."""
+    marks: list[tuple[float, str]] = []
+    for event in events:
+        if event.get("node") != node:
+            continue
+        if event["what"] in _ENDINGS:
+            marks.append((event["t"], "died"))
+        elif event.get("peer") == peer and event["what"] == "lost":
+            marks.append((event["t"], "lost"))
+        elif event.get("peer") == peer and event["what"] in ("link", "healed"):
+            marks += [(event["t"], "renewed"), (event["t"], "")]
+    return _spans(marks, end)
+
+
+def _spans(marks: Iterable[tuple[float, str]], end: float) -> list[dict[str, Any]]:
+    """The spans between these times. A mark with a word ends the open span, an empty one begins one if none is open."""
+    spans: list[dict[str, Any]] = []
+    for at, ended in marks:
+        lasts = bool(spans) and not spans[-1]["ended"]
+        if lasts and ended:
+            spans[-1] |= {"to": at, "ended": ended}
+        elif not lasts and not ended:
+            spans.append({"from": at, "to": end, "ended": ""})
+    return spans
 
 
 # -- operations ---------------------------------------------------------------------------------------------

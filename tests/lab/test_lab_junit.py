@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from laila.lab import junit
+from laila.lab import report
 from laila.lab.result import RunResult, StepResult
 
 JUDGED = {
@@ -31,7 +31,7 @@ def result(*steps: StepResult, **more: Any) -> RunResult:
 
 
 def suite(made: RunResult) -> xml.Element:
-    root = xml.fromstring(junit.render(made))  # noqa: S314  our own
+    root = xml.fromstring(report.junit(made))  # noqa: S314  our own
     assert root.tag == "testsuites"
     (found,) = root
     return found
@@ -129,4 +129,4 @@ def test_no_text_breaks_the_file(text: str) -> None:
     case = cases(result(StepResult("k", "step", "failed", text, evidence=(text,))))["step"]
     assert xml.tostring(case)
     if not any(ord(char) < 32 for char in text):
-        assert case[0].get("message") == junit.clean(text)
+        assert case[0].get("message") == report.clean(text)

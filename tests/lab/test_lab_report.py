@@ -83,7 +83,7 @@ def test_only_steps_that_were_all_shown_are_ok(
 
 
 def test_a_node_lives_in_spans() -> None:
-    assert report.life("b", EVENTS, 10.0) == [
+    assert evidence_page.life("b", EVENTS, 10.0) == [
         {"from": 0.2, "to": 4.0, "ended": "killed"},
         {"from": 6.0, "to": 10.0, "ended": ""},
     ]
@@ -93,15 +93,15 @@ def test_a_node_that_is_told_to_be_up_again_goes_on() -> None:
     events = [
         {"t": t, "what": what, "text": "", "node": "a"} for t, what in ((1, "up"), (3, "up"), (5, "kill"))
     ]
-    assert report.life("a", events, 10.0) == [{"from": 1, "to": 5, "ended": "killed"}]
+    assert evidence_page.life("a", events, 10.0) == [{"from": 1, "to": 5, "ended": "killed"}]
 
 
 def test_who_saw_whom_ends_with_a_loss_or_with_the_own_death() -> None:
-    assert report.sight("a", "b", EVENTS, 10.0) == [
+    assert evidence_page.sight("a", "b", EVENTS, 10.0) == [
         {"from": 1.0, "to": 4.5, "ended": "lost"},
         {"from": 7.0, "to": 10.0, "ended": ""},
     ]
-    assert report.sight("b", "a", EVENTS, 10.0) == [
+    assert evidence_page.sight("b", "a", EVENTS, 10.0) == [
         {"from": 1.1, "to": 4.0, "ended": "died"},
         {"from": 7.2, "to": 10.0, "ended": ""},
     ]
@@ -348,7 +348,7 @@ def test_without_scripts_the_page_tells_the_verdict_and_why(tmp_path: Path) -> N
 
 
 def test_lost_writes_are_not_called_kept() -> None:
-    tile = report.tiles(result("failed", facts={"acknowledged": 1000, "lost": 4}), 2, EVENTS)[-1]
+    tile = evidence_page.tiles(result("failed", facts={"acknowledged": 1000, "lost": 4}), EVENTS)[-1]
     assert tile == {"number": "4", "text": "of 1,000 acknowledged writes lost", "bad": True}
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from laila.lab import evidence_page, report
 from laila.lab.checkers.operations import Op
-from laila.lab.history import History
+from laila.lab.history import History, Told
 from laila.lab.result import RunResult, RunVerdict, StepResult
 from laila.lab.run_folder import SavedRun
 
@@ -61,13 +61,14 @@ def test_the_holds_of_locks_are_drawn_between_their_operations(tmp_path: Path) -
     ],
 )
 def test_bad_numbers_are_marked(facts: dict[str, Any], number: str, bad: bool) -> None:
-    (tile,) = evidence_page.tiles(facts)
+    tile, _operations = evidence_page.tiles(result(**facts), ())
     assert (tile["number"], tile.get("bad", False)) == (number, bad)
 
 
-def test_a_topology_without_a_shared_volume_says_nothing_of_one() -> None:
-    assert evidence_page.volume({}) == {}
-    assert evidence_page.tiles({}) == []
+def test_a_topology_without_a_shared_volume_says_nothing_of_one(tmp_path: Path) -> None:
+    data = evidence_page.page_data(SavedRun(tmp_path, result(), Told(), {}))
+    assert (data["volume"], data["damage"]) == (None, [])
+    assert [tile["text"] for tile in data["tiles"]] == ["operations from inside the nodes"]
 
 
 def result(**facts: Any) -> RunResult:
