@@ -21,9 +21,8 @@ from typing import Any
 
 from laila.errors import LabError, LailaError
 from laila.lab import drivers, report, run_registry
-from laila.lab.checks import CheckPlan, starting_steps, trials, with_requirements
+from laila.lab.checks import CheckPlan, starting_steps, trials
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Thresholds, Unsupported
-from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import healing
@@ -46,20 +45,16 @@ class Interrupted(KeyboardInterrupt):
 class CheckOptions:
     """The options of a check."""
 
-    topology: Topology
+    plan: CheckPlan
     choice: Choice
     seed: int
     command: str
     out: str = "lab-runs"
     keep: bool = False
-    thresholds: Thresholds | None = None
-    """None: the usual values for this topology."""
-    steps: tuple[Step, ...] = ()
-    """Empty: all steps for this topology."""
-    trial: TrialOptions | None = None
-    """If given, the check is only this trial."""
     fail_fast: bool = False
     """After the first failed step, run only the steps marked `always`."""
+    thresholds: Thresholds | None = None
+    """None: the usual values for this topology."""
 
 
 def interruptible() -> AbstractContextManager[None]:
@@ -105,10 +100,7 @@ def begin(topology: Topology, choice: Choice, mode: str) -> Driver:
 
 def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Folder]:
     """Run the steps and judge. Nothing keeps running afterwards, unless `keep` is set."""
-    if order.steps:
-        plan = CheckPlan(with_requirements(order.topology), order.steps)
-    else:
-        plan = CheckPlan.of(order.topology, order.trial)
+    plan = order.plan
     driver = begin(plan.topology, order.choice, "check")
     try:
         if plan.trial is not None:
@@ -120,7 +112,7 @@ def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Fo
         raise
     with closing(driver), History(folder.history) as history:
         context = CheckContext(driver, history, progress, seed=order.seed, thresholds=order.thresholds)
-        work = _Work(plan, order, context, folder)
+        work = _Work(order, context, folder)
         with interruptible():
             work.run()
         steps = sorted(work.results, key=lambda result: result.key == "remove")
@@ -140,11 +132,10 @@ def up(topology: Topology, choice: Choice, progress: ProgressDisplay) -> run_reg
     """Start all nodes, wait until every directed link is up, and leave them running. Raises LabError with the reason
     after a failure, which removes all.
     """
-    plan = CheckPlan(topology, starting_steps(topology))
+    order = CheckOptions(CheckPlan(topology, starting_steps(topology)), choice, 0, "", keep=True)
     driver = begin(topology, choice, "up")
     with closing(driver), History(driver.run.path / HISTORY) as history:
-        context = CheckContext(driver, history, progress, seed=0)
-        work = _Work(plan, CheckOptions(topology, choice, 0, "", keep=True), context)
+        work = _Work(order, CheckContext(driver, history, progress, seed=0))
         with interruptible():
             work.run()
     for result in work.results:
@@ -177,10 +168,8 @@ def attempt(step: Step, context: CheckContext) -> StepResult:
 class _Work:
     """Runs a plan, and keeps the results. `folder` is None for a lab that stays: it leaves no evidence."""
 
-    def __init__(
-        self, plan: CheckPlan, order: CheckOptions, context: CheckContext, folder: Folder | None = None
-    ) -> None:
-        self.plan, self.order, self.context, self.folder = plan, order, context, folder
+    def __init__(self, order: CheckOptions, context: CheckContext, folder: Folder | None = None) -> None:
+        self.plan, self.order, self.context, self.folder = order.plan, order, context, folder
         self.driver, self.history, self.progress = context.driver, context.history, context.progress
         self.results: list[StepResult] = []
         self.started = time.time()

@@ -19,7 +19,7 @@ import pytest
 from laila.cli.main import main
 from laila.errors import LabError
 from laila.lab import supervisor
-from laila.lab.checks import MAIN_JOB
+from laila.lab.checks import MAIN_JOB, CheckPlan, with_requirements
 from laila.lab.checks.base import Step, Thresholds
 from laila.lab.drivers import Choice
 from laila.lab.line_channel import LineChannel
@@ -53,12 +53,15 @@ def break_nodes(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
 
 
-def run_check(topology: Topology, driver: str, out: Path, **changes: object) -> tuple[RunResult, Folder]:
-    """A small check in this process."""
+def run_check(
+    topology: Topology, driver: str, out: Path, steps: Sequence[Step] = (), **changes: object
+) -> tuple[RunResult, Folder]:
+    """A small check in this process; without `steps` the standard check."""
+    plan = CheckPlan(with_requirements(topology), tuple(steps)) if steps else CheckPlan.of(topology)
     order = CheckOptions(
-        topology, Choice(driver, "a test"), seed=7, command="a test", out=str(out), thresholds=QUICK
+        plan, Choice(driver, "a test"), seed=7, command="a test", out=str(out), thresholds=QUICK
     )
-    return check(replace(order, **changes), ProgressDisplay())  # type: ignore[arg-type]  # fields of Order
+    return check(replace(order, **changes), ProgressDisplay())  # type: ignore[arg-type]  # fields of CheckOptions
 
 
 def only(*keys: str) -> tuple[Step, ...]:

@@ -23,7 +23,7 @@ from lab_support import QUICK, evidence, lab, processes_of, states, typed, until
 
 from laila.errors import BadConfig, LabError
 from laila.lab import cli, drivers, faults, run_registry
-from laila.lab.checks import trials
+from laila.lab.checks import CheckPlan, trials
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.cli import commands
 from laila.lab.drivers import Choice
@@ -189,7 +189,12 @@ def tried(order: TrialOptions, out: Path) -> tuple[RunResult, Folder, list[str]]
     said = io.StringIO()
     done, folder = check(
         CheckOptions(
-            replicated(), Choice("process", "a test"), 7, "a test", str(out), thresholds=QUICK, trial=order
+            CheckPlan.of(replicated(), order),
+            Choice("process", "a test"),
+            7,
+            "a test",
+            str(out),
+            thresholds=QUICK,
         ),
         LineProgress(said),
     )

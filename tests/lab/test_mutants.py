@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from lab_support import break_nodes, evidence, states
 
-from laila.lab.checks import CheckPlan, trials
+from laila.lab.checks import CheckPlan, trials, with_requirements
 from laila.lab.checks.base import Thresholds
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice, disks
@@ -22,9 +22,8 @@ from laila.lab.faults import KINDS
 from laila.lab.faults.process_faults import PodFault
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import RunResult, RunVerdict
-from laila.lab.run_folder import Folder
 from laila.lab.runner import CheckOptions, check
-from laila.lab.topology import Topology, replicated, shared_volume
+from laila.lab.topology import replicated, shared_volume
 from laila.lab.workloads import WORKLOADS
 
 pytestmark = pytest.mark.real
@@ -41,10 +40,12 @@ BRIEF = replace(Thresholds(), ready_within=10.0)
 """For links that never come up; the others may need longer on a busy machine."""
 
 
-def checked(topology: Topology, out: Path, seed: int, **order: object) -> tuple[RunResult, Folder]:
-    """A check with the thresholds that people have."""
-    whole = CheckOptions(topology, Choice("process", "a test"), seed, "a test", str(out), fail_fast=True)
-    return check(replace(whole, **order), ProgressDisplay())  # type: ignore[arg-type]  # fields of Order
+def checked(plan: CheckPlan, out: Path, thresholds: Thresholds | None = None) -> RunResult:
+    """A check, by default with the thresholds that people have."""
+    order = CheckOptions(
+        plan, Choice("process", "a test"), 1, "a test", str(out), fail_fast=True, thresholds=thresholds
+    )
+    return check(order, ProgressDisplay())[0]
 
 
 @pytest.mark.long
@@ -62,7 +63,9 @@ def test_a_broken_node_is_caught_by_the_standard_check(
     steps = tuple(
         step for step in CheckPlan.of(topology, trial).steps if step.key in ("start", "links", *CASES[mutant])
     )
-    result, _ = checked(topology, tmp_path, 1, steps=steps, thresholds=BRIEF if mutant == "oneeyed" else None)
+    result = checked(
+        CheckPlan(with_requirements(topology), steps), tmp_path, BRIEF if mutant == "oneeyed" else None
+    )
     assert result.verdict is RunVerdict.FAILED, result
     assert {key for key, state in states(result).items() if state == "failed"} & set(CASES[mutant])
 
@@ -74,7 +77,7 @@ def test_nodes_that_acknowledge_before_they_fsync_are_caught_by_a_power_failure(
 ) -> None:
     """Which is among the faults of the standard check."""
     break_nodes(monkeypatch, "hasty")
-    result, _ = checked(replicated(), tmp_path, 1, trial=TrialOptions(("register",), "power-loss"))
+    result = checked(CheckPlan.of(replicated(), TrialOptions(("register",), "power-loss")), tmp_path)
     assert result.verdict is RunVerdict.FAILED, result
     failed = {key for key, state in states(result).items() if state == "failed"}
     assert failed & {"trial", "judge-register"}
@@ -116,6 +119,6 @@ def test_whole_nodes_raise_no_alarm(
     made_for = trials.made_for  # with few agents, as on a network volume: each list reads all of them
     monkeypatch.setattr(trials, "made_for", lambda _, *more: made_for(shared_volume(kind="sshfs"), *more))
     shape = replicated() if topology == "replicated" else shared_volume()
-    result, _ = checked(shape, tmp_path, 1, trial=TrialOptions(tuple(names.split(",")), faults))
+    result = checked(CheckPlan.of(shape, TrialOptions(tuple(names.split(",")), faults)), tmp_path)
     assert result.verdict is RunVerdict.OK, "\n".join(evidence(result, key) for key in states(result))
     assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}

@@ -33,6 +33,7 @@ from laila.lab import (
 )
 from laila.lab import recheck as rechecking
 from laila.lab import report as page
+from laila.lab.checks import CheckPlan
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.faults import FaultContext, FaultSpec, fault_journal, healing
@@ -51,16 +52,9 @@ def check(options: argparse.Namespace) -> int:
     trial = _trial(options)
     choice = driver(options, shape)
     seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
-    order = runner.CheckOptions(
-        shape,
-        choice,
-        seed,
-        _command(options, choice.name, seed),
-        options.out,
-        options.keep,
-        trial=trial,
-        fail_fast=options.fail_fast,
-    )
+    command = _command(options, choice.name, seed)
+    plan = CheckPlan.of(shape, trial)
+    order = runner.CheckOptions(plan, choice, seed, command, options.out, options.keep, options.fail_fast)
     with closing(display(options, "check", shape, choice, f", seed {seed}")) as shown:
         if missing := drivers.capabilities(choice.name).lines():
             shown.say(f"not shown by the {choice.name} driver: {'; '.join(missing)}")
