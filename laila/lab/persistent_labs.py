@@ -41,7 +41,6 @@ def down(run: run_registry.Run) -> None:
     with attached(run) as driver, undisturbed():
         if left := healing.end(driver):
             raise LabError(f"could not remove {', '.join(left)}; try again")
-        run.forget()
 
 
 def view(driver: Driver) -> list[dict[str, Any]]:
@@ -111,9 +110,7 @@ def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
             return []
         with attached(run) as driver:
             left = healing.end(driver) if gone else healing.heal_all(driver, [one.id for one in broken])
-        if gone and not left:
-            run.forget()
-        elif not gone:
+        if not gone:
             still = {entry.id for entry in fault_journal.open_entries(run)}
             healed = tuple(entry.spec for entry in broken if entry.id not in still)
     except LabError as error:

@@ -250,8 +250,6 @@ class _Work:
                 self.driver.run = run_registry.stand(self.driver.run)
                 return f"kept, as asked; end it with: laila lab down {self.driver.run.run_id}"
             self.left = healing.end(self.driver)
-            if not self.left:
-                self.driver.run.forget()
         except (LailaError, OSError) as error:
             self.left = [str(error)]
         if self.left:

@@ -384,8 +384,6 @@ class Lab:
             self._end_actions()
             with undisturbed():
                 left = healing.end(self.driver)
-                if not left:
-                    self.driver.run.forget()
         finally:
             self.driver.close()
         if left:

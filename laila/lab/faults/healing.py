@@ -11,9 +11,15 @@ from laila.lab.faults.fault_journal import open_entries
 
 
 def end(driver: Driver) -> list[str]:
-    """Undo all faults and remove the run. Returns what is left of both, without faults on removed nodes."""
+    """Undo all faults and remove the run. Returns what is left of both, without faults on removed nodes.
+
+    The registry keeps the run's record while something is left, so that `laila lab gc` can try again.
+    """
     failed = heal_all(driver)
-    return [*(failed if driver.guest else ()), *driver.remove()]
+    left = [*(failed if driver.guest else ()), *driver.remove()]
+    if not left:
+        driver.run.forget()
+    return left
 
 
 def heal_all(driver: Driver, ids: Sequence[str] | None = None) -> list[str]:
