@@ -9,21 +9,16 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from laila.lab import report, run_folder, saved_history
-from laila.lab.checkers import verdict as verdicts
-from laila.lab.checkers.verdict import Judgement
+from laila.lab.checkers.verdict import Judgement, Verdict, worst, worst_first
 from laila.lab.result import RunResult, RunVerdict, StepResult
 
-STATES: Mapping[verdicts.Verdict, str] = {
-    verdicts.Verdict.OK: "ok",
-    verdicts.Verdict.ILLEGAL: "failed",
-    verdicts.Verdict.UNKNOWN: "error",
-}
+STATES: Mapping[Verdict, str] = {Verdict.OK: "ok", Verdict.ILLEGAL: "failed", Verdict.UNKNOWN: "error"}
 """The state of a step for each verdict of its judgements."""
 JUDGED = re.compile(r"\d+ faults in \d+ |registrations or their results are missing")
 """In the text of a step of an older run: it failed because of what a checker found, and not for another reason."""
@@ -83,8 +78,9 @@ def _again(run: run_folder.SavedRun, found: Sequence[Judgement]) -> RunResult:
         by_step.setdefault(_step_of(one, run.result), []).append(one)
     steps = [_restated(step, by_step.pop(step.key, ())) for step in run.result.steps]
     if left := [one for judged in by_step.values() for one in judged]:
-        detail = str(_worst(left)) if _state(left) != "ok" else f"{len(left)} histories are right"
-        steps.append(StepResult("recheck", "judge the history again", _state(left), detail))
+        state = STATES[worst(left)]
+        detail = str(worst_first(left)[0]) if state != "ok" else f"{len(left)} histories are right"
+        steps.append(StepResult("recheck", "judge the history again", state, detail))
     facts = {**run.result.facts, "judgements": [one.to_dict() for one in found]}
     return replace(run.result, steps=tuple(steps), facts=facts)
 
@@ -97,11 +93,11 @@ def _step_of(one: Judgement, result: RunResult) -> str:
 
 
 def _restated(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
-    state = _state(judged) if judged else step.state
+    state = STATES[worst(judged)] if judged else step.state
     if step.state in (state, "skipped"):
         return step
     if step.state == "ok" or state == "failed" or step.key.startswith("judge-"):  # such a step only judges
-        return replace(step, state=state, detail=f"judged again: {_worst(judged)}", evidence=())
+        return replace(step, state=state, detail=f"judged again: {worst_first(judged)[0]}", evidence=())
     if _by_its_judge(step):
         detail = f"judged again, its history is right; it said: {step.detail}"
         return replace(step, state="error", detail=detail)
@@ -144,19 +140,6 @@ def _by_its_judge(step: StepResult) -> bool:
 # -- text ---------------------------------------------------------------------------------------------------
 
 
-def _state(judged: Iterable[Judgement]) -> str:
-    return STATES[verdicts.worst(judged)]
-
-
-def _worst(judged: Iterable[Judgement]) -> Judgement:
-    return min(judged, key=_badness)
-
-
-def _badness(one: Judgement) -> int:
-    """A sort key that puts the worst judgement first."""
-    return (verdicts.Verdict.ILLEGAL, verdicts.Verdict.UNKNOWN, verdicts.Verdict.OK).index(one.verdict)
-
-
 def _text(
     run: run_folder.SavedRun, result: RunResult, found: Sequence[Judgement], differing: Sequence[str]
 ) -> str:
@@ -172,7 +155,7 @@ def _text(
         lines[0] += ", each as the run judged it"
     if not run.interrupted and result.verdict is not RunVerdict.OK:
         lines.append(result.sentence)
-    shown = sorted(found, key=_badness)
+    shown = worst_first(found)
     lines += [f"  {one} ({one.operations:,} operations)" for one in shown[:LISTED]]
     if len(shown) > LISTED:
         counts = Counter(one.verdict.value for one in found)

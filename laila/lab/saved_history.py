@@ -18,7 +18,7 @@ from typing import Any
 from laila.errors import BadConfig
 from laila.lab.checkers import atomic
 from laila.lab.checkers.operations import INVOKED, Op
-from laila.lab.checkers.verdict import Judgement, Verdict, conclude, worst
+from laila.lab.checkers.verdict import Judgement, Verdict, conclude, worst_first
 from laila.lab.history import OLDER, WORKLOAD, older_operations
 from laila.lab.workloads import make
 from laila.lab.workloads.protocol import misfit
@@ -132,8 +132,7 @@ def _of_a_step(ops: Sequence[Op]) -> list[Judgement]:
     """A step judged registers, a set of agents, or a lock together with what it protected."""
     kinds = {op.op for op in ops}
     if "acquire" in kinds:
-        found = make("lock").judge(ops)
-        return [next(one for one in found if one.verdict is worst(found))]
+        return worst_first(make("lock").judge(ops))[:1]
     return make("registrations").judge(ops) if kinds & {"add", "list"} else atomic.judge_all(ops)
 
 

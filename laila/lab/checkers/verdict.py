@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any
 
 from laila.lab.checkers.operations import Op, by_key
 
 
 class Verdict(enum.Enum):
-    """The verdict of a checker; `unknown` means that nothing could be decided, and is not a pass."""
+    """The verdict of a checker; `unknown` means that nothing could be decided, and is not a pass. Worst first."""
 
-    OK = "ok"
     ILLEGAL = "illegal"
     UNKNOWN = "unknown"
+    OK = "ok"
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +64,9 @@ class Judgement:
         return f"{self.check} {self.name}: {self.verdict.value}" + (f", {said}" if said else "")
 
     def to_dict(self) -> dict[str, Any]:
-        return {
-            "workload": self.workload,
-            "check": self.check,
-            "name": self.name,
+        values = {field.name: getattr(self, field.name) for field in fields(self)}
+        return values | {
             "verdict": self.verdict.value,
-            "operations": self.operations,
-            "faults": self.faults,
-            "reason": self.reason,
             "why": None if self.why is None else self.why.to_dict(),
         }
 
@@ -106,9 +101,11 @@ def nothing(check: str) -> Judgement:
     return conclude(check, "", 0, reason="there are no operations to judge")
 
 
+def worst_first(judgements: Iterable[Judgement]) -> list[Judgement]:
+    """Sort judgements by their verdicts: illegal, then unknown, then ok."""
+    return sorted(judgements, key=lambda one: list(Verdict).index(one.verdict))
+
+
 def worst(judgements: Iterable[Judgement]) -> Verdict:
-    """Return the worst verdict: illegal, then unknown, then ok; unknown when there are no judgements."""
-    found = {one.verdict for one in judgements}
-    if Verdict.ILLEGAL in found:
-        return Verdict.ILLEGAL
-    return Verdict.OK if found == {Verdict.OK} else Verdict.UNKNOWN
+    """Return the worst verdict; unknown when there are no judgements."""
+    return next((one.verdict for one in worst_first(judgements)), Verdict.UNKNOWN)
