@@ -45,12 +45,13 @@ class SavedHistory:
 def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     """Judge every workload, in the order in which they first appear; damaged lines come last."""
     saved = read(lines)
-    found = [one for workload in saved.options for one in _judge(workload, saved)]
-    for step, ops in saved.older.items():
-        found += _believed(step.partition(" of ")[0], _of_a_step(ops), saved)
-    if not found and not saved.damaged:
-        return [conclude(CHECK, "", 0, reason="there is no operation of a workload in it")]
-    return found + _damage(saved.damaged)
+    judged = [(workload, _judge(workload, saved)) for workload in saved.options]
+    judged += [(step.partition(" of ")[0], _of_a_step(ops)) for step, ops in saved.older.items()]
+    found = [replace(one, workload=name) for name, judgements in judged for one in judgements]
+    if saved.damaged:
+        why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
+        return [*(doubted(one, why) for one in found), *_damage(saved.damaged)]
+    return found or [conclude(CHECK, "", 0, reason="there is no operation of a workload in it")]
 
 
 def read(lines: Iterable[str | bytes]) -> SavedHistory:
@@ -124,8 +125,8 @@ def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
     try:
         judge = make(workload, **saved.options[workload])
     except BadConfig as error:
-        return [Judgement(CHECK, workload, Verdict.UNKNOWN, len(ops), reason=str(error), workload=workload)]
-    return _believed(workload, judge.judge(ops), saved)
+        return [conclude(CHECK, workload, len(ops), reason=str(error))]
+    return judge.judge(ops)
 
 
 def _of_a_step(ops: Sequence[Op]) -> list[Judgement]:
@@ -134,15 +135,6 @@ def _of_a_step(ops: Sequence[Op]) -> list[Judgement]:
     if "acquire" in kinds:
         return worst_first(make("lock").judge(ops))[:1]
     return make("registrations").judge(ops) if kinds & {"add", "list"} else atomic.judge_all(ops)
-
-
-def _believed(workload: str, judged: Sequence[Judgement], saved: SavedHistory) -> list[Judgement]:
-    """The judgements with the name of their workload or step; violations are unknown when a line is damaged."""
-    found = [replace(one, workload=workload) for one in judged]
-    if not saved.damaged:
-        return found
-    why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
-    return [doubted(one, why) for one in found]
 
 
 def doubted(one: Judgement, because: str) -> Judgement:
