@@ -6,7 +6,7 @@ again and again. The time starts with the first question.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from laila.lab.checkers.operations import OK, Op
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude
@@ -18,14 +18,18 @@ TOLD = 3
 """The most names that an explanation lists."""
 
 
-def judge(ops: Iterable[Op], within: float, name: str = "all names") -> Judgement:
+def judge(ops: Iterable[Op], within: float) -> Judgement:
     """Judge the digests of all nodes; `within` is in seconds. Every node that was asked must have answered."""
     asked = [op for op in ops if op.op == "digest"]
     answers = sorted((op for op in asked if op.outcome == OK), key=lambda op: op.start)
-    nodes = sorted({op.node for op in asked})
+    nodes, name = sorted({op.node for op in asked}), "all names"
 
     def unknown(reason: str) -> Judgement:
         return conclude(CHECK, name, len(answers), reason=reason)
+
+    def illegal(kind: str, text: str, *pair: Op) -> Judgement:
+        first, second = sorted(pair, key=lambda op: (op.start, op.end))
+        return conclude(CHECK, name, len(answers), [Explanation(kind, text, (first, second), second)])
 
     if len(nodes) < 2:
         return unknown(f"{len(nodes)} nodes were asked for digests, and it takes two to be equal")
@@ -37,18 +41,17 @@ def judge(ops: Iterable[Op], within: float, name: str = "all names") -> Judgemen
     began = min(op.start for op in asked)
     final = next(iter(last.values()))
     if (other := next((op for op in last.values() if op.result != final.result), None)) is not None:
-        pair = (final, other)
         if (early := min(op.start for op in last.values()) - began) < within:
             return unknown(
-                f"the nodes differ, but were asked for {early:.1f} s only, and have {within:g} s: {_said(*pair)}"
+                f"the nodes differ, but were asked for {early:.1f} s only, and have {within:g} s: {_said(final, other)}"
             )
-        return _illegal(DIFFERENT, f"{within:g} s after all was healed: {_said(*pair)}", pair, answers, name)
+        return illegal(DIFFERENT, f"{within:g} s after all was healed: {_said(final, other)}", final, other)
     late = next((op for op in reversed(answers) if op.result != final.result), None)
     if late is not None and late.start - began > within:
         text = (
             f"after {within:g} s, the time limit for equality, the nodes still differed: {_said(final, late)}"
         )
-        return _illegal(LATE, text, (final, late), answers, name)
+        return illegal(LATE, text, final, late)
     return conclude(CHECK, name, len(answers))
 
 
@@ -66,8 +69,3 @@ def _said(one: Op, other: Op) -> str:
 
 def _short(op: Op, key: str) -> str:
     return op.result[key][:8] if key in op.result else "nothing"
-
-
-def _illegal(kind: str, text: str, pair: tuple[Op, Op], answers: Sequence[Op], name: str) -> Judgement:
-    operations = tuple(sorted(pair, key=lambda op: (op.start, op.end)))
-    return conclude(CHECK, name, len(answers), [Explanation(kind, text, operations, operations[-1])])

@@ -17,8 +17,8 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
-from laila.lab.checkers.verdict import Explanation, Judgement, Verdict, conclude, nothing
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, backwards, by_client
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude, nothing
 from laila.lab.checkers.wing_gong import (
     IMPOSSIBLE,
     USUAL,
@@ -54,21 +54,17 @@ def judge(
 ) -> Judgement:
     """Judge one lock. The verdict is unknown if clients waited less than `waits` times for another one."""
     count = sum(len(one.ops) for one in taken.tenures) + len(taken.strays)
-    for one in taken.tenures:
-        if not one.acquired.start <= one.got:
-            reason = f"{one.acquired} ended before it began: its times are unusable"
-            return conclude(CHECK, key, count, reason=reason)
+    if reason := backwards(one.acquired for one in taken.tenures):
+        return conclude(CHECK, key, count, reason=reason)
     faults = [*overlaps(taken.tenures), *unrisen(taken.tenures), *(() if lease > 0 else strays(taken))]
     if faults:
         faults.sort(key=lambda fault: (fault.offender.end, len(fault.operations)))
         return conclude(CHECK, key, count, faults)
     units = calls_of(taken, leased=lease > 0)
     found = decide(units, bounds)
-    if found.verdict is Verdict.UNKNOWN:
-        return conclude(CHECK, key, count, reason=found.reason)
     if found.blocked is not None:
         faults.append(_explained(units, found.blocked))
-    return conclude(CHECK, key, count, faults, _vacuous(taken, waits))
+    return conclude(CHECK, key, count, faults, found.reason or _vacuous(taken, waits))
 
 
 # -- by times and tokens
@@ -284,12 +280,8 @@ def tenures(ops: Iterable[Op], lease: float = 0.0) -> dict[str, LockTaken]:
     `ops` are all operations of the clients, on any key: they show how long each client lived. `lease` is in seconds; 0:
     a lock is held until it is released.
     """
-    by_client: dict[str, list[Op]] = defaultdict(list)
-    for op in ops:
-        by_client[op.client].append(op)
     found: dict[str, LockTaken] = defaultdict(lambda: LockTaken([], [], []))
-    for own in by_client.values():
-        own.sort(key=lambda op: (op.start, op.end))
+    for own in by_client(ops):
         _of_client(own, found, lease)
     return dict(found)
 

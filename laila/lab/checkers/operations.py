@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import json
 import math
+from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
+from operator import attrgetter
 from sys import intern
 from typing import Any
 
@@ -140,14 +142,24 @@ def plain(value: Any) -> Hashable:
     return (type(value).__name__, json.dumps(value, sort_keys=True))
 
 
+def backwards(ops: Iterable[Op]) -> str:
+    """Return why these operations cannot be judged if one of them ended before it began; else empty."""
+    wrong = next((op for op in ops if not op.start <= op.end), None)
+    return "" if wrong is None else f"{wrong} ended before it began: its times are unusable"
+
+
+def by_client(ops: Iterable[Op]) -> Iterable[list[Op]]:
+    """Return the operations of each client, in the order of time."""
+    found: dict[str, list[Op]] = defaultdict(list)
+    for op in ops:
+        found[op.client].append(op)
+    return [sorted(own, key=attrgetter("start", "end")) for own in found.values()]
+
+
 def by_key(ops: Iterable[Op], known: Sequence[str]) -> dict[str, list[Op]]:
     """Group the operations of the `known` kinds by key, in their order."""
-    found: dict[str, list[Op]] = {}
+    found: dict[str, list[Op]] = defaultdict(list)
     for op in ops:
         if op.op in known:
-            of_key = found.get(op.key)
-            if of_key is None:
-                found[op.key] = [op]
-            else:
-                of_key.append(op)
-    return found
+            found[op.key].append(op)
+    return dict(found)

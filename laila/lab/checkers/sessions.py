@@ -7,11 +7,10 @@ later time and overwrite greater numbers: reading its number is no fault.
 from __future__ import annotations
 
 import operator
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 from laila.lab.checkers.atomic import impossible
-from laila.lab.checkers.operations import OK, Op, said
+from laila.lab.checkers.operations import OK, Op, by_client, said
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
 CHECK = "session guarantees"
@@ -39,7 +38,7 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     writes: dict[object, Op] = {op.value: op for op in written}
     found: list[Explanation] = []
     compared = 0
-    for own in _by_client(ops).values():
+    for own in by_client(op for op in ops if op.outcome == OK):
         faults, times = _of_client(own, writes)
         found += faults
         compared += times
@@ -48,14 +47,6 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         "" if compared else "no client read it twice, or after it wrote it, so there was nothing to compare"
     )
     return conclude(CHECK, key, count, found, reason)
-
-
-def _by_client(ops: Sequence[Op]) -> dict[str, list[Op]]:
-    found: dict[str, list[Op]] = defaultdict(list)
-    for op in sorted(ops, key=lambda op: op.start):
-        if op.outcome == OK:
-            found[op.client].append(op)
-    return found
 
 
 def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explanation], int]:

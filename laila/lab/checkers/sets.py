@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from functools import partial
 
-from laila.lab.checkers.operations import FAIL, OK, Op, plain, said, short
+from laila.lab.checkers.operations import FAIL, OK, Op, backwards, plain, said, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
 CHECK = "set"
@@ -34,10 +34,8 @@ def judge(ops: Sequence[Op], key: str, noun: str = "element") -> Judgement:
     adds = [op for op in ops if op.op == "add"]
     lists = sorted((op for op in ops if op.op == "list" and op.outcome == OK), key=lambda op: op.start)
     count = len(adds) + len(lists)
-    for op in (*adds, *lists):
-        if not op.start <= op.end:
-            reason = f"{op} ended before it began: its times are unusable"
-            return conclude(CHECK, key, count, reason=reason)
+    if reason := backwards([*adds, *lists]):
+        return conclude(CHECK, key, count, reason=reason)
     added = {plain(op.value): op for op in adds}
     if len(added) < len(adds):
         twice = Counter(plain(op.value) for op in adds).most_common(1)[0][0]

@@ -14,8 +14,8 @@ from functools import partial
 from typing import Any, Final
 
 from laila.lab.checkers.atomic import impossible
-from laila.lab.checkers.operations import FAIL, OK, Op, plain, said, short
-from laila.lab.checkers.verdict import Explanation, Judgement, Verdict, conclude, judge_each
+from laila.lab.checkers.operations import FAIL, OK, Op, backwards, plain, said, short
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 from laila.lab.checkers.wing_gong import (
     IMPOSSIBLE,
     USUAL,
@@ -51,15 +51,11 @@ def judge(ops: Sequence[Op], key: str, bounds: Bounds = USUAL) -> Judgement:
     """Judge one register, which holds None at the beginning."""
     calls = [call for op in ops if (call := call_of(op)) is not None]
     count = sum(not call.open for call in calls)
-    for call in calls:
-        if not call.start <= call.end:
-            reason = f"{call.op} ended before it began: its times are unusable"
-            return conclude(CHECK, key, count, reason=reason)
+    if reason := backwards(call.op for call in calls):
+        return conclude(CHECK, key, count, reason=reason)
     found = decide(calls, bounds)
-    if found.verdict is Verdict.UNKNOWN:
-        return conclude(CHECK, key, count, reason=found.reason)
     faults = [] if found.blocked is None else [explained(calls, found.blocked, ops)]
-    return conclude(CHECK, key, count, faults, _vacuous(ops))
+    return conclude(CHECK, key, count, faults, found.reason or _vacuous(ops))
 
 
 def _vacuous(ops: Sequence[Op]) -> str:
