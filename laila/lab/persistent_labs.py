@@ -64,8 +64,7 @@ def _peers(driver: Driver, name: str) -> tuple[str, ...]:
     asked = driver.exec(name, ["laila", "peers", "--json"], timeout=15)
     if asked.code:
         return ()
-    listed = json.loads(asked.stdout)
-    items = listed if isinstance(listed, list) else listed.get("peers", [])
+    items = json.loads(asked.stdout).get("peers", [])
     return tuple(sorted(str(item.get("peer_name")) for item in items if item.get("state") == "up"))
 
 

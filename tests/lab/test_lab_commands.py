@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 from lab_support import QUICK, evidence, lab, processes_of, states, typed, until
 
+from laila.cli.main import Parser
 from laila.errors import BadConfig, LabError
 from laila.lab import cli, drivers, faults, run_registry
 from laila.lab.checks import CheckPlan, trials
@@ -603,7 +604,7 @@ def parsers(parser: argparse.ArgumentParser, words: str) -> Iterator[tuple[str, 
 
 
 def every_command() -> dict[str, argparse.ArgumentParser]:
-    top = argparse.ArgumentParser(prog="laila")
+    top = Parser(prog="laila")
     cli.add_parser(top.add_subparsers())
     return {words: parser for words, parser in parsers(top, "") if words}
 

@@ -133,7 +133,7 @@ def calls_of(taken: LockTaken, *, leased: bool) -> list[Unit]:
     """Return acquisitions and releases of exclusive holds as calls, those of one hold together.
 
     A release that may have happened by itself is an open call. An acquisition with unknown outcome is ignored, unless a
-    later release succeeded.
+    later release succeeded. Releases without an acquisition are left out: `strays` reports them before any search.
     """
     units: list[Unit] = []
     for number, one in enumerate(one for one in taken.tenures if not one.shared):
@@ -149,8 +149,6 @@ def calls_of(taken: LockTaken, *, leased: bool) -> list[Unit]:
     for number, (asked, release) in enumerate(doubtful, len(units)):
         take = ModelCall((_TAKE, number, None), asked.start, math.inf, asked)
         units.append((take, ModelCall((_GIVE, number), release.start, release.end, release)))
-    if not leased:
-        units += [(ModelCall((_GIVE, -1), stray.start, stray.end, stray),) for stray in taken.strays]
     return units
 
 

@@ -193,13 +193,8 @@ def add_parser(commands: Any) -> None:
 
 def _parser(subs: Any, name: str, text: str, examples: str) -> Any:
     """A subcommand whose help ends with examples."""
-    return subs.add_parser(
-        name,
-        help=text,
-        description=text[0].upper() + text[1:] + ".",
-        epilog="examples:\n" + examples,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+    description = text[0].upper() + text[1:] + "."
+    return subs.add_parser(name, help=text, description=description, epilog="examples:\n" + examples)
 
 
 def _option(parser: Any, usage: str, text: str) -> None:

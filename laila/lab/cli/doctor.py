@@ -132,12 +132,8 @@ def _lines(findings: Sequence[Diagnosis]) -> Iterator[str]:
     by_driver: dict[str, dict[str, Diagnosis]] = {}
     for one in (found for found in findings if found.about not in GENERAL):
         by_driver.setdefault(one.about, {})[one.what] = one
-    marks = {
-        name: {kind: _mark(one.fine) for kind, one in found.items()} for name, found in by_driver.items()
-    }
-    kinds = dict.fromkeys(kind for found in by_driver.values() for kind in found)
-    if kinds:
-        rows = [[kind, *(found.get(kind, "?") for found in marks.values())] for kind in kinds]
+    if by_driver:  # each of them has a finding for every kind
+        rows = [[kind, *(_mark(found[kind].fine) for found in by_driver.values())] for kind in faults.KINDS]
         yield "\n" + table(["fault", *by_driver], rows)
     for driver, found in by_driver.items():
         for why in dict.fromkeys(one.detail for one in found.values() if not one.fine):
