@@ -7,6 +7,7 @@ Keys and values are text; etcd's JSON has them in base64, and numbers as text.
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import re
 import threading
@@ -15,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from laila.common.host_port import format_address, split_address
 from laila.errors import BadConfig
 
 from .served import LockServer, first_cause, now
@@ -73,18 +75,17 @@ class EtcdAddress:
         )  # fmt: skip
 
     def server(self) -> LockServer:
-        where = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.hosts)
+        where = ",".join(format_address(host, port) for host, port in self.hosts)
         return LockServer("etcd", where, self.password)
 
 
 def _host(text: str) -> tuple[str, int]:
-    name, colon, port = text.rpartition(":")
-    if not colon or name.count("[") != name.count("]"):
-        name, port = text, str(PORT)
-    name = name.removeprefix("[").removesuffix("]")
-    if not name or {"[", "]"} & set(name) or not port.isdecimal() or not 0 < int(port) < 65536:
-        raise BadConfig(f"{text!r} is no host of etcd; write it as {EXAMPLE}")
-    return name, int(port)
+    has_port = ":" in text.rpartition("]")[2]
+    with contextlib.suppress(BadConfig):
+        name, port = split_address(text if has_port else f"{text}:{PORT}")
+        if not {"[", "]"} & set(name):
+            return name, port
+    raise BadConfig(f"{text!r} is no host of etcd; write it as {EXAMPLE}")
 
 
 class EtcdGateway:

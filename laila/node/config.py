@@ -326,8 +326,9 @@ def strangers(environ: Mapping[str, str]) -> list[str]:
 def _parsed(key: Key, raw: RawSetting) -> Any:
     try:
         return key.parse(raw.value, raw.base)
-    except InvalidSetting as error:
-        raise complaint(key.name, raw.place(key.name, *error.path), str(error)) from error
+    except BadConfig as error:
+        part = error.path if isinstance(error, InvalidSetting) else ()
+        raise complaint(key.name, raw.place(key.name, *part), str(error)) from error
 
 
 def _plain(value: Any) -> Any:

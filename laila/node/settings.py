@@ -1,6 +1,6 @@
 """Values of settings: text from the environment or a flag, or a TOML value from a file, becomes a typed value.
 
-A parser takes the value and the directory for relative paths. It returns the typed value, or raises `InvalidSetting`
+A parser takes the value and the directory for relative paths. It returns the typed value, or raises `BadConfig`
 with half a sentence: what is wrong, and what to write instead. Addresses are only text here. No name is resolved, so
 that a configuration can be read on any machine.
 """
@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from laila.common.host_port import format_address, split_address
 from laila.common.limits import Limits
 from laila.errors import BadConfig
 
@@ -36,7 +37,7 @@ _UNITS = {
 }
 
 
-class InvalidSetting(ValueError):
+class InvalidSetting(BadConfig):
     """A wrong value. `path` leads to the wrong part of it."""
 
     def __init__(self, text: str, path: tuple[str, ...] = ()) -> None:
@@ -51,30 +52,16 @@ class ListenAddress:
     host: str
     port: int
 
-    def __post_init__(self) -> None:
-        if not self.host or any(c.isspace() or not c.isprintable() or c in "/,;@" for c in self.host):
-            raise InvalidSetting(f"{self.host!r} is no host; write a name, an IPv4 or an [IPv6] address")
-        if not 0 <= self.port <= 65535:
-            raise InvalidSetting(f"port {self.port} is outside 0..65535")
-
     @classmethod
     def parse(cls, text: str, *, example: str, any_port: bool = False) -> ListenAddress:
-        """Read `HOST:PORT`; port 0 only with `any_port`. Raises InvalidSetting with an example."""
-        host, colon, port = text.strip().rpartition(":")
-        if not colon:
-            raise InvalidSetting(f"{text!r} has no port; write it like {example!r}")
-        if host.startswith("[") and host.endswith("]"):
-            host = host[1:-1]
-        elif ":" in host:
-            raise InvalidSetting(
-                f"{text!r} is ambiguous; write an IPv6 address in brackets, like '[::1]:7400'"
-            )
-        if not port.isascii() or not port.isdigit():
-            raise InvalidSetting(f"{port!r} is no port number; write it like {example!r}")
-        address = cls(host, int(port))
-        if address.port == 0 and not any_port:
-            raise InvalidSetting(f"port 0 in {text!r} cannot be dialed; write it like {example!r}")
-        return address
+        """Read `HOST:PORT`; port 0 only with `any_port`. Raises BadConfig with an example."""
+        text = text.strip()
+        if text.count(":") > 1 and not (text.startswith("[") and "]:" in text):
+            raise BadConfig(f"{text!r} is ambiguous; write an IPv6 address in brackets, like '[::1]:7400'")
+        host, port = split_address(text, example, any_port=any_port)
+        if any(c.isspace() or not c.isprintable() or c in "/,;@" for c in host):
+            raise BadConfig(f"{host!r} is no host; write a name, an IPv4 or an [IPv6] address")
+        return cls(host, port)
 
     def reachable(self) -> ListenAddress:
         """The address for programs on the same machine: loopback instead of a wildcard."""
@@ -86,7 +73,7 @@ class ListenAddress:
         return self.host in _WILDCARDS
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return format_address(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,10 +243,7 @@ def limits(value: Any, base: Path) -> Limits:
         if isinstance(defaults[limit], int) and number != int(number):
             raise InvalidSetting(f"limit {limit!r} is a whole number, not {number:g}; round it", (limit,))
         chosen[limit] = type(defaults[limit])(number)
-    try:
-        return Limits(**chosen)
-    except BadConfig as error:
-        raise InvalidSetting(str(error)) from error
+    return Limits(**chosen)
 
 
 def _amount(limit: str, amount: Any) -> float:

@@ -10,13 +10,14 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Protocol
 
+from ..common.host_port import format_address
 from ..common.limits import Limits
 from ..errors import Closed, LailaError, SelfPeer, Unreachable
 from ..futures import Future
 from .peer import Events
 from .transport.link import Link, LinkState
 from .transport.reactor import Reactor, Timer
-from .transport.tcp import ContextCache, format_address, is_literal, resolve, start_connect
+from .transport.tcp import ContextCache, is_literal, resolve, start_connect
 
 _STEADY = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""

@@ -21,6 +21,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import IO, TYPE_CHECKING, Any, Self, cast
 
+from ..common.host_port import split_address
 from ..errors import (
     BadConfig,
     BadValue,
@@ -252,9 +253,9 @@ class ParticipantSpec:
             return cls(node, LOCAL, path)
         if kind in STARTS and target and not target.startswith("-"):
             return cls(node, (*STARTS[kind], target, *PROBE), path)
-        host, _, port = node.rpartition(":")
-        if host and kind not in STARTS and port.isdigit() and 0 < int(port) < 65536:
-            return cls(node, (), path)
+        with suppress(BadConfig):
+            if kind not in STARTS and split_address(node):
+                return cls(node, (), path)
         raise BadConfig(
             f"--with {text!r} is no node; write {EXAMPLE}, with =/PATH behind it where its path differs"
         )
@@ -320,8 +321,7 @@ class NodeLinks(ExitStack):
         if self._policy is None:
             self._policy = DefaultPolicy(name="volume-check")
             self.callback(self._policy.close)
-        host, _, port = address.rpartition(":")
-        number = self._policy.communication.add_tcpip_peer(host.strip("[]"), int(port), secret)
+        number = self._policy.communication.add_tcpip_peer(*split_address(address), secret)
         return self._policy.communication.peers[number]
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import laila
+from laila.common.host_port import split_address
 from laila.errors import BadValue, DeadlineExceeded, EntryNotFound, LinkError
 from laila.lab import values
 from laila.lab.clients.base import ClientBase, Words, option, text
@@ -49,10 +50,9 @@ class NodeClient(ClientBase):
 
     def _dial(self, address: str, secret: str, until: float) -> str:
         """Connect to the node. Tries again until `until`, because a node that has just started may not listen yet."""
-        host, _, port = address.rpartition(":")
         while True:
             try:
-                return str(self.policy.communication.add_tcpip_peer(host.strip("[]"), int(port), secret))
+                return str(self.policy.communication.add_tcpip_peer(*split_address(address), secret))
             except (LinkError, DeadlineExceeded):
                 if time.monotonic() > until:
                     raise

@@ -117,8 +117,7 @@ def _join(policy: DefaultPolicy, nodes: Mapping[str, str], needed: int) -> None:
         raise BadValue("LAILA_SECRET_FILE names no secret, so every node refuses this program")
     until = time.monotonic() + JOIN
     for address in nodes.values():
-        host, _, port = address.rpartition(":")
-        policy.communication.maintain(host, int(port), secret)
+        policy.communication.maintain(*split_address(address), secret)
     while len(up := {link.peer_name for link in policy.communication.links() if link.state == "up"}) < needed:
         if time.monotonic() > until:
             raise DeadlineExceeded(f"no link to {', '.join(sorted(set(nodes) - up))}")

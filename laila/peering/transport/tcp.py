@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from ...common.host_port import format_address
 from ...common.secret import check_secret, new_secret
 from ...errors import BadConfig, Unreachable
 from .identity import Identity
@@ -223,8 +224,3 @@ def check_address(host: object, port: object, *, least: int = 1) -> None:
 def _shown(value: object) -> str:
     # When arguments are in the wrong order, this value may be the secret: show only its type.
     return str(value) if isinstance(value, int) else f"a {type(value).__name__}"
-
-
-def format_address(host: str, port: int) -> str:
-    """`host:port`, with brackets around IPv6."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

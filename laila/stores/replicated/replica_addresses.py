@@ -22,6 +22,7 @@ from urllib.parse import unquote
 from ...artifacts import TrustSet
 from ...artifacts.trust import further_secrets, known_secret
 from ...codec import Buffer
+from ...common.host_port import format_address, split_address
 from ...common.name_rules import check_name
 from ...errors import BadConfig, LailaError, Unreachable
 from ...peering.memory_api import CallFuture
@@ -43,7 +44,6 @@ STORE = "store"
 """The name of a store in a pool, and of one that a node serves, when none is given."""
 PATIENCE = 3.0
 """Seconds that a call waits for the first connection to a node."""
-DEFAULT_PORT = 7400
 
 
 def where_of(place: ReplicaPlace) -> str:
@@ -161,8 +161,6 @@ class ReplicaAddresses:
 
     def _dialed(self, host: str, port: int, secret: str) -> tuple[Communication, Dialer]:
         """Return the endpoint and the dialer of an address. A dialer that the program's policy has already is used."""
-        from ...peering.transport.tcp import format_address
-
         address = format_address(host, port)
         with self._lock:
             communication = self._communication()
@@ -221,15 +219,10 @@ class OwnNode:
 
 def address_of(node: str) -> tuple[str, int] | None:
     """Split HOST:PORT, with IPv6 in brackets; None for a peer's name or id. Raises BadConfig."""
-    host, colon, port = node.rpartition(":")
-    if not colon:
-        return None
-    host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    if not host or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
-        raise BadConfig(
-            f"{node!r} is no HOST:PORT; write it like node2:{DEFAULT_PORT}, or [::1]:{DEFAULT_PORT}"
-        )
-    return host, int(port)
+    try:
+        return split_address(node) if ":" in node else None
+    except BadConfig as error:
+        raise BadConfig(f"{node!r} is no HOST:PORT; write it like node2:7400, or [::1]:7400") from error
 
 
 def close_quietly(replicas: Iterable[Replica]) -> None:
