@@ -7,8 +7,8 @@ import json
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from laila.cli.main import Parser
-from laila.cli.output import add_trust, plain, span, table, tell, trust_set, when
+from laila.cli.command import command, option, trust_options
+from laila.cli.output import plain, span, table, tell, trust_set, when
 from laila.errors import BadConfig, NotFound
 
 if TYPE_CHECKING:
@@ -20,46 +20,8 @@ Trusted signers: the keys given by --trust, and those certified by the authority
 signers are listed as untrusted, and never printed.
 
 exit codes: 0 listed or printed; 1 no such directory or result, or no trusted one; 2 wrong arguments."""
-
-
-def add_agents(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "agents",
-        description="List the agents that are registered in a shared directory, and which of them are alive.\n"
-        + _TRUST,
-        epilog="examples:\n  laila agents --store /mnt/shared/coordination\n"
-        "  laila agents --store /mnt/shared/coordination --active --capability resize --json",
-    )
-    _common(parser)
-    parser.add_argument("--active", action="store_true", help="only those that are alive")
-    parser.add_argument("--capability", metavar="NAME", help="only those with this capability")
-    parser.runs(_agents)
-
-
-def add_results(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "results",
-        description="List the results in a shared directory, or print the first result of one task.\n"
-        + _TRUST,
-        epilog="examples:\n  laila results --store /mnt/shared/coordination\n"
-        "  laila results --store /mnt/shared/coordination task-001 --wait 60",
-    )
-    parser.add_argument("task", nargs="?", metavar="TASK", help="print the result of this task, as JSON")
-    _common(parser)
-    parser.add_argument(
-        "--all",
-        action="store_true",
-        help="with TASK: a line for each agent's result, instead of the first result",
-    )
-    parser.add_argument(
-        "--wait", metavar="SECONDS", type=float, default=0.0, help="with TASK: wait so long for a result"
-    )
-    parser.runs(_results)
-
-
-def _common(parser: Parser) -> None:
-    parser.add_argument("--store", metavar="PATH", required=True, help="the directory that the agents share")
-    add_trust(parser, "trust every signer that this cluster's authority certified")
+_COMMON = (option("--store PATH", "the directory that the agents share", required=True), *trust_options())
+_RESULT_HEAD = ["TASK", "AGENT", "STATUS", "SIGNED BY", "PUBLISHED"]
 
 
 def _directory(arguments: argparse.Namespace) -> AgentDirectory:
@@ -70,14 +32,22 @@ def _directory(arguments: argparse.Namespace) -> AgentDirectory:
     return AgentDirectory(arguments.store, trust_set(arguments) or TrustSet.default())
 
 
-def _agents(arguments: argparse.Namespace) -> int:
+@command(
+    "List the agents that are registered in a shared directory, and which of them are alive.\n" + _TRUST,
+    "examples:\n  laila agents --store /mnt/shared/coordination\n"
+    "  laila agents --store /mnt/shared/coordination --active --capability resize --json",
+    *_COMMON,
+    option("--active", "only those that are alive"),
+    option("--capability NAME", "only those with this capability"),
+)
+def agents(arguments: argparse.Namespace) -> None:
     found = _directory(arguments).agents()
     if arguments.active:
         found = [one for one in found if one["status"] == "active"]
     if arguments.capability is not None:
         found = [one for one in found if arguments.capability in one.get("capabilities", ())]
     head = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
-    return _list(arguments, "agent", found, head, _agent_row)
+    _list(arguments, "agent", found, head, _agent_row)
 
 
 def _agent_row(one: dict[str, Any]) -> list[str]:
@@ -92,46 +62,38 @@ def _agent_row(one: dict[str, Any]) -> list[str]:
     ]
 
 
-def _results(arguments: argparse.Namespace) -> int:
+@command(
+    "List the results in a shared directory, or print the first result of one task.\n" + _TRUST,
+    "examples:\n  laila results --store /mnt/shared/coordination\n"
+    "  laila results --store /mnt/shared/coordination task-001 --wait 60",
+    option("[TASK]", "print the result of this task, as JSON"),
+    *_COMMON,
+    option("--all", "with TASK: a line for each agent's result, instead of the first result"),
+    option("--wait SECONDS", "with TASK: wait so long for a result", default=0.0),
+)
+def results(arguments: argparse.Namespace) -> None:
     if arguments.task is None and (arguments.all or arguments.wait):
         raise BadConfig("--all and --wait are about one task; give its id")
     if not 0 <= arguments.wait < 86_400 * 365:
         raise BadConfig(f"--wait {arguments.wait:g} is out of range; give seconds from 0")
     directory = _directory(arguments)
-    if arguments.task is not None and not arguments.all:
-        return _result(directory, arguments)
     if arguments.task is None:
-        found = directory.results()
-    else:
-        if arguments.wait:
-            directory.wait_result(arguments.task, arguments.wait)
-        found = directory.get_results(arguments.task)
-    return _list(
-        arguments,
-        "result",
-        found,
-        ["TASK", "AGENT", "STATUS", "SIGNED BY", "PUBLISHED"],
-        lambda one: [
-            one["task_id"],
-            one["agent_id"] or "-",
-            one["status"],
-            _node(one),
-            _time(one["timestamp"]),
-        ],
-    )
-
-
-def _result(directory: AgentDirectory, arguments: argparse.Namespace) -> int:
-    if arguments.wait:
-        found: dict[str, Any] | None = directory.wait_result(arguments.task, arguments.wait)
-    else:
-        found = directory.get_result(arguments.task)
+        _list(arguments, "result", directory.results(), _RESULT_HEAD, _result_row)
+        return
+    first = directory.wait_result(arguments.task, arguments.wait) if arguments.wait else None
+    if arguments.all:
+        _list(arguments, "result", directory.get_results(arguments.task), _RESULT_HEAD, _result_row)
+        return
+    found = first or directory.get_result(arguments.task)
     if found is None:
         raise NotFound(
             f"task {arguments.task!r} has no result in {arguments.store}; wait for one with --wait SECONDS"
         )
     tell(arguments, found, json.dumps(found["result"], indent=2, ensure_ascii=False))
-    return 0
+
+
+def _result_row(one: dict[str, Any]) -> list[str]:
+    return [one["task_id"], one["agent_id"] or "-", one["status"], _node(one), _time(one["timestamp"])]
 
 
 def _list(
@@ -140,7 +102,7 @@ def _list(
     found: list[dict[str, Any]],
     head: list[str],
     row: Callable[[dict[str, Any]], list[str]],
-) -> int:
+) -> None:
     """Print a table of all, and the problem of each that has one."""
     rows = [list(map(plain, row(one))) for one in found]
     problems = [
@@ -150,7 +112,6 @@ def _list(
     ]
     text = "\n".join([table(head, rows), *problems]) if found else f"no {kind}"
     tell(arguments, {"store": arguments.store, "count": len(found), f"{kind}s": found}, text)
-    return 0
 
 
 def _node(one: dict[str, Any]) -> str:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from laila.cli.main import Parser
-from laila.cli.output import add_trust, plain, size, table, tell, trust_set, when
+from laila.cli.command import Command, command, group, option, trust_options
+from laila.cli.output import plain, size, table, tell, trust_set, when
 from laila.errors import ArtifactError, NotFound, StorageError
 
 if TYPE_CHECKING:
@@ -27,26 +29,14 @@ examples:
   laila artifact verify report.maif --trust 3e05741cd67cca2285c32e4c5b03efdd0dc4f79c951dff552701993ff570d2d8
   laila artifact log report.maif --json"""
 
-_COMMANDS = {
-    "show": "show its owner, its signer and its items",
-    "verify": "check all of it; print each problem and its place",
-    "log": "show its signed provenance, and the versions of its name",
-}
+
+def _action(name: str, text: str, view: Callable[[Artifact, bool, str], View]) -> Command:
+    options = option("FILE", "the artifact"), *trust_options()
+    declare = command(text[0].upper() + text[1:] + ".", _EXAMPLES, *options, name=name, summary=text)
+    return declare(partial(_run, view))
 
 
-def add_artifact(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser("artifact", description=_ABOUT, epilog=_EXAMPLES)
-    subs = parser.add_subparsers(
-        metavar="COMMAND", dest="artifact_command", required=True, parser_class=Parser
-    )
-    for name, text in _COMMANDS.items():
-        sub = subs.add_parser(name, help=text, description=text[0].upper() + text[1:] + ".", epilog=_EXAMPLES)
-        sub.add_argument("file", metavar="FILE", help="the artifact")
-        add_trust(sub, "trust every signer that this cluster's authority certified")
-        sub.runs(_run)
-
-
-def _run(arguments: argparse.Namespace) -> int:
+def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namespace) -> int:
     from laila.artifacts import load_maif
 
     trust = _trust(arguments)
@@ -61,11 +51,10 @@ def _run(arguments: argparse.Namespace) -> int:
         raise StorageError(f"cannot read {arguments.file}: {error.strerror}") from error
     # Its fields are shown if it is undamaged, also when its signer is not trusted.
     whole = all(finding.kind in ("unsigned", "untrusted") for finding in findings)
-    view = {"show": _show, "verify": _verify, "log": _log}[arguments.artifact_command]
     verdict = _verdict(artifact, findings, trust)
     more, title, lines = view(artifact, whole, verdict)
     said = [f"{arguments.file}: {title or verdict}", *_lines(findings), *lines]
-    if arguments.artifact_command == "verify":
+    if view is _verify:
         said[0] = f"{'BAD ' if findings else 'GOOD'}  {said[0]}"
     tell(arguments, {**_facts(artifact, findings, whole), **more}, "\n".join(said))
     return 1 if findings else 0
@@ -176,3 +165,11 @@ def _log(artifact: Artifact, whole: bool, verdict: str) -> View:
         for version in versions
     ]
     return {"provenance": entries, "versions": kept}, "", lines
+
+
+_ACTIONS = (
+    _action("show", "show its owner, its signer and its items", _show),
+    _action("verify", "check all of it; print each problem and its place", _verify),
+    _action("log", "show its signed provenance, and the versions of its name", _log),
+)
+GROUP = group("artifact", _ABOUT, _EXAMPLES, _ACTIONS)

@@ -13,12 +13,12 @@ import json
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from laila.cli.main import Parser
-from laila.cli.output import add_timeout, address_of, show, tell
+from laila.cli.command import command, option, timeout_option
+from laila.cli.output import address_of, show, tell
 from laila.errors import BadConfig
 
 MAX_ARRAY = 10_000
@@ -97,84 +97,20 @@ _WHERE = """
 The node is --node, else LAILA_NODE, else LAILA_LISTEN, else 127.0.0.1:7400. The secret is
 read from --secret-file, else LAILA_SECRET_FILE, else /run/secrets/laila_secret.
 """
+_COMMON = (
+    option("--node HOST:PORT", "the node to ask"),
+    option("--secret-file FILE", "file with the secret that the node listens with"),
+    option("--pool NICK", "the pool's nickname (default: the node's default pool)"),
+    option("--at PEER", "work on this peer of the node (name or id), through the node"),
+    timeout_option(10.0),
+)
+_NICKNAME = option("--nickname NAME", "the entry's nickname, instead of its id")
 
 
-def add_memorize(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "memorize",
-        description="Store a value on a node and print its id.\n" + _WHERE,
-        epilog="""examples:
-  laila memorize '{"a": [1, 2]}' --pool durable
-  laila memorize 42 --nickname answer --node node2:7400 --secret-file secret
-  laila memorize --file photo.jpg --bytes
-  date | laila memorize --file - --text""",
-    )
-    parser.add_argument("value", nargs="?", metavar="JSON", help="the value, as JSON")
-    parser.add_argument("--file", metavar="FILE", help="read the value from FILE; - is standard input")
+def _bytes_or_text(parser: argparse.ArgumentParser) -> None:
     kind = parser.add_mutually_exclusive_group()
     kind.add_argument("--bytes", action="store_true", help="store it as bytes, without parsing it as JSON")
     kind.add_argument("--text", action="store_true", help="store it as text, without parsing it as JSON")
-    parser.add_argument(
-        "--nickname", metavar="NAME", help="give the entry a nickname; its id follows from it"
-    )
-    _common(parser, _memorize)
-
-
-def add_remember(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "remember",
-        description="Print a value that a node has.\n" + _WHERE,
-        epilog="""examples:
-  laila remember f69bf63a-dc0f-5a54-a7bc-92438d0f83df --pool durable
-  laila remember --nickname answer --at node3
-  laila remember --nickname photo --bytes > photo.jpg""",
-    )
-    _which(parser, nargs="?")
-    parser.add_argument(
-        "--bytes", action="store_true", help="write a bytes or text value as it is, without a newline"
-    )
-    _common(parser, _remember)
-
-
-def add_forget(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "forget",
-        description="Remove entries from a pool of a node.\n" + _WHERE,
-        epilog="""examples:
-  laila forget f69bf63a-dc0f-5a54-a7bc-92438d0f83df
-  laila forget --nickname answer""",
-    )
-    _which(parser, nargs="*")
-    _common(parser, _forget)
-
-
-def add_ls(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "ls",
-        description="List the ids in a pool of a node.\n" + _WHERE,
-        epilog="examples:\n  laila ls\n  laila ls --pool durable --at node3 --json",
-    )
-    _common(parser, _ls)
-
-
-def _which(parser: Parser, *, nargs: str) -> None:
-    parser.add_argument("id", nargs=nargs, metavar="ID", help="the entry's id")
-    parser.add_argument("--nickname", metavar="NAME", help="the entry's nickname, instead of its id")
-
-
-def _common(parser: Parser, command: Callable[[argparse.Namespace], int]) -> None:
-    parser.add_argument("--node", metavar="HOST:PORT", help="the node to ask")
-    parser.add_argument(
-        "--secret-file", metavar="FILE", help="file with the secret that the node listens with"
-    )
-    parser.add_argument(
-        "--pool", metavar="NICK", help="the pool's nickname (default: the node's default pool)"
-    )
-    parser.add_argument(
-        "--at", metavar="PEER", help="work on this peer of the node (name or id), through the node"
-    )
-    add_timeout(parser, 10.0)
-    parser.runs(command)
 
 
 @contextlib.contextmanager
@@ -206,7 +142,20 @@ def _chosen(arguments: argparse.Namespace) -> dict[str, Any]:
     return {**chosen, "pool_nickname": arguments.pool}
 
 
-def _memorize(arguments: argparse.Namespace) -> int:
+@command(
+    "Store a value on a node and print its id.\n" + _WHERE,
+    """examples:
+  laila memorize '{"a": [1, 2]}' --pool durable
+  laila memorize 42 --nickname answer --node node2:7400 --secret-file secret
+  laila memorize --file photo.jpg --bytes
+  date | laila memorize --file - --text""",
+    option("[JSON]", "the value, as JSON", dest="value"),
+    option("--file FILE", "read the value from FILE; - is standard input"),
+    _bytes_or_text,
+    option("--nickname NAME", "give the entry a nickname; its id follows from it"),
+    *_COMMON,
+)
+def memorize(arguments: argparse.Namespace) -> None:
     value = read_value(arguments.value, arguments.file, as_bytes=arguments.bytes, as_text=arguments.text)
     from laila.entries import constant
 
@@ -215,10 +164,20 @@ def _memorize(arguments: argparse.Namespace) -> int:
         peer.memorize(entries=entry, pool_nickname=arguments.pool).wait(arguments.timeout)
     said = {"id": entry.global_id, "nickname": arguments.nickname, "pool": arguments.pool}
     tell(arguments, said, entry.global_id)
-    return 0
 
 
-def _remember(arguments: argparse.Namespace) -> int:
+@command(
+    "Print a value that a node has.\n" + _WHERE,
+    """examples:
+  laila remember f69bf63a-dc0f-5a54-a7bc-92438d0f83df --pool durable
+  laila remember --nickname answer --at node3
+  laila remember --nickname photo --bytes > photo.jpg""",
+    option("[ID]", "the entry's id"),
+    _NICKNAME,
+    option("--bytes", "write a bytes or text value as it is, without a newline"),
+    *_COMMON,
+)
+def remember(arguments: argparse.Namespace) -> None:
     with _peer(arguments) as peer:
         data = peer.remember(**_chosen(arguments)).wait(arguments.timeout)
     value = data[0] if isinstance(data, list) and not arguments.nickname else data
@@ -226,7 +185,6 @@ def _remember(arguments: argparse.Namespace) -> int:
         _write_raw(value)
     else:
         tell(arguments, {"value": plain(value), "type": type(value).__name__}, readable(value))
-    return 0
 
 
 def _write_raw(value: Any) -> None:
@@ -238,7 +196,16 @@ def _write_raw(value: Any) -> None:
     sys.stdout.buffer.flush()
 
 
-def _forget(arguments: argparse.Namespace) -> int:
+@command(
+    "Remove entries from a pool of a node.\n" + _WHERE,
+    """examples:
+  laila forget f69bf63a-dc0f-5a54-a7bc-92438d0f83df
+  laila forget --nickname answer""",
+    option("[ID...]", "the entry's id"),
+    _NICKNAME,
+    *_COMMON,
+)
+def forget(arguments: argparse.Namespace) -> None:
     chosen = _chosen(arguments)
     with _peer(arguments) as peer:
         peer.forget(**chosen).wait(arguments.timeout)
@@ -247,10 +214,14 @@ def _forget(arguments: argparse.Namespace) -> int:
 
         ids = chosen.get("entry_ids") or [nickname_id(arguments.nickname)]
         show({"forgotten": ids, "pool": arguments.pool})
-    return 0
 
 
-def _ls(arguments: argparse.Namespace) -> int:
+@command(
+    "List the ids in a pool of a node.\n" + _WHERE,
+    "examples:\n  laila ls\n  laila ls --pool durable --at node3 --json",
+    *_COMMON,
+)
+def ls(arguments: argparse.Namespace) -> None:
     with _peer(arguments) as peer:
         keys = sorted(peer.keys(pool_nickname=arguments.pool).wait(arguments.timeout))
     if arguments.json:
@@ -258,4 +229,3 @@ def _ls(arguments: argparse.Namespace) -> int:
     else:
         for key in keys:
             print(key)
-    return 0

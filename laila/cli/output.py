@@ -1,5 +1,5 @@
 """Shared by the commands: tables, sentences and a progress bar for people, JSON with `--json` for programs, exit codes,
-and the options that name trusted signers.
+and the values of the options that name addresses and trusted signers.
 """
 
 from __future__ import annotations
@@ -23,18 +23,6 @@ BAR = 24
 """Width of a progress bar in characters."""
 EVERY = 0.1
 """Seconds between two updates of a progress bar, at least."""
-
-
-def guarded(run: Callable[[argparse.Namespace], int], *failures: type[LailaError]) -> Callable[..., int]:
-    """The command `run` with exit code 1 for these errors, and 2 for all others."""
-
-    def command(arguments: argparse.Namespace) -> int:
-        try:
-            return run(arguments)
-        except LailaError as error:
-            return fail(error, code=1 if isinstance(error, failures) else 2, as_json=arguments.json)
-
-    return command
 
 
 def fail(error: LailaError, *, code: int, as_json: bool) -> int:
@@ -65,23 +53,6 @@ def tell(arguments: argparse.Namespace, value: Any, text: str | Callable[[Any], 
         print(text if isinstance(text, str) else "\n".join(text(value)))
 
 
-class _Timeout(argparse.Action):
-    def __call__(
-        self, parser: object, namespace: argparse.Namespace, value: Any, option: object = None
-    ) -> None:
-        if not 0 < value < 86_400:
-            raise BadConfig(f"--timeout {value:g} is out of range; give seconds above 0")
-        namespace.timeout = value
-
-
-def add_timeout(parser: argparse.ArgumentParser, default: float, what: str = "give up after this") -> None:
-    """Add the option `--timeout`."""
-    text = f"{what} (default: {default:g})"
-    parser.add_argument(
-        "--timeout", metavar="SECONDS", type=float, default=default, action=_Timeout, help=text
-    )
-
-
 def address_of(name: str, flag: str | None, variables: Sequence[str], default: str) -> ListenAddress:
     """The address in the flag `--name`, else in the first of the environment variables that is set, else the default.
     Raises BadConfig that names the source.
@@ -92,13 +63,6 @@ def address_of(name: str, flag: str | None, variables: Sequence[str], default: s
         return ListenAddress.parse(text, example=default.replace("127.0.0.1", "node1"))
     except ValueError as error:
         raise BadConfig(f"{name} ({source}): {error}") from error
-
-
-def add_trust(parser: argparse.ArgumentParser, secret_file: str) -> None:
-    """Add the options `--trust` and `--secret-file`, the second with this help."""
-    what = "a trusted public key, 64 hex digits; may be repeated"
-    parser.add_argument("--trust", metavar="KEY", action="append", default=[], help=what)
-    parser.add_argument("--secret-file", metavar="FILE", help=secret_file)
 
 
 def trust_set(arguments: argparse.Namespace, secret: str | None = None) -> TrustSet | None:

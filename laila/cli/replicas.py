@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
-from laila.cli.main import Parser
-from laila.cli.output import ProgressBar, add_timeout, add_trust, guarded, plain, tell, trust_set
+from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
+from laila.cli.output import ProgressBar, plain, tell, trust_set
 from laila.cli.replica_table import (
     agree,
     comparison_lines,
@@ -55,12 +55,36 @@ examples:
   laila replicas verify important-data
   laila replicas repair --rate 10MB/s
   laila replicas members replace laila://node3:7400/store laila://node4:7400/store"""
+_NAME = option("NAME", "the artifact's name")
+
+
+def _action(
+    summary: str, description: str, codes: tuple[str, str], examples: str, *own: Option
+) -> Callable[[Run], Command]:
+    """Declare an action that opens the store. `codes`: the meanings of the exit codes 0 and 1."""
+    return command(
+        description + "\n" + _WHERE + _TRUST + _CODES.format(*codes),
+        examples,
+        option("--replica WHERE", "a replica, see above; may be repeated", action="append", default=[]),
+        *trust_options("file with the secret of the nodes"),
+        timeout_option(30.0, "time limit of one request to a quorum"),
+        *own,
+        summary=summary,
+        failures=(NotFound, MembershipBusy),
+    )
 
 
 # -- actions ---------------------------------------------------------------------------------------------
 
 
-def _status(arguments: argparse.Namespace) -> int:
+@_action(
+    "the state of each replica, and whether a quorum answers",
+    "Show each replica's state, how many names it has and is behind with, and whether a quorum answers.",
+    ("all replicas are ok", "a quorum answers, but a replica is not ok"),
+    "examples:\n  laila replicas status --replica /data/primary,/data/backup1,/data/backup2\n"
+    "  laila replicas status --replica laila://node1:7400/store --secret-file secret --json",
+)
+def status(arguments: argparse.Namespace) -> int:
     with _opened(arguments) as store:
         found = store.status()
     found["ok"] = found["quorum"] and all(one["state"] == "ok" for one in found["replicas"])
@@ -68,7 +92,18 @@ def _status(arguments: argparse.Namespace) -> int:
     return 2 if not found["quorum"] else 0 if found["ok"] else 1
 
 
-def _verify(arguments: argparse.Namespace) -> int:
+@_action(
+    "whether all replicas have the same versions, undamaged and signed",
+    "With names, or --all: have every replica read and verify its artifacts, and compare: exists, valid, version,\n"
+    "digest, lag (versions behind the newest), error. Without: compare all names by their digests; no content is\n"
+    "read, and replicas that agree exchange a few bytes.",
+    ("all agree", "a replica lacks the newest version, or has it damaged, or does not answer"),
+    "examples:\n  laila replicas verify\n  laila replicas verify important-data\n"
+    "  laila replicas verify --all --json",
+    option("[NAME...]", "read and verify these", dest="names"),
+    option("--all", "read and verify every name of the store"),
+)
+def verify(arguments: argparse.Namespace) -> int:
     if arguments.names and arguments.all:
         raise BadConfig("say which names: NAME…, or --all, and not both")
     if not arguments.names and not arguments.all:
@@ -93,17 +128,42 @@ def _compare(arguments: argparse.Namespace) -> int:
     return 0 if found["ok"] else 1
 
 
-def _detach(arguments: argparse.Namespace) -> int:
-    from laila.stores.replicated.clones import detach
+@command(
+    "A directory that was copied from a replica (cp -a, a snapshot) has the replica's identity, and is "
+    "refused\nwhile the original is there. This takes the identity away and keeps the artifacts: the next program "
+    "that\nopens the directory founds a new store with them. The store that it was copied from is not touched. A\n"
+    "replica in its own place is refused, also one that a node serves.",
+    "exit codes: 0 detached; 2 it is no copy of a replica.\n\nexamples:\n"
+    "  cp -a /data/primary /backup\n  laila replicas detach /backup\n"
+    "  laila replicas verify --replica /backup        after a program has opened it",
+    option("DIRECTORY...", "the copy", dest="directories"),
+    option(
+        "--copy",
+        "it is a copy, though it looks like the replica itself: a snapshot of a whole disk, or a copy at the same "
+        "path of another machine",
+    ),
+    summary="make a copied replica, such as a backup, a store of its own",
+    failures=(),
+)
+def detach(arguments: argparse.Namespace) -> None:
+    from laila.stores.replicated import clones
 
     for directory in arguments.directories:
-        detach(directory, copy=arguments.copy)
+        clones.detach(directory, copy=arguments.copy)
     lines = [f"{plain(directory)} belongs to no store any more" for directory in arguments.directories]
     tell(arguments, {"detached": arguments.directories}, "\n".join(lines))
-    return 0
 
 
-def _accept(arguments: argparse.Namespace) -> int:
+@_action(
+    "accept the newest version left of a name that a majority lost",
+    "When a majority of replicas lost their copies of a name (damaged, removed), loads and saves of it fail: the\n"
+    "other copies may be old. This makes the newest version that any replica still has the current one. Restore\n"
+    "newer copies first, if there are any: an acknowledged version that no replica has any more is lost.",
+    ("a version is current again", "no version is left; the name is free"),
+    "examples:\n  laila replicas accept important-data",
+    _NAME,
+)
+def accept(arguments: argparse.Namespace) -> int:
     with _opened(arguments) as store:
         version = store.accept(arguments.name)
     if version is None:
@@ -114,14 +174,30 @@ def _accept(arguments: argparse.Namespace) -> int:
     return 1 if version is None else 0
 
 
-def _restored(arguments: argparse.Namespace) -> int:
+@_action(
+    "record that a backup of all replicas was restored",
+    "Programs and nodes refuse versions that are older than those they have seen. After a backup of all replicas\n"
+    "was restored on purpose, this makes the versions on them current again, for every program, also for those\n"
+    "that are running. Run it once.",
+    ("done", "there is no store"),
+    "examples:\n  laila replicas restored",
+)
+def restored(arguments: argparse.Namespace) -> None:
     with _opened(arguments) as store:
         names = store.restored()
     tell(arguments, {"restored": names}, f"{len(names)} names count again as they are on the replicas")
-    return 0
 
 
-def _repair(arguments: argparse.Namespace) -> int:
+@_action(
+    "bring every replica to the newest version",
+    "Bring every replica to the newest version of the names given, or of all: missing, old and damaged ones.\n"
+    "Damaged files go into quarantine, nothing is deleted. Replicas that agree exchange digests only.",
+    ("every replica that answers has the newest version", "a name could not be repaired"),
+    "examples:\n  laila replicas repair\n  laila replicas repair important-data --rate 10MB/s",
+    option("[NAME...]", "repair only these", dest="names"),
+    option("--rate SIZE/s", "move at most this much, as in 10MB/s"),
+)
+def repair(arguments: argparse.Namespace) -> int:
     rate = _rate(arguments.rate)
     with _opened(arguments) as store, ProgressBar("repairing") as bar:
         report = store.repair(*arguments.names, rate=rate, progress=_shown(bar))
@@ -129,7 +205,15 @@ def _repair(arguments: argparse.Namespace) -> int:
     return 0 if report.ok else 1
 
 
-def _scrub(arguments: argparse.Namespace) -> int:
+@_action(
+    "re-read every byte at rest, quarantine damaged files, repair them",
+    "Have every replica re-read and verify every byte that it keeps. Damaged files go into quarantine, and are\n"
+    "restored from the other replicas.",
+    ("nothing was damaged", "files were damaged; the output says whether they were repaired"),
+    "examples:\n  laila replicas scrub\n  laila replicas scrub --replica /data/primary --rate 50MB/s",
+    option("--rate SIZE/s", "read and move at most this much, as in 50MB/s"),
+)
+def scrub(arguments: argparse.Namespace) -> int:
     rate = _rate(arguments.rate)
     with _opened(arguments) as store, ProgressBar("scrubbing") as bar:
         report = store.scrub(rate=rate, progress=_shown(bar))
@@ -141,7 +225,14 @@ def _shown(bar: ProgressBar) -> Callable[[Progress], None]:
     return lambda now: bar.turn(now.done, now.total or None, now.bytes)
 
 
-def _history(arguments: argparse.Namespace) -> int:
+@_action(
+    "the versions of a name",
+    "Show the versions of a name, oldest first, as its newest version lists them.",
+    ("printed", "no replica knows the name"),
+    "examples:\n  laila replicas history important-data",
+    _NAME,
+)
+def history(arguments: argparse.Namespace) -> None:
     with _opened(arguments) as store:
         versions = store.history(arguments.name)
     rows = [
@@ -149,17 +240,42 @@ def _history(arguments: argparse.Namespace) -> int:
         for v in versions
     ]
     tell(arguments, {"name": arguments.name, "versions": rows}, lambda _: version_lines(rows))
-    return 0
 
 
-def _members(arguments: argparse.Namespace) -> int:
+@_action(
+    "which replicas belong to the store; add, remove, replace",
+    "Show which replicas belong to the store, or change it. A new one is brought up to date before it counts;\n"
+    "until then a majority of the old members and a majority of the new ones are needed. Of two changes at once\n"
+    "one fails.",
+    ("done", "another change is under way, or came first"),
+    "examples:\n  laila replicas members\n  laila replicas members add /mnt/disk4\n"
+    "  laila replicas members remove laila://node3:7400/store\n"
+    "  laila replicas members replace laila://node3:7400/store laila://node4:7400/store --lost\n"
+    "  laila replicas members resume        finish a change after its process died\n"
+    "  laila replicas members cancel        or undo it\n"
+    "  laila replicas members renew         let rebuilt members vote on changes again",
+    option(
+        "[CHANGE...]",
+        "without one: show the members",
+        metavar="add WHERE | remove WHERE | replace OLD NEW | resume | cancel | renew",
+    ),
+    option("--lost", "the removed replica is lost, and is not notified"),
+)
+def members(arguments: argparse.Namespace) -> None:
     change = _change(arguments.change, arguments.lost)
     with _opened(arguments) as store:
         if change is not None:
             change(store)
         found = membership(store.view)
     tell(arguments, found, member_lines)
-    return 0
+
+
+GROUP = group(
+    "replicas",
+    "Manage the replicas of a ReplicatedStore.\n" + _WHERE,
+    _EXAMPLES + "\n\nEvery action has its own --help.",
+    [status, verify, repair, scrub, accept, restored, history, members, detach],
+)
 
 
 def _progress(line: str) -> None:
@@ -266,163 +382,9 @@ def _rate(text: str | None) -> float | None:
     return rate
 
 
-# -- arguments -------------------------------------------------------------------------------------------
-
-
-def _argument(*names: str, **more: Any) -> tuple[tuple[str, ...], dict[str, Any]]:
-    return names, more
-
-
-_ACTIONS: tuple[tuple[str, Any, str, str, tuple[str, str], str, tuple[Any, ...]], ...] = (
-    (
-        "status",
-        _status,
-        "the state of each replica, and whether a quorum answers",
-        "Show each replica's state, how many names it has and is behind with, and whether a quorum answers.",
-        ("all replicas are ok", "a quorum answers, but a replica is not ok"),
-        "examples:\n  laila replicas status --replica /data/primary,/data/backup1,/data/backup2\n"
-        "  laila replicas status --replica laila://node1:7400/store --secret-file secret --json",
-        (),
-    ),
-    (
-        "verify",
-        _verify,
-        "whether all replicas have the same versions, undamaged and signed",
-        "With names, or --all: have every replica read and verify its artifacts, and compare: exists, valid, version,\n"
-        "digest, lag (versions behind the newest), error. Without: compare all names by their digests; no content is\n"
-        "read, and replicas that agree exchange a few bytes.",
-        ("all agree", "a replica lacks the newest version, or has it damaged, or does not answer"),
-        "examples:\n  laila replicas verify\n  laila replicas verify important-data\n"
-        "  laila replicas verify --all --json",
-        (
-            _argument("names", nargs="*", metavar="NAME", help="read and verify these"),
-            _argument("--all", action="store_true", help="read and verify every name of the store"),
-        ),
-    ),
-    (
-        "repair",
-        _repair,
-        "bring every replica to the newest version",
-        "Bring every replica to the newest version of the names given, or of all: missing, old and damaged ones.\n"
-        "Damaged files go into quarantine, nothing is deleted. Replicas that agree exchange digests only.",
-        ("every replica that answers has the newest version", "a name could not be repaired"),
-        "examples:\n  laila replicas repair\n  laila replicas repair important-data --rate 10MB/s",
-        (
-            _argument("names", nargs="*", metavar="NAME", help="repair only these"),
-            _argument("--rate", metavar="SIZE/s", help="move at most this much, as in 10MB/s"),
-        ),
-    ),
-    (
-        "scrub",
-        _scrub,
-        "re-read every byte at rest, quarantine damaged files, repair them",
-        "Have every replica re-read and verify every byte that it keeps. Damaged files go into quarantine, and are\n"
-        "restored from the other replicas.",
-        ("nothing was damaged", "files were damaged; the output says whether they were repaired"),
-        "examples:\n  laila replicas scrub\n  laila replicas scrub --replica /data/primary --rate 50MB/s",
-        (_argument("--rate", metavar="SIZE/s", help="read and move at most this much, as in 50MB/s"),),
-    ),
-    (
-        "accept",
-        _accept,
-        "accept the newest version left of a name that a majority lost",
-        "When a majority of replicas lost their copies of a name (damaged, removed), loads and saves of it fail: the\n"
-        "other copies may be old. This makes the newest version that any replica still has the current one. Restore\n"
-        "newer copies first, if there are any: an acknowledged version that no replica has any more is lost.",
-        ("a version is current again", "no version is left; the name is free"),
-        "examples:\n  laila replicas accept important-data",
-        (_argument("name", metavar="NAME", help="the artifact's name"),),
-    ),
-    (
-        "restored",
-        _restored,
-        "record that a backup of all replicas was restored",
-        "Programs and nodes refuse versions that are older than those they have seen. After a backup of all replicas\n"
-        "was restored on purpose, this makes the versions on them current again, for every program, also for those\n"
-        "that are running. Run it once.",
-        ("done", "there is no store"),
-        "examples:\n  laila replicas restored",
-        (),
-    ),
-    (
-        "history",
-        _history,
-        "the versions of a name",
-        "Show the versions of a name, oldest first, as its newest version lists them.",
-        ("printed", "no replica knows the name"),
-        "examples:\n  laila replicas history important-data",
-        (_argument("name", metavar="NAME", help="the artifact's name"),),
-    ),
-    (
-        "members",
-        _members,
-        "which replicas belong to the store; add, remove, replace",
-        "Show which replicas belong to the store, or change it. A new one is brought up to date before it counts;\n"
-        "until then a majority of the old members and a majority of the new ones are needed. Of two changes at once\n"
-        "one fails.",
-        ("done", "another change is under way, or came first"),
-        "examples:\n  laila replicas members\n  laila replicas members add /mnt/disk4\n"
-        "  laila replicas members remove laila://node3:7400/store\n"
-        "  laila replicas members replace laila://node3:7400/store laila://node4:7400/store --lost\n"
-        "  laila replicas members resume        finish a change after its process died\n"
-        "  laila replicas members cancel        or undo it\n"
-        "  laila replicas members renew         let rebuilt members vote on changes again",
-        (
-            _argument(
-                "change",
-                nargs="*",
-                metavar="add WHERE | remove WHERE | replace OLD NEW | resume | cancel | renew",
-                help="without one: show the members",
-            ),
-            _argument("--lost", action="store_true", help="the removed replica is lost, and is not notified"),
-        ),
-    ),
+GROUP = group(
+    "replicas",
+    "Manage the replicas of a ReplicatedStore.\n" + _WHERE,
+    _EXAMPLES + "\n\nEvery action has its own --help.",
+    [status, verify, repair, scrub, accept, restored, history, members, detach],
 )
-"""Name, function, help, description, what exit codes 0 and 1 mean, examples, arguments."""
-
-
-def add_replicas(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "replicas",
-        description="Manage the replicas of a ReplicatedStore.\n" + _WHERE,
-        epilog=_EXAMPLES + "\n\nEvery action has its own --help.",
-    )
-    actions = parser.add_subparsers(metavar="ACTION", required=True, title="actions", parser_class=Parser)
-    for name, run, summary, description, codes, examples, own in _ACTIONS:
-        description += "\n" + _WHERE + _TRUST + _CODES.format(*codes)
-        parser = actions.add_parser(name, help=summary, description=description, epilog=examples)
-        parser.add_argument(
-            "--replica",
-            metavar="WHERE",
-            action="append",
-            default=[],
-            help="a replica, see above; may be repeated",
-        )
-        add_trust(parser, "file with the secret of the nodes")
-        add_timeout(parser, 30.0, "time limit of one request to a quorum")
-        parser.runs(guarded(run, NotFound, MembershipBusy))
-        for names, more in own:
-            parser.add_argument(*names, **more)
-    _add_detach(actions)
-
-
-def _add_detach(actions: argparse._SubParsersAction[Parser]) -> None:
-    parser = actions.add_parser(
-        "detach",
-        help="make a copied replica, such as a backup, a store of its own",
-        description="A directory that was copied from a replica (cp -a, a snapshot) has the replica's identity, and is "
-        "refused\nwhile the original is there. This takes the identity away and keeps the artifacts: the next program "
-        "that\nopens the directory founds a new store with them. The store that it was copied from is not touched. A\n"
-        "replica in its own place is refused, also one that a node serves.",
-        epilog="exit codes: 0 detached; 2 it is no copy of a replica.\n\nexamples:\n"
-        "  cp -a /data/primary /backup\n  laila replicas detach /backup\n"
-        "  laila replicas verify --replica /backup        after a program has opened it",
-    )
-    parser.add_argument("directories", nargs="+", metavar="DIRECTORY", help="the copy")
-    parser.add_argument(
-        "--copy",
-        action="store_true",
-        help="it is a copy, though it looks like the replica itself: a snapshot of a whole disk, or a copy at the same "
-        "path of another machine",
-    )
-    parser.runs(guarded(_detach))

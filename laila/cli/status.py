@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from laila.cli.main import Parser
-from laila.cli.output import add_timeout, address_of, show, size, span, table, tell
+from laila.cli.command import command, option, timeout_option
+from laila.cli.output import address_of, show, size, span, table, tell
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, ProtocolError, Unreachable
 from laila.node.settings import ListenAddress
 
@@ -21,45 +21,7 @@ MAX_ANSWER = 16 << 20
 _WHERE = """
 The node is found by --status, else by LAILA_STATUS, else at 127.0.0.1:7480.
 """
-
-
-def add_status(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "status",
-        description="Show the state of a node: readiness, pools, links.\n" + _WHERE,
-        epilog="examples:\n  laila status\n  laila status --status node2:7480 --json",
-    )
-    _common(parser, timeout=5.0)
-    parser.runs(_status)
-
-
-def add_peers(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "peers",
-        description="Show a node's links to its peers, and the peers that it is still trying to reach."
-        + _WHERE,
-        epilog="examples:\n  laila peers\n  laila peers --status node2:7480 --json",
-    )
-    _common(parser, timeout=5.0)
-    parser.runs(_peers)
-
-
-def add_health(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "health",
-        description="Exit 0 if the node listens and its pools are usable, 1 if not. For health checks."
-        + _WHERE,
-        epilog="examples:\n  laila health\n  laila health --live    only: the process answers\n"
-        '  HEALTHCHECK CMD ["laila", "health"]    in a Dockerfile',
-    )
-    _common(parser, timeout=3.0)
-    parser.add_argument("--live", action="store_true", help="ask only whether the process answers (/healthz)")
-    parser.runs(_health)
-
-
-def _common(parser: Parser, *, timeout: float) -> None:
-    parser.add_argument("--status", metavar="HOST:PORT", help="the node's status port")
-    add_timeout(parser, timeout)
+_STATUS = option("--status HOST:PORT", "the node's status port")
 
 
 def _ask(arguments: argparse.Namespace, path: str) -> HttpAnswer:
@@ -78,7 +40,15 @@ def _snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
     return snapshot
 
 
-def _health(arguments: argparse.Namespace) -> int:
+@command(
+    "Exit 0 if the node listens and its pools are usable, 1 if not. For health checks." + _WHERE,
+    "examples:\n  laila health\n  laila health --live    only: the process answers\n"
+    '  HEALTHCHECK CMD ["laila", "health"]    in a Dockerfile',
+    _STATUS,
+    timeout_option(3.0),
+    option("--live", "ask only whether the process answers (/healthz)"),
+)
+def health(arguments: argparse.Namespace) -> int:
     try:
         answer = _ask(arguments, "/healthz" if arguments.live else "/readyz")
         fit, reasons = answer.status == 200, answer.body.decode("utf-8", "replace").strip()
@@ -95,15 +65,25 @@ def _health(arguments: argparse.Namespace) -> int:
     return 0 if fit else 1
 
 
-def _status(arguments: argparse.Namespace) -> int:
+@command(
+    "Show the state of a node: readiness, pools, links.\n" + _WHERE,
+    "examples:\n  laila status\n  laila status --status node2:7480 --json",
+    _STATUS,
+    timeout_option(5.0),
+)
+def status(arguments: argparse.Namespace) -> None:
     tell(arguments, _snapshot(arguments), _status_lines)
-    return 0
 
 
-def _peers(arguments: argparse.Namespace) -> int:
+@command(
+    "Show a node's links to its peers, and the peers that it is still trying to reach." + _WHERE,
+    "examples:\n  laila peers\n  laila peers --status node2:7480 --json",
+    _STATUS,
+    timeout_option(5.0),
+)
+def peers(arguments: argparse.Namespace) -> None:
     node = _snapshot(arguments)
     tell(arguments, {"peers": node["peers"], "dialers": node["dialers"]}, lambda _: _link_lines(node))
-    return 0
 
 
 def _status_lines(node: dict[str, Any]) -> Iterator[str]:

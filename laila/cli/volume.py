@@ -9,8 +9,8 @@ import sys
 import time
 from pathlib import Path
 
-from laila.cli.main import Parser
-from laila.cli.output import guarded, tell
+from laila.cli.command import command, group, option
+from laila.cli.output import tell
 from laila.errors import BadConfig
 from laila.volumecheck.verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
@@ -44,69 +44,24 @@ examples:
 Exit codes: 0 SAFE, 1 UNSAFE, 2 UNKNOWN or an error."""
 
 _CODES = {SAFE: 0, UNSAFE: 1}
+_PATH = option("PATH", "the volume, or a directory on it")
 
 
-def add_volume(commands: argparse._SubParsersAction[Parser]) -> None:
-    parser = commands.add_parser(
-        "volume",
-        description="Check whether locks on a shared volume exclude, and show the last verdict.",
-        epilog="examples:\n  laila volume check /mnt/shared --with ssh:node2\n  laila volume show /mnt/shared",
-    )
-    actions = parser.add_subparsers(metavar="ACTION", required=True, title="actions", parser_class=Parser)
-    _add_check(actions)
-    shown = actions.add_parser(
-        "show",
-        help="show the last verdict about a volume",
-        description="Show which mount PATH lies on, and the verdict of its last check that still holds.\n"
-        "Exit codes: 0 SAFE, 1 UNSAFE, 2 UNKNOWN or an error.",
-        epilog="examples:\n  laila volume show /mnt/shared\n  laila volume show /mnt/shared --json",
-    )
-    shown.add_argument("path", metavar="PATH", help="the volume, or a directory on it")
-    shown.runs(guarded(_show))
-    restored = actions.add_parser(
-        "restored",
-        help="record that a backup of shared artifacts was restored",
-        description="Readers of shared artifacts refuse versions that are older than those they have seen. After a\n"
-        "backup was restored on purpose, this leaves a signed record beside the artifacts, and every reader accepts\n"
-        "the restored versions. Run it once, for each directory of a SharedArtifactStore, where this node's or user's\n"
-        "key is trusted (the cluster's secret does that: LAILA_SECRET_FILE).",
-        epilog="example:\n  laila volume restored /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
-    )
-    restored.add_argument("path", metavar="DIRECTORY", help="the directory of the store")
-    restored.runs(guarded(_restored))
-    probe = actions.add_parser(
-        "probe",
-        help="carry out the steps of a check (started by `laila volume check` on other nodes)",
-        description="Carry out the steps of a check: JSON lines on stdin, answers as JSON lines on stdout. It ends\n"
-        "when its input ends, and removes its files.",
-        epilog='example:\n  echo \'{"id": 1, "step": {"do": "hello"}}\' | laila volume probe',
-    )
-    probe.set_defaults(run=_probe)
-
-
-def _add_check(actions: argparse._SubParsersAction[Parser]) -> None:
-    parser = actions.add_parser(
-        "check", help="have real nodes test a volume together", description=_CHECK, epilog=_EXAMPLES
-    )
-    parser.add_argument("path", metavar="PATH", help="the volume, or a directory on it")
-    parser.add_argument("--with", dest="nodes", metavar="NODE", action="append", default=[], help="see above")
-    parser.add_argument(
-        "--not-here", action="store_true", help="this process takes no part; PATH need not exist here"
-    )
-    parser.add_argument(
-        "--time",
-        metavar="SECONDS",
-        type=float,
-        default=10.0,
-        help="total time of the repeated trials; the whole check takes longer, most on a slow volume (default: 10)",
-    )
-    parser.add_argument(
-        "--secret-file", metavar="FILE", help="file with the secret of the nodes named HOST:PORT"
-    )
-    parser.runs(guarded(_check))
-
-
-def _check(arguments: argparse.Namespace) -> int:
+@command(
+    _CHECK,
+    _EXAMPLES,
+    _PATH,
+    option("--with NODE", "see above", dest="nodes", action="append", default=[]),
+    option("--not-here", "this process takes no part; PATH need not exist here"),
+    option(
+        "--time SECONDS=10",
+        "total time of the repeated trials; the whole check takes longer, most on a slow volume (default: 10)",
+    ),
+    option("--secret-file FILE", "file with the secret of the nodes named HOST:PORT"),
+    summary="have real nodes test a volume together",
+    failures=(),
+)
+def check(arguments: argparse.Namespace) -> int:
     from laila.common.secret import command_secret
     from laila.volumecheck.check import run
     from laila.volumecheck.nodes import LOCAL, NodeLinks, ParticipantSpec, parse
@@ -129,11 +84,29 @@ def _progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def _show(arguments: argparse.Namespace) -> int:
+@command(
+    "Show which mount PATH lies on, and the verdict of its last check that still holds.\n"
+    "Exit codes: 0 SAFE, 1 UNSAFE, 2 UNKNOWN or an error.",
+    "examples:\n  laila volume show /mnt/shared\n  laila volume show /mnt/shared --json",
+    _PATH,
+    summary="show the last verdict about a volume",
+    failures=(),
+)
+def show(arguments: argparse.Namespace) -> int:
     return _told(arguments, assess(arguments.path))
 
 
-def _restored(arguments: argparse.Namespace) -> int:
+@command(
+    "Readers of shared artifacts refuse versions that are older than those they have seen. After a\n"
+    "backup was restored on purpose, this leaves a signed record beside the artifacts, and every reader accepts\n"
+    "the restored versions. Run it once, for each directory of a SharedArtifactStore, where this node's or user's\n"
+    "key is trusted (the cluster's secret does that: LAILA_SECRET_FILE).",
+    "example:\n  laila volume restored /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
+    option("DIRECTORY", "the directory of the store", dest="path"),
+    summary="record that a backup of shared artifacts was restored",
+    failures=(),
+)
+def restored(arguments: argparse.Namespace) -> None:
     if not Path(arguments.path).is_dir():
         raise BadConfig(f"{arguments.path} is no directory; give that of the shared artifacts")
     from laila.stores.shared import SharedArtifactStore
@@ -142,7 +115,6 @@ def _restored(arguments: argparse.Namespace) -> int:
         store.restored()
     said = f"every reader accepts the versions in {arguments.path} from now on"
     tell(arguments, {"restored": arguments.path}, said)
-    return 0
 
 
 def _told(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
@@ -156,7 +128,22 @@ def _told(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
     return _CODES.get(verdict.answer, 2)
 
 
-def _probe(arguments: argparse.Namespace) -> int:
+@command(
+    "Carry out the steps of a check: JSON lines on stdin, answers as JSON lines on stdout. It ends\n"
+    "when its input ends, and removes its files.",
+    'example:\n  echo \'{"id": 1, "step": {"do": "hello"}}\' | laila volume probe',
+    summary="carry out the steps of a check (started by `laila volume check` on other nodes)",
+    json="",
+)
+def probe(arguments: argparse.Namespace) -> int:
     from laila.volumecheck.service import run
 
     return run()
+
+
+GROUP = group(
+    "volume",
+    "Check whether locks on a shared volume exclude, and show the last verdict.",
+    "examples:\n  laila volume check /mnt/shared --with ssh:node2\n  laila volume show /mnt/shared",
+    [check, show, restored, probe],
+)
