@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any
 
+from laila.cli.command import option
 from laila.errors import BadConfig, LailaError
 from laila.lab import clients
 from laila.lab.clients.base import run as run_client
@@ -152,10 +153,9 @@ OPTIONS: Mapping[str, Mapping[str, str]] = {
     "doctor": {"[TOPOLOGY]": "a .toml file, or a shipped topology"},
     "subject": {"SUBJECT": ", ".join(clients.names())},
 }
-"""The options of each command as the usage shows them, with defaults. N is a whole number, SECONDS a number."""
+"""The options of each command as the usage shows them, with defaults."""
 
-_TYPES: Mapping[str, type] = {"N": int, "SECONDS": float}
-_NAMES = {"run": "run_id", "for": "seconds", "all": "everything", "id": "ids"}
+_NAMES = {"--run": "run_id", "[RUN]": "run_id", "--for": "seconds", "--all": "everything", "[ID...]": "ids"}
 """The attributes of options whose own names are taken or are Python's."""
 
 
@@ -198,24 +198,8 @@ def _parser(subs: Any, name: str, text: str, examples: str) -> Any:
 
 
 def _option(parser: Any, usage: str, text: str) -> None:
-    """Add an option that is written as in the usage: `--out DIR=lab-runs`, `--keep`, `FOLDER`, `[RUN]`, `[ID...]`."""
-    usage, _, default = usage.partition("=")
-    flag, _, metavar = usage.partition(" ")
-    more: dict[str, Any] = {"help": text or None}
-    if flag.startswith("--") and not metavar:
-        more["action"] = "store_true"
-    elif flag.startswith("--"):
-        more |= {"metavar": metavar, "type": _TYPES.get(metavar, str), "default": default or None}
-    else:
-        metavar = flag.strip("[.]")
-        more |= {"metavar": metavar, "default": default or None}
-        if flag != metavar:
-            more["nargs"] = "*" if "..." in flag else "?"
-    name = flag.strip("-[.]").lower().replace("-", "_")
-    if flag.startswith("--"):
-        parser.add_argument(flag, dest=_NAMES.get(name, name), **more)
-    else:
-        parser.add_argument(_NAMES.get(name, name), **more)
+    name = _NAMES.get(usage.partition(" ")[0])
+    option(usage, text, **({"dest": name} if name else {}))(parser)
 
 
 def _near(variable: str, otherwise: str) -> str:
