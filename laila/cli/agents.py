@@ -5,14 +5,14 @@ from __future__ import annotations
 import argparse
 import json
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from datetime import datetime
+from typing import Any
 
+from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import plain, span, table, tell, trust_set, when
 from laila.errors import BadConfig, NotFound
-
-if TYPE_CHECKING:
-    from laila.stores.agents.agent import AgentDirectory
+from laila.stores.agents.agent import AgentDirectory
 
 _TRUST = """
 Trusted signers: the keys given by --trust, and those certified by the authority of the cluster with the
@@ -25,9 +25,6 @@ _RESULT_HEAD = ["TASK", "AGENT", "STATUS", "SIGNED BY", "PUBLISHED"]
 
 
 def _directory(arguments: argparse.Namespace) -> AgentDirectory:
-    from laila.artifacts import TrustSet
-    from laila.stores.agents.agent import AgentDirectory
-
     # with explicit keys or a secret, no key is created for this user
     return AgentDirectory(arguments.store, trust_set(arguments) or TrustSet.default())
 
@@ -124,8 +121,6 @@ def _node(one: dict[str, Any]) -> str:
 
 def _time(text: str | None) -> str:
     """An ISO time as local time; other texts unchanged."""
-    from datetime import datetime
-
     if not text:
         return "-"
     try:

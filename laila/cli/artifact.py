@@ -7,14 +7,13 @@ from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from laila.artifacts import Artifact, Finding, TrustSet, load_maif
 from laila.cli.command import Command, command, group, option, trust_options
 from laila.cli.output import plain, size, table, tell, trust_set, when
 from laila.errors import ArtifactError, NotFound, StorageError
-
-if TYPE_CHECKING:
-    from laila.artifacts import Artifact, Finding, TrustSet
+from laila.stores.shared.certificate_file import CertificateFile
 
 _ABOUT = """\
 Look at a MAIF 2.1 artifact. Without --trust and --secret-file a file passes when it is undamaged and signed by the key
@@ -37,8 +36,6 @@ def _action(name: str, text: str, view: Callable[[Artifact, bool, str], View]) -
 
 
 def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namespace) -> int:
-    from laila.artifacts import load_maif
-
     trust = _trust(arguments)
     try:
         artifact = load_maif(arguments.file)
@@ -61,8 +58,6 @@ def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namesp
 
 
 def _trust(arguments: argparse.Namespace) -> TrustSet | None:
-    from laila.stores.shared.certificate_file import CertificateFile
-
     trust = trust_set(arguments)
     return trust and trust.reading(CertificateFile(Path(arguments.file).parent).read)
 

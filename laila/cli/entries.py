@@ -19,7 +19,11 @@ from typing import Any
 
 from laila.cli.command import command, option, timeout_option
 from laila.cli.output import address_of, show, tell
+from laila.common.ids import nickname_id
+from laila.common.secret import command_secret
+from laila.entries import constant
 from laila.errors import BadConfig
+from laila.macros.defaults import DefaultPolicy
 
 MAX_ARRAY = 10_000
 """Largest number of array items that are printed; of a larger array only type and shape are printed."""
@@ -116,12 +120,8 @@ def _bytes_or_text(parser: argparse.ArgumentParser) -> None:
 @contextlib.contextmanager
 def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
     """A proxy for the node, or for its peer `--at`. The link is closed at the end of the block."""
-    from laila.common.secret import command_secret
-
     address = address_of("node", arguments.node, ("LAILA_NODE", "LAILA_LISTEN"), "127.0.0.1:7400").reachable()
     secret = command_secret(arguments.secret_file)
-    from laila.macros.defaults import DefaultPolicy
-
     policy = DefaultPolicy(name=f"laila-cli-{os.getpid()}")
     try:
         peer_id = policy.communication.add_tcpip_peer(
@@ -157,8 +157,6 @@ def _chosen(arguments: argparse.Namespace) -> dict[str, Any]:
 )
 def memorize(arguments: argparse.Namespace) -> None:
     value = read_value(arguments.value, arguments.file, as_bytes=arguments.bytes, as_text=arguments.text)
-    from laila.entries import constant
-
     entry = constant(value, nickname=arguments.nickname)
     with _peer(arguments) as peer:
         peer.memorize(entries=entry, pool_nickname=arguments.pool).wait(arguments.timeout)
@@ -210,8 +208,6 @@ def forget(arguments: argparse.Namespace) -> None:
     with _peer(arguments) as peer:
         peer.forget(**chosen).wait(arguments.timeout)
     if arguments.json:
-        from laila.common.ids import nickname_id
-
         ids = chosen.get("entry_ids") or [nickname_id(arguments.nickname)]
         show({"forgotten": ids, "pool": arguments.pool})
 

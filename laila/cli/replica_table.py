@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from laila.cli.output import plain, size, span, table, when
-
-if TYPE_CHECKING:
-    from laila.stores.replicated.configuration import Configuration
+from laila.stores.replicated.configuration import Configuration
+from laila.stores.replicated.quorum_call import said_of
 
 WORDS = {"rebuilding": "being rebuilt", "foreign": "another store's"}
 """The texts for the states of a replica that are not shown by their names."""
@@ -79,8 +78,6 @@ def verify_lines(found: Mapping[str, Mapping[str, Mapping[str, Any]]], agreeing:
 
 def _said_of(where: str, words: str) -> str:
     """The error of a replica, with its place named only once."""
-    from laila.stores.replicated.quorum_call import said_of
-
     return plain(said_of(where, words))
 
 

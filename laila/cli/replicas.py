@@ -9,8 +9,9 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from laila.artifacts import TrustSet
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
 from laila.cli.output import ProgressBar, plain, tell, trust_set
 from laila.cli.replica_table import (
@@ -24,11 +25,14 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
+from laila.common.secret import command_secret, is_known
 from laila.errors import BadConfig, MembershipBusy, NotFound
-
-if TYPE_CHECKING:
-    from laila.stores.replicated.reports import Progress
-    from laila.stores.replicated.store import ReplicatedStore
+from laila.node.settings import InvalidSetting, size
+from laila.stores.replicated import clones
+from laila.stores.replicated.bootstrap import MembershipDiffers, NoStore
+from laila.stores.replicated.replica_addresses import POOL, SCHEME, address_of, where_of
+from laila.stores.replicated.reports import Progress
+from laila.stores.replicated.store import ReplicatedStore
 
 ENV = "LAILA_REPLICATED"
 AT_ONCE = 8
@@ -146,8 +150,6 @@ def _compare(arguments: argparse.Namespace) -> int:
     failures=(),
 )
 def detach(arguments: argparse.Namespace) -> None:
-    from laila.stores.replicated import clones
-
     for directory in arguments.directories:
         clones.detach(directory, copy=arguments.copy)
     lines = [f"{plain(directory)} belongs to no store any more" for directory in arguments.directories]
@@ -314,15 +316,10 @@ def _change(words: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | 
 def _opened(arguments: argparse.Namespace) -> Iterator[ReplicatedStore]:
     """Open the store of the given replicas for the block. It creates no store and no directory."""
     wheres = _wheres(arguments)
-    from laila.artifacts import TrustSet
-    from laila.common.secret import command_secret, is_known
-
     named = arguments.secret_file
-    secret = command_secret(named) if any(map(_remote, wheres)) or is_known(named) else None
+    remote = any(where.startswith(SCHEME) for where in wheres)
+    secret = command_secret(named) if remote or is_known(named) else None
     trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
-    from laila.stores.replicated.bootstrap import MembershipDiffers, NoStore
-    from laila.stores.replicated.store import ReplicatedStore
-
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", MembershipDiffers)  # some members are enough to find the others
         try:
@@ -346,33 +343,25 @@ def _wheres(arguments: argparse.Namespace) -> list[str]:
 
 
 def _where(text: str, source: str) -> str:
-    if text.startswith("pool:"):
+    if text.startswith(POOL):
         raise BadConfig(
             f"{source}: {text} names a pool of a running program, which a command does not have; name a node that "
             "serves it, as in laila://node1:7400/store"
         )
-    from laila.stores.replicated.replica_addresses import SCHEME, address_of, where_of
-
     try:
         where = where_of(text)
         node = where.removeprefix(SCHEME).partition("/")[0]
-        if _remote(where) and address_of(node) is None:
+        if where.startswith(SCHEME) and address_of(node) is None:
             raise BadConfig(f"{text} names a node that only its peers know; write {SCHEME}HOST:PORT/STORE")
     except BadConfig as error:
         raise BadConfig(f"{source}: {error}") from error
     return where
 
 
-def _remote(where: str) -> bool:
-    return where.startswith("laila://")
-
-
 def _rate(text: str | None) -> float | None:
     """Bytes per second for a text like `10MB/s`."""
     if text is None:
         return None
-    from laila.node.settings import InvalidSetting, size
-
     try:
         rate = float(size(text.strip().removesuffix("/s")))
     except InvalidSetting as error:
