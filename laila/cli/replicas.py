@@ -27,7 +27,7 @@ from laila.cli.replica_table import (
 )
 from laila.common.secret import command_secret, is_known
 from laila.errors import BadConfig, MembershipBusy, NotFound
-from laila.node.settings import InvalidSetting, size
+from laila.node.settings import size
 from laila.stores.replicated import clones
 from laila.stores.replicated.bootstrap import MembershipDiffers, NoStore
 from laila.stores.replicated.replica_addresses import POOL, SCHEME, address_of, where_of
@@ -364,7 +364,7 @@ def _rate(text: str | None) -> float | None:
         return None
     try:
         rate = float(size(text.strip().removesuffix("/s")))
-    except InvalidSetting as error:
+    except BadConfig as error:
         raise BadConfig(f"--rate: {error}; or 10MB/s") from error
     if not rate > 0:
         raise BadConfig(f"--rate {text} moves nothing; give a size above 0, as in 10MB/s")

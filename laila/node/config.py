@@ -264,7 +264,7 @@ class NodeConfig:
             )
         try:
             check_pools(self.replicas, self.pools)
-        except InvalidSetting as error:
+        except BadConfig as error:
             raise self.problem("replicas", str(error)) from error
 
     def problem(self, key: str, text: str) -> BadConfig:
@@ -325,10 +325,10 @@ def strangers(environ: Mapping[str, str]) -> list[str]:
 
 def _parsed(key: Key, raw: RawSetting) -> Any:
     try:
-        return key.parse(raw.value, raw.base)
-    except BadConfig as error:
-        part = error.path if isinstance(error, InvalidSetting) else ()
-        raise complaint(key.name, raw.place(key.name, *part), str(error)) from error
+        with settings.within(key.name):
+            return key.parse(raw.value, raw.base)
+    except InvalidSetting as error:
+        raise complaint(key.name, raw.place(*error.path), str(error)) from error
 
 
 def _plain(value: Any) -> Any:

@@ -18,7 +18,7 @@ from laila.common.limits import memory
 from laila.common.secret import exposure, read_text
 from laila.common.server_address import quoted
 from laila.errors import BadConfig
-from laila.node.settings import NAME, InvalidSetting, distinct, items, kind_of, path, size, text_of, words
+from laila.node.settings import checked_name, distinct, kind_of, named, path, size, text_of, within, words
 from laila.pools.pool_registry import ALPHA
 
 if TYPE_CHECKING:
@@ -52,54 +52,42 @@ class PoolConfig:
     max_bytes: int | None = None
 
     def __post_init__(self) -> None:
-        if not NAME.fullmatch(self.name):
-            raise InvalidSetting(
-                f"{self.name!r} is no pool name; use up to 63 letters, digits, '.', '_' and '-'"
-            )
-        if self.kind not in POOL_KINDS:
-            raise InvalidSetting(
-                f"pool {self.name!r} has the unknown kind {self.kind!r}; use one of {words(POOL_KINDS)}"
-            )
-        if self.kind == "memory" and self.path is not None:
-            raise InvalidSetting(
-                f'pool {self.name!r} lives in memory and takes no path; drop it, or use kind "sqlite"'
-            )
-        if self.kind != "memory" and (self.max_entries is not None or self.max_bytes is not None):
-            raise InvalidSetting(
-                f"pool {self.name!r} is {self.kind}; only memory pools have max_entries and max_bytes"
-            )
-        if self.kind in SERVED_KINDS:
-            self._check_address()
-            return
-        if self.url is not None or self.url_file is not None:
-            raise InvalidSetting(
-                f"pool {self.name!r} is {self.kind} and has no address; drop url and url_file"
-            )
-        if self.kind != "memory" and self.path is None:
-            raise InvalidSetting(
-                f"pool {self.name!r} of kind {self.kind!r} needs a path; "
-                f"write one like /var/lib/laila/{self.name}"
-            )
+        checked_name(self.name, "pool name")
+        if problem := self._problem():
+            raise BadConfig(f"pool {self.name!r} {problem}")
 
-    def _check_address(self) -> None:
+    def _problem(self) -> str | None:
+        if self.kind not in POOL_KINDS:
+            return f"has the unknown kind {self.kind!r}; use one of {words(POOL_KINDS)}"
+        if self.kind != "memory" and (self.max_entries is not None or self.max_bytes is not None):
+            return f"is {self.kind}; only memory pools have max_entries and max_bytes"
+        if self.kind in SERVED_KINDS:
+            return self._address_problem()
+        if self.kind == "memory" and self.path is not None:
+            return 'lives in memory and takes no path; drop it, or use kind "sqlite"'
+        if self.url is not None or self.url_file is not None:
+            return f"is {self.kind} and has no address; drop url and url_file"
+        if self.kind != "memory" and self.path is None:
+            return f"of kind {self.kind!r} needs a path; write one like /var/lib/laila/{self.name}"
+        return None
+
+    def _address_problem(self) -> str | None:
         example = _EXAMPLES[self.kind]
         if self.path is not None:
-            raise InvalidSetting(
-                f"pool {self.name!r} is in a server and takes no path; give url_file, a file that holds its address"
-            )
+            return "is in a server and takes no path; give url_file, a file that holds its address"
         if (self.url is None) == (self.url_file is None):
-            raise InvalidSetting(
-                f"pool {self.name!r} of kind {self.kind!r} needs either url, like {example}, or url_file, a file that "
-                "holds such an address, with its password"
+            return (
+                f"of kind {self.kind!r} needs either url, like {example}, or url_file, a file that holds such an "
+                "address, with its password"
             )
-        if self.url is not None:
-            if "://" not in self.url:
-                raise InvalidSetting(f"the url of pool {self.name!r} is no address; write one like {example}")
-            if _holds_secret(self.url):
-                raise InvalidSetting(
-                    f"the url of pool {self.name!r} holds a password, which other users could read here; write the "
-                    "address into a file that only the node may read, and name that as url_file"
-                )
+        if self.url is not None and "://" not in self.url:
+            return f"has a url that is no address; write one like {example}"
+        if self.url is not None and _holds_secret(self.url):
+            return (
+                "has a url that holds a password, which other users could read here; write the address into a file "
+                "that only the node may read, and name that as url_file"
+            )
+        return None
 
     def __str__(self) -> str:
         place = self.url or self.url_file or self.path
@@ -108,8 +96,9 @@ class PoolConfig:
 
 def pools(value: Any, base: Path) -> tuple[PoolConfig, ...]:
     what = 'tables like [pools.scratch], or text like "scratch=memory,kept=sqlite:/data/kept.sqlite"'
-    pairs = value.items() if isinstance(value, dict) else map(_from_text, items(value, what))
-    found = tuple(_pool(name, table, base) for name, table in pairs)
+    form = "pool; write NAME=KIND[:PATH], like 'kept=sqlite:/data/kept.sqlite'"
+    tables = isinstance(value, dict)
+    found = named(value, what, form, lambda name, part: _pool(name, part if tables else _table(part), base))
     distinct((pool.name for pool in found), "the pool {!r} is named twice; give each its own name")
     distinct(
         (place for pool in found if (place := pool.url or pool.url_file) is not None),
@@ -119,57 +108,42 @@ def pools(value: Any, base: Path) -> tuple[PoolConfig, ...]:
     return found
 
 
-def _pool(pool_name: str, table: Any, base: Path) -> PoolConfig:
+def _pool(name: str, table: Any, base: Path) -> PoolConfig:
     if not isinstance(table, dict):
-        raise InvalidSetting(
-            f'pool {pool_name!r} is {kind_of(table)}; write [pools.{pool_name}] and kind = "memory"',
-            (pool_name,),
-        )
-    for key in table:
-        if key not in _POOL_KEYS:
-            raise InvalidSetting(
-                f"pool {pool_name!r} has the unknown key {key!r}; known are {words(_POOL_KEYS)}",
-                (pool_name, key),
-            )
-    bounds = {key: _bound(pool_name, key, table[key]) for key in ("max_entries", "max_bytes") if key in table}
-    try:
-        kind = text_of(table.get("kind", "memory"), "the kind of a pool")
-        place = path(table["path"], base) if "path" in table else None
-        url = text_of(table["url"], "the address of a pool") if "url" in table else None
-        url_file = path(table["url_file"], base) if "url_file" in table else None
-        return PoolConfig(pool_name, kind, place, url, url_file, **bounds)
-    except InvalidSetting as complaint:
-        raise InvalidSetting(str(complaint), (pool_name, "kind")) from complaint
+        raise BadConfig(f'pool {name!r} is {kind_of(table)}; write [pools.{name}] and kind = "memory"')
+    fields: dict[str, Any] = {"kind": "memory"}
+    for key, value in table.items():
+        with within(key):
+            fields[key] = _field(name, key, value, base)
+    with within("kind"):
+        return PoolConfig(name, **fields)
 
 
-def _bound(pool_name: str, key: str, value: Any) -> int:
+def _field(name: str, key: str, value: Any, base: Path) -> Any:
+    if key not in _POOL_KEYS:
+        raise BadConfig(f"pool {name!r} has the unknown key {key!r}; known are {words(_POOL_KEYS)}")
+    if key in ("path", "url_file"):
+        return path(value, base)
+    if key in ("kind", "url"):
+        return text_of(value, "the kind of a pool" if key == "kind" else "the address of a pool")
     try:
         number = size(value) if isinstance(value, str) else value
-    except InvalidSetting as complaint:
-        raise InvalidSetting(f"pool {pool_name!r}, {key}: {complaint}", (pool_name, key)) from complaint
+    except BadConfig as error:
+        raise BadConfig(f"pool {name!r}, {key}: {error}") from error
     if isinstance(number, bool) or not isinstance(number, int) or number < 1:
-        raise InvalidSetting(
-            f'pool {pool_name!r}: {key} must be a whole number above 0, or a size like "64MiB"',
-            (pool_name, key),
-        )
+        raise BadConfig(f'pool {name!r}: {key} must be a whole number above 0, or a size like "64MiB"')
     return number
 
 
-def _from_text(text: str) -> tuple[str, dict[str, str]]:
-    """The name and the table of a pool that is written as NAME=KIND[:PLACE]."""
-    pool_name, equals, rest = text.partition("=")
-    if not equals:
-        shown = "part of it" if "@" in text else repr(text)  # the text may be the end of a password
-        raise InvalidSetting(
-            f"{shown} is no pool; write NAME=KIND[:PATH], like 'kept=sqlite:/data/kept.sqlite'"
-        )
-    kind, place = (word.strip() for word in rest.partition(":")[::2])
+def _table(text: str) -> dict[str, str]:
+    """The table of a pool that is written as KIND[:PLACE]."""
+    kind, place = (word.strip() for word in text.partition(":")[::2])
     table = {"kind": kind}
     if "://" in place or (place.startswith("//") and kind in SERVED_KINDS):
         table["url"] = place if "://" in place else f"{kind}:{place}"
     elif place:
         table["url_file" if kind in SERVED_KINDS else "path"] = place
-    return pool_name.strip(), table
+    return table
 
 
 def _holds_secret(url: str) -> bool:

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.common.clock import CachedGauge, Pace
-from laila.errors import LailaError
+from laila.errors import BadConfig, LailaError
 from laila.node.pools import PoolConfig
-from laila.node.settings import NAME, InvalidSetting, distinct, items, kind_of, path
+from laila.node.settings import checked_name, distinct, kind_of, named, path
 
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
@@ -73,10 +73,7 @@ class ReplicaConfig:
     pool: str | None = None
 
     def __post_init__(self) -> None:
-        if not NAME.fullmatch(self.name):
-            raise InvalidSetting(
-                f"{self.name!r} is no name of a replica; use up to 63 letters, digits, '.', '_' and '-'"
-            )
+        checked_name(self.name, "name of a replica")
 
     @property
     def where(self) -> str:
@@ -88,8 +85,8 @@ class ReplicaConfig:
 
 def replicas(value: Any, base: Path) -> tuple[ReplicaConfig, ...]:
     what = 'a table like [replicas], or text like "store=/var/lib/laila/replica"'
-    pairs = value.items() if isinstance(value, dict) else map(_from_text, items(value, what))
-    found = tuple(_replica(name, place, base) for name, place in pairs)
+    form = "replica; write NAME=PATH, like 'store=/var/lib/laila/replica', or NAME=pool:NICKNAME"
+    found = named(value, what, form, lambda name, place: _replica(name, place, base))
     distinct((replica.name for replica in found), "the replica {!r} is named twice; give each its own name")
     distinct(
         (str(replica.path.absolute()) for replica in found if replica.path is not None),
@@ -98,33 +95,19 @@ def replicas(value: Any, base: Path) -> tuple[ReplicaConfig, ...]:
     return found
 
 
-def _from_text(text: str) -> tuple[str, str]:
-    name, equals, place = text.partition("=")
-    if not equals:
-        raise InvalidSetting(
-            f"{text!r} is no replica; write NAME=PATH, like 'store=/var/lib/laila/replica', or NAME=pool:NICKNAME"
-        )
-    return name.strip(), place
-
-
 def _replica(name: str, place: Any, base: Path) -> ReplicaConfig:
-    try:
-        if not isinstance(place, str):
-            raise InvalidSetting(
-                f"replica {name!r} is {kind_of(place)}; write a path or pool:NICKNAME in quotes"
-            )
-        place = place.strip()
-        if not place:
-            raise InvalidSetting(f"replica {name!r} has no place; write {name}=PATH, or {name}=pool:NICKNAME")
-        if place.startswith(_POOL):
-            return ReplicaConfig(name, pool=place.removeprefix(_POOL))
-        return ReplicaConfig(name, path=path(place, base))
-    except InvalidSetting as complaint:
-        raise InvalidSetting(str(complaint), (name,)) from complaint
+    if not isinstance(place, str):
+        raise BadConfig(f"replica {name!r} is {kind_of(place)}; write a path or pool:NICKNAME in quotes")
+    place = place.strip()
+    if not place:
+        raise BadConfig(f"replica {name!r} has no place; write {name}=PATH, or {name}=pool:NICKNAME")
+    if place.startswith(_POOL):
+        return ReplicaConfig(name, pool=place.removeprefix(_POOL))
+    return ReplicaConfig(name, path=path(place, base))
 
 
 def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> None:
-    """Check the pools of the replicas. Raises InvalidSetting for a pool that does not exist or is not durable."""
+    """Check the pools of the replicas. Raises BadConfig for a pool that does not exist or is not durable."""
     kinds = {pool.name: pool.kind for pool in pools}
     for replica in found:
         if replica.pool is None:
@@ -132,12 +115,12 @@ def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> 
         kind = kinds.get(replica.pool)
         if kind is None:
             known = ", ".join(sorted(kinds)) or "none"
-            raise InvalidSetting(
+            raise BadConfig(
                 f"replica {replica.name!r} is to be kept in pool {replica.pool!r}, which `pools` does not name "
                 f"(it names {known}); add it there"
             )
         if kind == "memory":
-            raise InvalidSetting(
+            raise BadConfig(
                 f"replica {replica.name!r} is to be kept in pool {replica.pool!r}, which is lost when the node "
                 "stops; use a durable pool, or a path"
             )

@@ -11,17 +11,19 @@ import dataclasses
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from laila.common.host_port import format_address, split_address
 from laila.common.limits import Limits
 from laila.errors import BadConfig
 
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 -- mapped away from, never bound here
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+T = TypeVar("T")
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _NODE_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SIZE = re.compile(r"(\d+)\s*(B|KiB|MiB|GiB|KB|MB|GB)?")
 _DECIMAL = re.compile(r"\d+\.\d+")
@@ -38,11 +40,21 @@ _UNITS = {
 
 
 class InvalidSetting(BadConfig):
-    """A wrong value. `path` leads to the wrong part of it."""
+    """A wrong value in a table. `path` has the keys that lead to it."""
 
-    def __init__(self, text: str, path: tuple[str, ...] = ()) -> None:
+    def __init__(self, text: str, path: tuple[str, ...]) -> None:
         super().__init__(text)
         self.path = path
+
+
+@contextmanager
+def within(key: str) -> Iterator[None]:
+    """Add `key` to the path of an error in the block, so that the message can name its line in the file."""
+    try:
+        yield
+    except BadConfig as error:
+        inner = error.path if isinstance(error, InvalidSetting) else ()
+        raise InvalidSetting(str(error), (key, *inner)) from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +119,7 @@ def words(items: tuple[str, ...]) -> str:
 
 def text_of(value: Any, what: str) -> str:
     if not isinstance(value, str):
-        raise InvalidSetting(f"it is {kind_of(value)} where {what} belongs; write it in quotes")
+        raise BadConfig(f"it is {kind_of(value)} where {what} belongs; write it in quotes")
     return value.strip()
 
 
@@ -123,11 +135,14 @@ def kind_of(value: Any) -> str:
     return names.get(type(value), f"a {type(value).__name__}")
 
 
-def name(value: Any, base: Path) -> str:
-    text = text_of(value, "a name")
-    if not NAME.fullmatch(text):
-        raise InvalidSetting(f"{text!r} is no node name; use up to 63 letters, digits, '.', '_' and '-'")
+def checked_name(text: str, what: str) -> str:
+    if not _NAME.fullmatch(text):
+        raise BadConfig(f"{text!r} is no {what}; use up to 63 letters, digits, '.', '_' and '-'")
     return text
+
+
+def name(value: Any, base: Path) -> str:
+    return checked_name(text_of(value, "a name"), "node name")
 
 
 def address(example: str, *, any_port: bool) -> Parser:
@@ -141,7 +156,7 @@ def address(example: str, *, any_port: bool) -> Parser:
 def path(value: Any, base: Path) -> Path:
     text = text_of(value, "a path")
     if not text or "\0" in text:
-        raise InvalidSetting("it is no path; write the path of a file or directory")
+        raise BadConfig("it is no path; write the path of a file or directory")
     return base / Path(text).expanduser()
 
 
@@ -154,9 +169,7 @@ def absolute_paths(value: Any, base: Path) -> tuple[Path, ...]:
     found = items(value, 'a list of absolute paths, such as ["/mnt/shared"]')
     for text in found:
         if not text.startswith("/") or "\0" in text:
-            raise InvalidSetting(
-                f"{text!r} is no absolute path; write volumes from the root, like '/mnt/shared'"
-            )
+            raise BadConfig(f"{text!r} is no absolute path; write volumes from the root, like '/mnt/shared'")
     return tuple(dict.fromkeys(map(Path, found)))
 
 
@@ -165,7 +178,7 @@ def node_ids(value: Any, base: Path) -> tuple[str, ...]:
     found = items(value, "a list of node ids, as `laila status` shows them")
     for text in found:
         if not _NODE_ID.fullmatch(text.lower()):
-            raise InvalidSetting(f"{text!r} is no node id; write ids as `laila status` shows them")
+            raise BadConfig(f"{text!r} is no node id; write ids as `laila status` shows them")
     return tuple(text.lower() for text in found)
 
 
@@ -173,7 +186,7 @@ def choice(allowed: tuple[str, ...]) -> Parser:
     def parse(value: Any, base: Path) -> str:
         text = text_of(value, words(allowed)).lower()
         if text not in allowed:
-            raise InvalidSetting(f"{text!r} is not known; use {words(allowed)}")
+            raise BadConfig(f"{text!r} is not known; use {words(allowed)}")
         return text
 
     return parse
@@ -186,15 +199,13 @@ def seconds(low: float, high: float) -> Parser:
             try:
                 number = float(value.strip())
             except ValueError:
-                raise InvalidSetting(
+                raise BadConfig(
                     f"{value!r} is no number of seconds; write one from {low:g} to {high:g}"
                 ) from None
         if isinstance(number, bool) or not isinstance(number, int | float):
-            raise InvalidSetting(
-                f"it is {kind_of(value)}; write a number of seconds from {low:g} to {high:g}"
-            )
+            raise BadConfig(f"it is {kind_of(value)}; write a number of seconds from {low:g} to {high:g}")
         if not (math.isfinite(number) and low <= number <= high):
-            raise InvalidSetting(f"{number:g} seconds is out of range; write {low:g} to {high:g}")
+            raise BadConfig(f"{number:g} seconds is out of range; write {low:g} to {high:g}")
         return float(number)
 
     return parse
@@ -205,8 +216,26 @@ def items(value: Any, what: str, separator: str = ",") -> list[str]:
     if isinstance(value, str):
         value = value.split(separator)
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
-        raise InvalidSetting(f"it must be {what}")
+        raise BadConfig(f"it must be {what}")
     return [item.strip() for item in value if item.strip()]
+
+
+def named(value: Any, what: str, form: str, parse: Callable[[str, Any], T]) -> tuple[T, ...]:
+    """Read a table, or a list of texts `NAME=VALUE`, by `parse(name, value)`. `form` describes one such text."""
+    pairs = value.items() if isinstance(value, dict) else [_pair(text, form) for text in items(value, what)]
+    found = []
+    for key, part in pairs:
+        with within(key):
+            found.append(parse(key, part))
+    return tuple(found)
+
+
+def _pair(text: str, form: str) -> tuple[str, str]:
+    key, equals, part = text.partition("=")
+    if not equals:
+        shown = "part of it" if "@" in text else repr(text)  # the text may be the end of a password
+        raise BadConfig(f"{shown} is no {form}")
+    return key.strip(), part.strip()
 
 
 def peers(value: Any, base: Path) -> tuple[PeerSource, ...]:
@@ -220,44 +249,36 @@ def access(value: Any, base: Path) -> tuple[str, ...]:
 
 
 def size(text: str) -> int:
-    """The number of bytes in `64MiB`, `10 KB` or `4096`. Raises InvalidSetting for other text."""
+    """The number of bytes in `64MiB`, `10 KB` or `4096`. Raises BadConfig for other text."""
     found = _SIZE.fullmatch(text.strip())
     if not found:
-        raise InvalidSetting(f"{text!r} is no number or size; write one like 64MiB or 4096")
+        raise BadConfig(f"{text!r} is no number or size; write one like 64MiB or 4096")
     return int(found[1]) * _UNITS[found[2]]
 
 
 def limits(value: Any, base: Path) -> Limits:
     """The library's default limits, with the given ones changed: numbers, or sizes as text."""
-    if isinstance(value, dict):
-        pairs = list(value.items())
-    else:
-        texts = items(value, 'a table like [limits], or text like "max_links=100,max_body=64MiB"')
-        pairs = [(text.partition("=")[0].strip(), text.partition("=")[2].strip()) for text in texts]
-    defaults = dataclasses.asdict(Limits())
-    chosen: dict[str, Any] = {}
-    for limit, amount in pairs:
-        number = _amount(limit, amount)
-        if limit not in defaults:
-            raise InvalidSetting(f"no limit is called {limit!r}; {nearest(limit, defaults)}", (limit,))
-        if isinstance(defaults[limit], int) and number != int(number):
-            raise InvalidSetting(f"limit {limit!r} is a whole number, not {number:g}; round it", (limit,))
-        chosen[limit] = type(defaults[limit])(number)
-    return Limits(**chosen)
+    what = 'a table like [limits], or text like "max_links=100,max_body=64MiB"'
+    return Limits(**dict(named(value, what, "limit; write NAME=VALUE, like 'max_links=100'", _limit)))
 
 
-def _amount(limit: str, amount: Any) -> float:
+def _limit(limit: str, amount: Any) -> tuple[str, Any]:
     try:
         number = size(amount) if isinstance(amount, str) and not _DECIMAL.fullmatch(amount) else float(amount)
-    except InvalidSetting as complaint:
-        raise InvalidSetting(f"limit {limit!r}: {complaint}", (limit,)) from complaint
+    except BadConfig as error:
+        raise BadConfig(f"limit {limit!r}: {error}") from error
     except (TypeError, ValueError):
-        raise InvalidSetting(
-            f"limit {limit!r} is {kind_of(amount)}; write a number or a size like 64MiB", (limit,)
+        raise BadConfig(
+            f"limit {limit!r} is {kind_of(amount)}; write a number or a size like 64MiB"
         ) from None
     if isinstance(amount, bool) or not math.isfinite(number) or number < 0:
-        raise InvalidSetting(f"limit {limit!r} is {amount!r}; write a number above 0", (limit,))
-    return number
+        raise BadConfig(f"limit {limit!r} is {amount!r}; write a number above 0")
+    defaults = dataclasses.asdict(Limits())
+    if limit not in defaults:
+        raise BadConfig(f"no limit is called {limit!r}; {nearest(limit, defaults)}")
+    if isinstance(defaults[limit], int) and number != int(number):
+        raise BadConfig(f"limit {limit!r} is a whole number, not {number:g}; round it")
+    return limit, type(defaults[limit])(number)
 
 
 def nearest(wrong: str, known: Collection[str], otherwise: str = "") -> str:
@@ -269,7 +290,7 @@ def nearest(wrong: str, known: Collection[str], otherwise: str = "") -> str:
 
 
 def distinct(found: Iterable[Any], complaint: str) -> None:
-    """Raise InvalidSetting when one value is there twice; `complaint` has {} for it."""
+    """Raise BadConfig when one value is there twice; `complaint` has {} for it."""
     for value, count in Counter(found).items():
         if count > 1:
-            raise InvalidSetting(complaint.format(value))
+            raise BadConfig(complaint.format(value))
