@@ -229,19 +229,10 @@ class Daemon:
         return connection
 
     def _facts(self, policy: DefaultPolicy) -> dict[str, Any]:
-        state, config = self.state, self.config
-        return {
-            "id": policy.global_id,
-            "version": state.version,
-            "listen": state.listen,
-            "advertise": state.advertise,
-            "status": state.status,
-            "state_dir": None if config.state_dir is None else str(config.state_dir),
-            "pools": [str(pool) for pool in config.pools],
-            "peers": [str(peer) for peer in config.peers],
-            "volumes": [str(volume) for volume in config.volumes],
-            "replicas": [str(replica) for replica in config.replicas],
-        }
+        state = {name: getattr(self.state, name) for name in ("version", "listen", "advertise", "status")}
+        summary = self.config.summary()
+        given = {name: summary[name] for name in ("state_dir", "pools", "peers", "volumes", "replicas")}
+        return {"id": policy.global_id, **state, **given}
 
 
 def run(config: NodeConfig, asked: threading.Event) -> int:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import logging
-import sys
 import threading
 import time
 import traceback
@@ -141,9 +140,9 @@ class LineFormatter(logging.Formatter):
 
 def configure(
     level: str, style: str, node: str, secrets: tuple[str, ...], stream: IO[str] | None = None
-) -> logging.Handler:
+) -> None:
     """Send the logs of "laila", and the warnings of other libraries, to `stream` (default: stderr)."""
-    handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
+    handler = logging.StreamHandler(stream)
     handler.setFormatter(LineFormatter(style, node, secrets))
     root = logging.getLogger()
     root.handlers[:] = [handler]
@@ -153,7 +152,6 @@ def configure(
     # With a closed stderr, logging would try to write a traceback for each line.
     logging.raiseExceptions = False
     threading.excepthook = _thread_died
-    return handler
 
 
 def _thread_died(args: threading.ExceptHookArgs) -> None:

@@ -27,7 +27,7 @@ from laila.node.replicas import STATES
 from laila.pools.base import Pool
 
 if TYPE_CHECKING:
-    from prometheus_client import CollectorRegistry, Metric
+    from prometheus_client import Metric
 
     from laila.node.discovery import Discovery
     from laila.node.replicas import ServedReplica
@@ -200,34 +200,30 @@ _REPLICA = {
 }
 
 
+@dataclass(frozen=True, slots=True, eq=False)
 class Metrics:
-    """The collector of one node's metrics, with its own registry, computed at each scrape from counters that the node
-    keeps anyway.
+    """The collector of one node's metrics, computed at each scrape from counters that the node keeps anyway.
 
     So requests have no extra cost for metrics. The Prometheus client library is imported at the first scrape. The
     number of label values is limited: configured peers have their own label, other peers are only counted.
     """
 
-    def __init__(self, state: NodeStatus) -> None:
-        self._state = state
-        self._registry: CollectorRegistry | None = None
+    state: NodeStatus
 
     def exposition(self) -> bytes:
         """All metrics in the Prometheus text format. May wait for the disks of the pools."""
         from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 
-        if self._registry is None:
-            registry = CollectorRegistry(auto_describe=False)
-            registry.register(self)
-            ProcessCollector(registry=registry)
-            self._registry = registry
-        return generate_latest(self._registry)
+        registry = CollectorRegistry(auto_describe=False)
+        registry.register(self)
+        ProcessCollector(registry=registry)
+        return generate_latest(registry)
 
     def collect(self) -> Iterator[Metric]:
         """Compute all metrics. The registry calls this for each scrape."""
         from prometheus_client.core import InfoMetricFamily
 
-        node, policy = self._state.document(), self._state.policy
+        node, policy = self.state.document(), self.state.policy
         build = {"version": node["version"], "python": platform.python_version()}
         yield InfoMetricFamily("laila_build", "Versions of laila and Python.", value=build)
         yield _metric("start_time_seconds", "When this node started (epoch).", (), {(): node["started"]})
