@@ -180,6 +180,8 @@ MAX_LINEAGE = 4096
 _MOST = 1 << 63
 _HASH = re.compile("(?:[0-9a-f]{64})?")
 _VOUCHER = re.compile("(?:[0-9a-f]{128})?")
+_FIELDS = {"name": str, "sequence": int, "parent": str, "fence": int, "at": int, "voucher": str}
+"""The fields of a version in a lineage block, where `at` is microseconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,18 +220,8 @@ class Version:
     def encode(self) -> bytes:
         """The block's data: only integers and texts, so that programs in every language compute the same hash."""
         forgotten = {"gone": 1} if self.gone else {}
-        return canonical(
-            {
-                **forgotten,
-                "scheme": SCHEME,
-                "name": self.name,
-                "sequence": self.sequence,
-                "parent": self.parent,
-                "fence": self.fence,
-                "at": int(self.at * 1e6),
-                "voucher": self.voucher,
-            }
-        )
+        fields = {key: getattr(self, key) for key in _FIELDS}
+        return canonical({**fields, "at": int(self.at * 1e6), "scheme": SCHEME, **forgotten})
 
 
 @functools.lru_cache(maxsize=256)  # saving and loading decode the same version many times
@@ -240,23 +232,11 @@ def decode_version(data: bytes, root: str = "") -> Version:
     value = load_json(data)
     if type(value) is not dict or value.get("scheme") != SCHEME:
         raise ValueError(f"it is no lineage of scheme {SCHEME}")
-    texts = ("name", "parent", "voucher")
-    numbers = ("sequence", "fence", "at")
-    if not all(type(value.get(key)) is str for key in texts) or not all(
-        type(value.get(key)) is int for key in numbers
-    ):
+    if any(type(value.get(key)) is not kind for key, kind in _FIELDS.items()):
         raise ValueError("a field is missing or of the wrong type")
     if value.get("gone", 1) != 1:
         raise ValueError("its field 'gone' is not 1")
     if not 0 <= value["at"] < _MOST or not _VOUCHER.fullmatch(value["voucher"]):
         raise ValueError("its time or its certificate is not valid")
-    return Version(
-        value["name"],
-        value["sequence"],
-        value["parent"],
-        value["fence"],
-        value["at"] / 1e6,
-        value["voucher"],
-        root,
-        "gone" in value,
-    )
+    fields = {key: value[key] for key in _FIELDS} | {"at": value["at"] / 1e6}
+    return Version(**fields, root=root, gone="gone" in value)
