@@ -95,25 +95,20 @@ class Head:
         """Whether the lineage block is the last block of the version that the header describes."""
         try:
             entries = provenance.last_entries(self.end)
-            last = entries[-1]
             whole = all(provenance.entry_hash(entry) == entry["entry_hash"] for entry in entries)
-            signature = bytes.fromhex(last["signature"])
-        except (ValueError, IndexError):
+        except ValueError:
             return False
         linked = all(b["previous_entry_hash"] == a["entry_hash"] for a, b in pairwise(entries))
-        ends = [
-            entry for entry in entries if entry["action"] != "finalize" or entry["block_hash"] != self.root
-        ]
+        ends = [entry for entry in entries if not provenance.finalizes(entry, self.root)]
         return (
             whole
             and linked
-            and last["action"] == "finalize"
-            and last["block_hash"] == self.root
             and bool(ends)
+            and provenance.finalizes(entries[-1], self.root)
             and (ends[-1]["action"], ends[-1]["block_hash"])
             == ("add_metadata_block", front.content_hash.hex())
             and content_hash(_data_of(self.meta), layout.LINEAGE) == front.content_hash
-            and holds(key, signature, last["entry_hash"].encode())
+            and provenance.signed_by(entries[-1], key)
         )
 
 

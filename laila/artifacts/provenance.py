@@ -14,7 +14,7 @@ from typing import Any
 from .canonical import MerkleTree, canonical, load_json
 from .layout import NO_HASH, FileHeader, word_of
 from .reading import Block, ParsedFile
-from .signing import SIGNATURE, did_of, in_parallel, shares
+from .signing import SIGNATURE, did_of, holds, in_parallel, shares
 
 FORMAT_VERSION = "2.1"
 _FIELDS = {
@@ -130,7 +130,7 @@ class Chain:
             "chain_position": self._position,
             "metadata": metadata,
         }
-        self._previous = entry["entry_hash"] = hashlib.sha256(canonical(entry)).hexdigest()
+        self._previous = entry["entry_hash"] = entry_hash(entry)
         self._position += 1
         self._entries.append(entry)
 
@@ -159,6 +159,20 @@ def entry_hash(entry: dict[str, Any]) -> str:
     """The correct hash of an entry, in hex."""
     covered = {name: value for name, value in entry.items() if name not in ("entry_hash", "signature")}
     return hashlib.sha256(canonical(covered)).hexdigest()
+
+
+def finalizes(entry: dict[str, Any], root: str) -> bool:
+    """Whether this entry ends the version with this Merkle root (hex)."""
+    return (entry["action"], entry["block_hash"]) == ("finalize", root)
+
+
+def signed_by(entry: dict[str, Any], key: bytes) -> bool:
+    """Whether this key signed the hash that the entry names."""
+    try:
+        signature = bytes.fromhex(entry["signature"])
+    except ValueError:
+        return False
+    return holds(key, signature, entry["entry_hash"].encode())
 
 
 def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tuple[int, str]]:

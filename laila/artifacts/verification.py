@@ -90,11 +90,11 @@ class Verification:
         doc = self._doc
         try:
             last = provenance.last_entry(doc.provenance)
-            good = last["action"] == "finalize" and last["block_hash"] == doc.header.root.hex()
+            good = provenance.finalizes(last, doc.header.root.hex())
             good = good and provenance.entry_hash(last) == last["entry_hash"]
         except ValueError:
             good, last = False, {}
-        if not good or not self._entry_signed(last["signature"], last["entry_hash"]):
+        if not good or not self._entry_signed(last):
             self._find(
                 "provenance", "the provenance", "does not end with this version", doc.header.provenance_at
             )
@@ -144,13 +144,14 @@ class Verification:
                 )
             return
         self._check_security()
+        self._check_signature("the file header", field, doc.header_raw[:SIGNED_PART], SIGNED_PART)
+
+    def _check_signature(self, where: str, field: bytes, message: bytes | memoryview, at: int) -> None:
         raw = layout.raw_signature(field)
         if raw is None:
-            self._find("signature", "the file header", "has a signature field of another form", SIGNED_PART)
-        elif self._key is not None and not holds(self._key, raw, doc.header_raw[:SIGNED_PART]):
-            self._find(
-                "signature", "the file header", "was not signed by the key that the file names", SIGNED_PART
-            )
+            self._find("signature", where, "has a signature field of another form", at)
+        elif self._key is not None and not holds(self._key, raw, message):
+            self._find("signature", where, "was not signed by the key that the file names", at)
 
     def _check_security(self) -> None:
         at, security = self._doc.header.security_at, self._doc.security
@@ -247,19 +248,12 @@ class Verification:
         self._check_hashes()
 
     def _check_signatures(self, numbers: Sequence[int]) -> None:
-        assert self._key is not None
         for number in numbers:
             block = self._doc.blocks[number]
             where, at = f"block {number}", block.offset + layout.BLOCK_FRONT
-            raw = layout.raw_signature(block.signature)
-            if raw is None:
-                self._find("signature", where, "has a signature field of another form", at)
-                continue
             front = layout.message_front(block.front, block.metadata_size)
             with self._doc.source.message(front, block.data_at, block.body_size) as message:
-                valid = holds(self._key, raw, message)
-            if not valid:
-                self._find("signature", where, "was not signed by the key that the file names", at)
+                self._check_signature(where, block.signature, message, at)
 
     def _check_provenance(self) -> list[dict[str, Any]]:
         """Check the provenance except for the signatures of its entries. Return the entries."""
@@ -278,18 +272,14 @@ class Verification:
 
     def _check_entries(self, entries: Sequence[dict[str, Any]]) -> None:
         for entry in entries:
-            if not self._entry_signed(entry["signature"], entry["entry_hash"]):
+            if not self._entry_signed(entry):
                 where = f"provenance entry {entry['chain_position']}"
                 self._find("provenance", where, "has no valid signature", self._doc.header.provenance_at)
 
-    def _entry_signed(self, signature: str, entry_hash: str) -> bool:
+    def _entry_signed(self, entry: dict[str, Any]) -> bool:
         if not self._signed:
-            return not signature
-        try:
-            raw = bytes.fromhex(signature)
-        except ValueError:
-            return False
-        return self._key is not None and holds(self._key, raw, entry_hash.encode("utf-8", "replace"))
+            return not entry["signature"]
+        return self._key is not None and provenance.signed_by(entry, self._key)
 
     def _find(self, kind: str, where: str, what: str, offset: int) -> None:
         (self.unusual if kind == UNUSUAL else self._found).append(Finding(kind, where, what, offset))
