@@ -30,9 +30,9 @@ from .file_writer import FileIdentity, FileOutput, FileWriter
 from .input_buffer import READ_UP_TO, InputBuffer
 from .layout import Version
 from .reading import ParsedFile, read
-from .signing import Signer, ascii_agent_id, check_agent_id
+from .signing import Signer, ascii_agent_id, check_agent_id, default_identity
 from .trust import TrustSet
-from .verification import UNSIGNED, UNTRUSTED, Finding, Verification, raise_for, untrusted
+from .verification import UNSIGNED, Finding, Verification, raise_for, untrusted
 
 T = TypeVar("T")
 Key = Signer | Identity | Ed25519PrivateKey
@@ -371,19 +371,10 @@ class Artifact:
     def _require_checked(self) -> None:
         """Verify it before content is returned; an unsigned file is accepted. Raises ArtifactCorrupt."""
         assert self._document is not None
-        broken = [
-            finding for finding in self._checked(self._document) if finding.kind not in (UNSIGNED, UNTRUSTED)
-        ]
-        raise_for(broken, self.path or "", None)
+        self._refuse_damage(self._checked(self._document))
 
-    def _require_whole(self) -> None:
-        """Verify the content before its blocks are copied into a new version. Raises ArtifactCorrupt."""
-        assert self._document is not None
-        if self._findings is not None:
-            self._require_checked()
-        else:
-            found = Verification(self._document).content()
-            raise_for([finding for finding in found if finding.kind != UNSIGNED], self.path or "", None)
+    def _refuse_damage(self, findings: list[Finding]) -> None:
+        raise_for([finding for finding in findings if finding.kind != UNSIGNED], self.path or "", None)
 
     # ---- saving ----
 
@@ -439,7 +430,7 @@ class Artifact:
 
     def _signer(self, sign: bool, key: Key | None) -> Signer | None:
         if sign:
-            return Signer.wrap(key)
+            return key if isinstance(key, Signer) else Signer(default_identity() if key is None else key)
         if key is not None:
             raise BadValue("a key was given together with sign=False; leave one of them out")
         warnings.warn(
@@ -461,8 +452,8 @@ class Artifact:
         drafts = [*self._drafts]
         version = self._version(signer)
         if old is not None:
-            if same:
-                self._require_whole()
+            if same and self._findings is None:  # its blocks are copied with their signatures
+                self._refuse_damage(Verification(old).content())
             else:
                 self._require_checked()
             if same and not drafts and version is None:

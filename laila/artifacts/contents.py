@@ -7,7 +7,7 @@ import json
 import math
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -101,9 +101,7 @@ def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
             raise BadValue("embeddings are rows of float32 or float64, shape (rows, dimensions)")
         vectors, dimensions = view.tolist(), (view.shape or (0, 0))[1]
     try:
-        rows: Sequence[Any] = [
-            list(row) for row in vectors if not isinstance(row, str | bytes) or _no_row(row)
-        ]
+        rows = [_row(row) for row in vectors]
         values = array.array("f", [float(number) for row in rows for number in row])
     except (TypeError, ValueError, OverflowError) as error:
         raise BadValue(
@@ -118,8 +116,10 @@ def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
     return values.tobytes(), len(rows), len(rows[0]) if rows else dimensions
 
 
-def _no_row(row: object) -> bool:
-    raise TypeError(f"{row!r} is no row of numbers")
+def _row(row: Any) -> list[Any]:
+    if isinstance(row, str | bytes):
+        raise TypeError(f"{row!r} is no row of numbers")
+    return list(row)
 
 
 def check_size(size: int) -> None:

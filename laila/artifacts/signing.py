@@ -63,13 +63,6 @@ class Signer:
             signer.voucher = certify(secret, signer.public_key)
         return signer
 
-    @classmethod
-    def wrap(cls, key: Signer | Identity | Ed25519PrivateKey | None) -> Signer:
-        """A signer with this key; None is the default identity of this process."""
-        if isinstance(key, Signer):
-            return key
-        return cls(default_identity() if key is None else key)
-
     def sign(self, message: Any) -> bytes:
         """The signature, 64 bytes, of any buffer. The interpreter lock is released meanwhile."""
         return self._key.sign(message)
@@ -102,19 +95,15 @@ def certify(secret: str, public_key: bytes) -> bytes:
 
 def default_identity() -> Identity:
     """The identity of this node, or of this user. Raises: StorageError, BadConfig."""
-    return _identity_at(str(_default_directory()))
+    if state := os.environ.get("LAILA_STATE_DIR"):
+        return _identity_at(Path(state))
+    home = os.environ.get("XDG_STATE_HOME")
+    return _identity_at((Path(home) if home else Path.home() / ".local" / "state") / "laila")
 
 
 @functools.lru_cache(maxsize=8)
-def _identity_at(directory: str) -> Identity:
+def _identity_at(directory: Path) -> Identity:
     return Identity.load_or_create(directory)
-
-
-def _default_directory() -> Path:
-    if state := os.environ.get("LAILA_STATE_DIR"):
-        return Path(state)
-    home = os.environ.get("XDG_STATE_HOME")
-    return (Path(home) if home else Path.home() / ".local" / "state") / "laila"
 
 
 _REMEMBERED_UP_TO = 64 << 10
