@@ -789,55 +789,49 @@ class Agent(Probes):
             os.dup2(nothing, end)
 
 
-class Conversation:
-    """Read requests and write answers, until the input ends or the time is over."""
+def serve(agent: Agent) -> None:
+    """Read requests and write answers, until the input ends, a signal comes or the time is over. A detached agent goes
+    on after the end of its input, until nothing is left to undo.
+    """
+    writing, pool = threading.Lock(), ThreadPoolExecutor(WORKERS, thread_name_prefix="operation")
 
-    def __init__(self, agent: Agent) -> None:
-        self._agent = agent
-        self._lock = threading.Lock()
-        self._pool = ThreadPoolExecutor(WORKERS, thread_name_prefix="operation")
-        self._wake, self._waker = os.pipe()
-        for end in (self._wake, self._waker):
-            os.set_blocking(end, False)
-        signal.set_wakeup_fd(self._waker)
-        for number_ in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
-            signal.signal(number_, lambda *_: None)  # the byte in the wakeup pipe ends the loop
+    def answer(request: Any) -> None:
+        data = json.dumps(agent.answer(request), separators=(",", ":")).encode() + b"\n"
+        with writing, contextlib.suppress(OSError):  # the reader is gone, and the input ends as well
+            while data:
+                data = data[os.write(1, data) :]
 
-    def go_on(self) -> None:
-        """Answer requests. A detached agent goes on after the end of its input, until nothing is left to undo."""
-        agent, ends, pending = self._agent, [self._wake, 0], b""
-        while True:
-            left = agent.ends - time.monotonic()
-            ready, _, _ = select.select(ends, [], [], max(0.0, min(left, 2.0)))
-            if self._wake in ready or time.monotonic() >= agent.ends or (0 not in ends and agent.idle):
-                return
-            if 0 not in ready:
-                continue
-            if data := os.read(0, 65536):
-                *lines, pending = (pending + data).split(b"\n")
-                for line in lines:
-                    self._take(line)
-            elif agent.detached:
-                agent.leave()
-                ends.remove(0)
-            else:
-                return
-
-    def _take(self, line: bytes) -> None:
+    def take(line: bytes) -> None:
         try:
             request = json.loads(line)
         except (ValueError, RecursionError):
             request = {"op": "a line that is no JSON"}
         if isinstance(request, dict) and request.get("op") in ("lease", "detach"):
-            self._say(self._agent.answer(request))  # in this thread, so that the loop uses the new deadline
+            answer(request)  # in this thread, so that the loop uses the new deadline
         else:
-            self._pool.submit(lambda: self._say(self._agent.answer(request)))
+            pool.submit(answer, request)
 
-    def _say(self, answer: dict[str, Any]) -> None:
-        data = json.dumps(answer, separators=(",", ":")).encode() + b"\n"
-        with self._lock, contextlib.suppress(OSError):  # the reader is gone, and the input ends as well
-            while data:
-                data = data[os.write(1, data) :]
+    wake, waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(waker)
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT):
+        signal.signal(number, lambda *_: None)  # the byte in the wakeup pipe ends the loop
+    ends, pending = [wake, 0], b""
+    while True:
+        left = agent.ends - time.monotonic()
+        ready, _, _ = select.select(ends, [], [], max(0.0, min(left, 2.0)))
+        if wake in ready or time.monotonic() >= agent.ends or (0 not in ends and agent.idle):
+            return
+        if 0 not in ready:
+            continue
+        if data := os.read(0, 65536):
+            *lines, pending = (pending + data).split(b"\n")
+            for line in lines:
+                take(line)
+        elif agent.detached:
+            agent.leave()
+            ends.remove(0)
+        else:
+            return
 
 
 # -- features of this kernel
@@ -916,8 +910,7 @@ def main() -> int:
     except AgentError as error:
         print(f"fault agent: {error}", file=sys.stderr)
         return 2
-    conversation = Conversation(agent)
-    conversation.go_on()
+    serve(agent)
     failed = agent.undo_all()
     for one in failed:
         print(f"fault agent: could not undo {one}", file=sys.stderr)
