@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -41,47 +41,58 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         super().__init__(context, spec)
         if not spec.groups:
             self.nodes = context.names
-        self._witnesses: dict[str, _Witness] = {}
+        self._disks: dict[str, Path] = {}
+        self._fsynced, self._unsynced = os.urandom(_SIZE), os.urandom(_SIZE)
+        """The data of the test files. `kept` gets the first, `new` the second, and `over` one after the other."""
 
     def inject(self) -> None:
         """Freeze the nodes, stop their disks, then kill the nodes."""
         driver = self.driver
         states = {name: driver.need(name, self.needed, "cut the power of") for name in self.nodes}
-        places = driver.powered(self.nodes)
-        self.remember(nodes=list(self.nodes), disks=list(places))
-        for name, place in places.items():
-            self._witnesses[name] = _Witness(place)
+        self._disks = disks = driver.powered(self.nodes)
+        self.remember(nodes=list(self.nodes), disks=list(disks))
+        for place in disks.values():
+            _put(place, ("over", "kept"), self._fsynced, fsync=True)
         time.sleep(_UNDISTURBED)
         for name in self.nodes:
             self.context.left(name)
         for name in self.nodes:
             if states[name] is NodeState.RUNNING:
                 driver.pause(name)
-        for name, place in places.items():
-            self._witnesses[name].go_on(place)
-        for name, place in places.items():
+        for place in disks.values():
+            _put(place, ("over", "new"), self._unsynced, fsync=False)
+        for name, place in disks.items():
             driver.disks.cut(name, place)
         for name in self.nodes:
             driver.kill(name)
-        for name in places:
+        for name in disks:
             driver.disks.unmount(name)
 
     def prove(self) -> str:
         """Check that the nodes are dead and the test files on their disks as expected. Raises FaultHadNoEffect."""
         super().prove()
-        for name, witness in self._witnesses.items():
+        for name in self._disks:
             with self.driver.disks.opened(name) as place:
-                if lie := witness.lie(place):
-                    raise FaultHadNoEffect(f"{self.spec}: on the disk of {name}, {lie}")
-        names, kib = ", ".join(self._witnesses), f"{_SIZE >> 10} KiB"
+                if wrong := self._difference(place):
+                    raise FaultHadNoEffect(f"{self.spec}: on the disk of {name}, {wrong}")
+        names, kib = ", ".join(self._disks), f"{_SIZE >> 10} KiB"
         return (
-            f"on {len(self._witnesses)} disks ({names}), read after their journals were replayed: {kib} written with "
+            f"on {len(self._disks)} disks ({names}), read after their journals were replayed: {kib} written with "
             f"fsync right before are there, {kib} written without are gone, {kib} overwritten without are as before"
         )
 
+    def _difference(self, place: Path) -> str:
+        """How the test files differ from what a power loss leaves; empty when they do not."""
+        found = {file.suffix: file.read_bytes() for file in place.glob(f"{_WITNESS}.*")}
+        if found.get(".kept") != self._fsynced:
+            return "data written with fsync is missing or changed"
+        if found.get(".over") != self._fsynced:
+            return "data overwritten without fsync has changed"
+        return "data written without fsync is still there" if found.get(".new") else ""
+
     def _proof(self, name: str) -> str:
         self._must_be(NodeState.EXITED, name)
-        if name not in self._witnesses:
+        if name not in self._disks:
             raise FaultHadNoEffect(f"{self.spec}: the disk of {name} did not lose power")
         return f"{name} is dead"
 
@@ -115,35 +126,12 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         super().undo(driver, {"nodes": names})
 
 
-class _Witness:
-    """Three test files: written with fsync; written without; written with fsync, then overwritten without."""
-
-    def __init__(self, place: Path) -> None:
-        """Write the files that need fsync. Raises LabError."""
-        self.fsynced, self.unsynced, self.before = (os.urandom(_SIZE) for _ in range(3))
-        _put(place, {"over": self.before, "kept": self.fsynced}, fsync=True)
-
-    def go_on(self, place: Path) -> None:
-        """Write the data without fsync, right before the power loss. Raises LabError."""
-        _put(place, {"over": self.unsynced, "new": self.unsynced}, fsync=False)
-
-    def lie(self, place: Path) -> str:
-        """The difference from what a power loss leaves; empty when there is none."""
-        found = {file.suffix: file.read_bytes() for file in place.glob(f"{_WITNESS}.*")}
-        if found.get(".kept") != self.fsynced:
-            return "data written with fsync is missing or changed"
-        if found.get(".over") != self.before:
-            return "data overwritten without fsync has changed"
-        return "data written without fsync is still there" if found.get(".new") else ""
-
-
-def _put(place: Path, files: Mapping[str, bytes], *, fsync: bool) -> None:
+def _put(place: Path, endings: Sequence[str], data: bytes, *, fsync: bool) -> None:
     """Write test files; with `fsync` they and their names are on disk afterwards. Raises LabError."""
     try:
-        for end, data in files.items():
-            with os.fdopen(
-                os.open(place / f"{_WITNESS}.{end}", os.O_CREAT | os.O_WRONLY, 0o600), "wb"
-            ) as file:
+        for ending in endings:
+            descriptor = os.open(place / f"{_WITNESS}.{ending}", os.O_CREAT | os.O_WRONLY, 0o600)
+            with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
                 file.flush()
                 if fsync:
