@@ -103,19 +103,20 @@ def tool(*names: str) -> str:
     return next((path for path in (shutil.which(name, path=search) for name in names) if path), "")
 
 
-def run(argv: list[str], given: str = "") -> str:
-    """Run a program and return its output. Raises AgentError with the end of its stderr."""
+def run(argv: list[str], given: str = "", name: str = "") -> str:
+    """Run a program and return its output. Raises AgentError with its `name` or command, and the end of its stderr."""
+    name = name or " ".join(argv)
     try:
         done = subprocess.run(
             argv, input=given, capture_output=True, text=True, timeout=TOOL_SECONDS, check=False
         )
     except subprocess.TimeoutExpired:
-        raise AgentError(f"{' '.join(argv)} did not end within {TOOL_SECONDS:g} s") from None
+        raise AgentError(f"{name} did not end within {TOOL_SECONDS:g} s") from None
     except OSError as error:
         raise AgentError(f"{argv[0]}: {error.strerror}") from None
     if done.returncode:
         said = [line for line in done.stderr.strip().splitlines() if not line.startswith("Try `")]
-        raise AgentError(f"{' '.join(argv)}: {' '.join(said)[-300:] or f'exit code {done.returncode}'}")
+        raise AgentError(f"{name}: {' '.join(said)[-300:] or f'exit code {done.returncode}'}")
     return done.stdout
 
 
@@ -368,17 +369,14 @@ def flow_of(head: bytes) -> tuple[bytes, int]:
 # -- mounts: another process, because a program with threads cannot enter a mount namespace
 
 
-def in_mounts(pid: int, *what: Any) -> dict[str, Any]:
+def in_mounts(pid: int, act: str, place: str, depth: int = 0) -> dict[str, Any]:
     """Call `mount` for the mounts of a process."""
-    answer: dict[str, Any] = json.loads(run(child("mount", pid, *what)))
-    if "error" in answer:
-        raise AgentError(answer["error"])
-    return answer
+    return {"depth": int(run(child("mount", pid, act, place, depth), name=f"{act} {place}"))}
 
 
-def mount(pid: int, act: str, place: str, depth: int = 0) -> dict[str, Any]:
+def mount(pid: int, act: str, place: str, depth: int) -> None:
     """Cover a directory with an empty one, remount it read-only over itself, or uncover it until `depth` mounts are
-    left. Returns the number of mounts there.
+    left. Prints the number of mounts there.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     path = os.fsencode(place)
@@ -390,7 +388,9 @@ def mount(pid: int, act: str, place: str, depth: int = 0) -> dict[str, Any]:
     def put(source: bytes, kind: bytes | None, flags: int, data: bytes | None = None) -> None:
         system("mount", source, path, kind, ctypes.c_ulong(flags), data)
 
-    with mounts_of(pid) as known:
+    with Path(__file__).open("rb") as turn, mounts_of(pid) as known:
+        # One at a time on this host: an agent that ends and one that clears after it would each remove a mount.
+        fcntl.flock(turn, fcntl.LOCK_EX)
         enter(pid, "mnt", CLONE_NEWNS)  # after this, /proc is another one
         if act == "cover":  # as if the disk were gone
             put(b"laila-lab-gone", b"tmpfs", 1 | 2 | 4 | 8, b"size=4k,mode=0555")
@@ -409,7 +409,7 @@ def mount(pid: int, act: str, place: str, depth: int = 0) -> dict[str, Any]:
                         raise
         while act == "uncover" and len(mounts_at(known, place)) > depth:
             system("umount2", path, 2 | 8)  # DETACH NOFOLLOW
-        return {"depth": len(mounts_at(known, place))}
+        print(len(mounts_at(known, place)))
 
 
 def mounts_of(pid: int) -> IO[str]:
@@ -883,33 +883,20 @@ def main() -> int:
     words = parser.parse_args()
     if words.child:
         act, *rest = json.loads(words.child)
-        if act == "hold":
-            hold(*rest)
-            return 0
-        # One at a time on this host: an agent that ends and one that clears after it would each remove a mount.
-        with open(os.path.abspath(__file__), "rb") as turn:  # noqa: PTH100, PTH123  one file, one idiom
-            fcntl.flock(turn, fcntl.LOCK_EX)
-            try:
-                print(json.dumps(mount(*rest)))
-            except AgentError as error:
-                print(json.dumps({"error": str(error)}))
+        (hold if act == "hold" else mount)(*rest)
         return 0
     if words.trial:
         print(json.dumps(trial()))
         return 0
     if words.clear:
-        here = Agent(0, 0.0, Tables())
-        for name in here.left()["faults"]:
+        tables = Tables()
+        for name in tables.names():
             if Path(words.book, name).exists():
-                here.clear(name)
+                tables.remove(name)
         return 0
-    try:
-        if words.pid:
-            enter(words.pid, "net", CLONE_NEWNET)
-        agent = Agent(words.pid, words.lease, Tables(words.spare, words.book))
-    except AgentError as error:
-        print(f"fault agent: {error}", file=sys.stderr)
-        return 2
+    if words.pid:
+        enter(words.pid, "net", CLONE_NEWNET)
+    agent = Agent(words.pid, words.lease, Tables(words.spare, words.book))
     serve(agent)
     failed = agent.undo_all()
     for one in failed:
@@ -919,4 +906,8 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except AgentError as refusal:
+        print(f"fault agent: {refusal}", file=sys.stderr)
+        sys.exit(2)
