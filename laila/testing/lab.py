@@ -57,11 +57,13 @@ class Lab:
     _history: History = field(init=False)
     """The actions by hand since the test began. They are copied to `out` only if the test fails."""
     _struck: list[ScheduledFault] = field(default_factory=list)
-    _fault_context: FaultContext | None = None
+    _fault_context: FaultContext = field(init=False)
     _count: int = 0
 
     def __post_init__(self) -> None:
         self._history = History(self.driver.run.path / HISTORY)
+        chance = random.Random(self.seed)  # noqa: S311  repeatable on purpose
+        self._fault_context = FaultContext(self.driver, self.topology.names, chance, ready=self.wait_ready)
 
     @classmethod
     def start(
@@ -147,6 +149,7 @@ class Lab:
         self.name, self.command, self.order = name, command, order
         self.runs, self._struck = [], []
         self._end_actions()
+        self._fault_context.chance.seed(self.seed)
         self._history = History(self.driver.run.path / HISTORY)
         for node in self.topology.names:
             self._note("up", RAN, node)
@@ -171,7 +174,7 @@ class Lab:
         try:
             with ExitStack() as stack:
                 try:
-                    done = stack.enter_context(broken(self._shared_fault_context(), turns[0], self._strikes))
+                    done = stack.enter_context(broken(self._fault_context, turns[0], self._strikes))
                 except LailaError as error:
                     asked, said = "+".join(map(str, turns[0])), str(error)
                     self._note("note", said if said.startswith(asked) else f"{asked}: {said}")
@@ -196,14 +199,6 @@ class Lab:
         for spec in specs:
             if why := known_fault(spec).hindrance_of(self.driver, spec):
                 raise LabError(f"{spec} cannot be done here: {why}")
-
-    def _shared_fault_context(self) -> FaultContext:
-        if self._fault_context is None:
-            chance = random.Random(self.seed)  # noqa: S311  repeatable on purpose
-            self._fault_context = FaultContext(
-                self.driver, self.topology.names, chance, ready=self.wait_ready
-            )
-        return self._fault_context
 
     def wait_ready(self, name: str) -> None:
         """Wait until a node that was started works: by its health check, and one of laila's also by an answer to a
@@ -380,20 +375,16 @@ class Lab:
 
     def close(self) -> None:
         """Heal and remove everything. Raises LabError with what could not be removed."""
-        try:
+        with closing(self.driver):
             self._end_actions()
             with undisturbed():
                 left = healing.end(self.driver)
-        finally:
-            self.driver.close()
         if left:
             raise LabError(f"left behind: {', '.join(left)}; try laila lab gc")
 
     def _end_actions(self) -> None:
         """End the fault agents, and close the history of the actions by hand."""
-        if self._fault_context is not None:
-            self._fault_context.dismiss()
-            self._fault_context = None
+        self._fault_context.dismiss()
         self._history.close()
 
     def __repr__(self) -> str:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.artifacts import create_maif
 from laila.artifacts.trust import known_secret
+from laila.common.host_port import split_address
 from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded
 from laila.lab.clients.base import ClientBase, Words, named, option, text, valued
 from laila.lab.clients.node import CLIENT_NAME
