@@ -28,6 +28,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Generic, TypeVar
 
@@ -75,10 +76,9 @@ Schedule = tuple[tuple[FaultSpec, ...], ...]
 """Turns, one after another. The faults of one turn are injected together."""
 
 
-def schedule(text: str | Sequence[str]) -> Schedule:
-    """Parse `a+b,c`, or a list of such texts. Raises BadConfig."""
-    texts = [text] if isinstance(text, str) else list(text)
-    turns = [turn for one in texts for turn in one.split(",") if turn.strip()]
+def schedule(text: str) -> Schedule:
+    """Parse `a+b,c`. Raises BadConfig."""
+    turns = [turn for turn in text.split(",") if turn.strip()]
     return tuple(tuple(FaultSpec.parse(one) for one in turn.split("+")) for turn in turns)
 
 
@@ -188,11 +188,8 @@ def undo_by_agents(driver: Driver, op: str, requests: Mapping[str, Mapping[str, 
     """
 
     def one(node: str) -> None:
-        agent = AgentClient(driver.agent(node), node)
-        try:
+        with closing(AgentClient(driver.agent(node), node)) as agent:
             agent.must(op, timeout=30, **requests[node])
-        finally:
-            agent.close()
 
     at_once([node for node in requests if driver.reached(node)], one)
 

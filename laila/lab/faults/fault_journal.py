@@ -23,6 +23,7 @@ from laila.lab.faults.base import Fault
 from laila.lab.process_id import ProcessId
 from laila.lab.run_registry import Run
 
+_FOLDER = "faults"
 _LATE = 60.0
 """Seconds after its end time from which a fault counts as orphaned."""
 
@@ -65,13 +66,9 @@ class JournalEntry:
         replace_durably(self.path, json.dumps(fields).encode())
 
 
-def place(run: Run) -> Path:
-    return run.path / "faults"
-
-
 def inject(fault: Fault, until: float = 0.0) -> JournalEntry:
     """Write an entry, inject the fault, and store the facts that undo it. A failed injection is undone."""
-    path = place(fault.driver.run) / f"{secrets.token_hex(4)}.json"
+    path = fault.driver.run.path / _FOLDER / f"{secrets.token_hex(4)}.json"
     by = str(ProcessId.of(os.getpid()))
     entry = JournalEntry(path, fault.kind, str(fault.spec), fault.nodes, until, fault.facts, by)
     fault._keep = lambda facts: entry.save()
@@ -79,19 +76,14 @@ def inject(fault: Fault, until: float = 0.0) -> JournalEntry:
     try:
         fault.inject()
     except BaseException:
-        _take_back(fault, entry)
+        with suppress(LailaError, OSError):  # if undoing fails, the entry stays
+            try:
+                fault.undo(fault.driver, entry.facts)
+            finally:
+                fault.heal()
+            entry.path.unlink(missing_ok=True)
         raise
     return entry
-
-
-def _take_back(fault: Fault, entry: JournalEntry) -> None:
-    """Undo a failed injection, from the stored facts and by the fault itself. If that fails, the entry stays."""
-    with suppress(LailaError, OSError):
-        try:
-            fault.undo(fault.driver, entry.facts)
-        finally:
-            fault.heal()
-        entry.path.unlink(missing_ok=True)
 
 
 def heal(fault: Fault, entry: JournalEntry) -> None:
@@ -103,7 +95,7 @@ def heal(fault: Fault, entry: JournalEntry) -> None:
 def open_entries(run: Run) -> list[JournalEntry]:
     """Faults that are not healed yet, oldest first. Other processes may heal some meanwhile."""
     found = []
-    for path in place(run).glob("*.json"):
+    for path in run.path.glob(f"{_FOLDER}/*.json"):
         with suppress(FileNotFoundError):
             written, fields = path.stat().st_mtime, json.loads(path.read_text(encoding="utf-8"))
             fields["nodes"] = tuple(fields["nodes"])
