@@ -149,6 +149,10 @@ def start_time(pid: int) -> str:
 # -- packet filters
 
 
+TABLES = {4: "iptables", 6: "ip6tables"}
+"""The program for each IP version."""
+
+
 class Tables:
     """Rules of iptables, and of ip6tables for IPv6 peers: one chain for each fault and table.
 
@@ -163,16 +167,8 @@ class Tables:
             f"-p tcp -s {address} --dport {port} {EXEMPT}", f"-p tcp -d {address} --sport {port} {EXEMPT}"
         ])  # fmt: skip
         self._programs = {
-            4: tool("iptables", "iptables-nft", "iptables-legacy"),
-            6: tool("ip6tables", "ip6tables-nft", "ip6tables-legacy"),
+            version: tool(name, f"{name}-nft", f"{name}-legacy") for version, name in TABLES.items()
         }
-
-    def program(self, version: int) -> str:
-        if not self._programs[version]:
-            raise AgentError(
-                f"there is no {'iptables' if version == 4 else 'ip6tables'} here; install iptables"
-            )
-        return self._programs[version]
 
     def install(self, name: str, table: str, hooks: list[str], rules: list[str]) -> None:
         """Create the chain of a fault and insert it first in hooks. `rules` begin with an address from which packets
@@ -180,16 +176,18 @@ class Tables:
         """
         if self._book:
             Path(self._book, name).touch()
-        for version in (4, 6):
+        for version, program in self._programs.items():
             mine = [rule for rule in rules if (":" in rule.split()[1]) == (version == 6)]
             if not mine:
                 continue
+            if not program:
+                raise AgentError(f"there is no {TABLES[version]} here; install iptables")
             if version == self._spared[0]:
                 mine = [*self._spared[1], *mine]
             chain = f"LAILA-{name}"
             lines = [f":{chain} - [0:0]", *(f"-A {chain} {rule}" for rule in mine)]
             lines += [f"-I {hook} 1 -j {chain}" for hook in hooks]
-            self._change(self.program(version), table, lines)
+            self._change(program, table, lines)
 
     def remove(self, name: str) -> bool:
         """Remove the chains of a fault. Returns whether there was one."""
@@ -439,23 +437,18 @@ class Sink:
     def __init__(self) -> None:
         self.arrived: dict[bytes, int] = {}
         """Datagrams by tag, their first 8 bytes."""
-        self._tcp = self._bind()
+        dual = socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if dual else socket.AF_INET
+        self._tcp = socket.create_server(("", 0), family=family, dualstack_ipv6=dual, backlog=128)
         self.port = int(self._tcp.getsockname()[1])
-        family = self._tcp.family
         self._udp = socket.socket(family, socket.SOCK_DGRAM)
         with contextlib.suppress(OSError):
             self._udp.setsockopt(socket.SOL_SOCKET, 33, 8 << 20)  # SO_RCVBUFFORCE: avoids losses here
-        if family == socket.AF_INET6:
+        if dual:
             self._udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         self._udp.bind(("", self.port))
         for target in (self._accept, self._count):
             threading.Thread(target=target, daemon=True).start()
-
-    @staticmethod
-    def _bind() -> socket.socket:
-        with contextlib.suppress(OSError):
-            return socket.create_server(("", 0), family=socket.AF_INET6, dualstack_ipv6=True, backlog=128)
-        return socket.create_server(("", 0), backlog=128)
 
     def _accept(self) -> None:
         while True:
