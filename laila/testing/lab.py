@@ -197,7 +197,7 @@ class Lab:
     def _need(self, specs: Sequence[FaultSpec]) -> None:
         """Raises LabError for a fault that is not possible here: a test must not continue without it."""
         for spec in specs:
-            if why := known_fault(spec).hindrance_of(self.driver, spec):
+            if why := known_fault(spec).hindrance(self.driver, spec):
                 raise LabError(f"{spec} cannot be done here: {why}")
 
     def wait_ready(self, name: str) -> None:

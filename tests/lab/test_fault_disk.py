@@ -116,7 +116,7 @@ def test_nobody_elses_disk_is_filled(volumes: FaultContext) -> None:
             fault(FaultContext(plain, ("node1", "node2"), CHANCE), "disk-full@node1")
         kind = faults.KINDS["disk-full"]
         assert "state_mib" in kind.hindrance(plain)
-        assert kind.hindrance_of(plain, FaultSpec.parse("disk-full:really=1")) == ""
+        assert kind.hindrance(plain, FaultSpec.parse("disk-full:really=1")) == ""
 
 
 @needs_disks

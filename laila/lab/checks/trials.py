@@ -280,7 +280,7 @@ def ahead(driver: Driver, order: TrialOptions, played: Collection[str]) -> Ahead
     for spec in (spec for turn in turns for spec in turn):
         if reason := _idle(spec, driver, played) or (order.faults == ALL and _unasked(spec, driver)):
             idle[str(spec)] = reason
-        elif reason := faults.known(spec).hindrance_of(driver, spec):
+        elif reason := faults.known(spec).hindrance(driver, spec):
             skipped[str(spec)] = reason
     without = idle | skipped
     if order.schedule() and without:

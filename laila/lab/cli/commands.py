@@ -251,7 +251,7 @@ def _inject_to_stay(
     lasts = min(seconds or LONGEST, LONGEST)
     context.until = time.time() + lasts
     fault = faults.make(context, spec)
-    if why := fault.hindrance_of(context.driver, spec):
+    if why := fault.hindrance(context.driver, spec):
         raise LabError(f"{spec.kind} cannot be done here: {why}")
     entry = fault_journal.inject(fault, context.until)
     try:

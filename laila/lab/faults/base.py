@@ -281,14 +281,11 @@ class Fault(abc.ABC):
             getattr(self, name)  # a value that is out of bounds raises now, not in the middle of a run
 
     @classmethod
-    def hindrance(cls, driver: Driver) -> str:
-        """Why this driver cannot inject the fault on this machine, and what to do about it; empty when it can."""
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+        """Why this driver cannot inject the fault on this machine, and what to do about it; empty when it can. The
+        options of `spec` may make a difference.
+        """
         return "" if cls.capability is None else driver.lever(cls.capability)
-
-    @classmethod
-    def hindrance_of(cls, driver: Driver, spec: FaultSpec) -> str:
-        """Like `hindrance`, for one spec, whose options may make a difference."""
-        return cls.hindrance(driver)
 
     @abc.abstractmethod
     def inject(self) -> None:

@@ -132,10 +132,10 @@ class Damage(NodeFault):
             raise BadConfig(f"{spec}: files={self.files} is not below the state directory of a node")
 
     @classmethod
-    def hindrance_of(cls, driver: Driver, spec: FaultSpec) -> str:
-        """See Fault.hindrance_of. Without a replica, the default files do not exist."""
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+        """See Fault.hindrance. Without a replica, the default files do not exist."""
         topology = driver.topology
-        if "files" in spec.options or any(node.replicas for node in topology.nodes):
+        if spec is None or "files" in spec.options or any(node.replicas for node in topology.nodes):
             return ""
         return f"the nodes of {topology.name} serve no replicas; say which files: {cls.kind}:files=PATTERN"
 

@@ -102,15 +102,11 @@ class DiskFull(_WriteFault, kind="disk-full"):
         self._ballast: dict[str, str] = {}
 
     @classmethod
-    def hindrance(cls, driver: Driver) -> str:
-        if _of_disks(driver) or _some_volume(driver):
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+        """See Fault.hindrance. With `really=1` the fault is possible everywhere."""
+        if (spec and spec.options.get("really") == "1") or _of_disks(driver) or _some_volume(driver):
             return ""
         return _TOO_LARGE if disks.limited(driver.run) else driver.lever(FaultCapability.DISK)
-
-    @classmethod
-    def hindrance_of(cls, driver: Driver, spec: FaultSpec) -> str:
-        """See Fault.hindrance_of. With `really=1` the fault is possible everywhere."""
-        return "" if spec.options.get("really") == "1" else cls.hindrance(driver)
 
     def inject(self) -> None:
         self._need_own()
@@ -331,7 +327,7 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
         self._amount = round(self.kib * _WORTH)
 
     @classmethod
-    def hindrance(cls, driver: Driver) -> str:
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         return driver.unslowable()
 
     def _strike(self, name: str) -> None:

@@ -209,7 +209,7 @@ class KillHolder(KillClient, kind="kill-holder"):
         self._heirs: list[str] = []
 
     @classmethod
-    def hindrance(cls, driver: Driver) -> str:
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         topology = driver.topology
         if topology.foreign or topology.volumes:
             return ""

@@ -79,7 +79,7 @@ class NetworkFault(Fault):
         self._before: dict[Way, Dial] = {}
 
     @classmethod
-    def hindrance(cls, driver: Driver) -> str:
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if not (why := driver.lever(FaultCapability.PACKETS)):
             return driver.lacks(cls.needs)
         return why if driver.lever(FaultCapability.LINKS) else cls.links_cannot

@@ -193,7 +193,7 @@ class PodFault(ProcessFault):
     breaks_clients = True
 
     @classmethod
-    def hindrance(cls, driver: Driver) -> str:
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if not driver.capabilities.pods:
             return f"nodes of the {driver.name} driver are no pods; use --driver kubernetes"
         return str(driver.placement.hindrance())
@@ -265,7 +265,7 @@ class Drain(PodFault, kind="drain"):
     _closed: tuple[str, ...] = ()
 
     @classmethod
-    def hindrance(cls, driver: Driver) -> str:
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         return super().hindrance(driver) or driver.placement.no_draining()
 
     def inject(self) -> None:
