@@ -187,16 +187,27 @@ _LOOKS = 40
 
 class PodFault(ProcessFault):
     """Base class: each node of the fault gets another pod. The state of the nodes stays: without storage that outlasts
-    pods, these faults cannot be injected.
+    pods, these faults cannot be injected. Except for `Drain`, they are over as soon as the new pods run.
     """
 
     breaks_clients = True
+    act: ClassVar[str]
+    """The method of `Placement` that replaces the pod of a node, and returns when the old pod is gone."""
 
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if not driver.capabilities.pods:
             return f"nodes of the {driver.name} driver are no pods; use --driver kubernetes"
         return str(driver.placement.hindrance())
+
+    def inject(self) -> None:
+        """Replace the pods one after another."""
+        self._before = {name: self._look(name) for name in self.nodes}
+        self.remember(nodes=list(self.nodes))
+        for name in self.nodes:
+            self.context.left(name)
+            getattr(self.driver.placement, self.act)(name)
+            start_fallen(self.driver, (name,))
 
     def _look(self, name: str) -> Pod:
         super()._look(name)
@@ -216,23 +227,7 @@ class PodFault(ProcessFault):
         return f"{super()._proof_of_healing(name)}, in pod {self.driver.placement.pod(name)}"
 
 
-class _Replacing(PodFault):
-    """Base class of faults that are over as soon as the new pods run."""
-
-    act: ClassVar[str]
-    """The method of `Placement` that replaces the pod of a node, and returns when the old pod is gone."""
-
-    def inject(self) -> None:
-        """Replace the pods one after another."""
-        self._before = {name: self._look(name) for name in self.nodes}
-        self.remember(nodes=list(self.nodes))
-        for name in self.nodes:
-            self.context.left(name)
-            getattr(self.driver.placement, self.act)(name)
-            start_fallen(self.driver, (name,))
-
-
-class Rollout(_Replacing, kind="rollout"):
+class Rollout(PodFault, kind="rollout"):
     """Pods are replaced by a rollout restart.
 
     The StatefulSet gets a new revision, as by `kubectl rollout restart`.
@@ -241,13 +236,13 @@ class Rollout(_Replacing, kind="rollout"):
     act = "roll"
 
 
-class Evict(_Replacing, kind="evict"):
+class Evict(PodFault, kind="evict"):
     """Pods are evicted, as the disruption budget allows it."""
 
     act = "evict"
 
 
-class DeletePod(_Replacing, kind="delete-pod"):
+class DeletePod(PodFault, kind="delete-pod"):
     """Pods are deleted.
 
     The disruption budget is not checked.
