@@ -203,10 +203,7 @@ class KillHolder(KillClient, kind="kill-holder"):
     within = Option(30.0, "how soon another client must hold a lock", " s", 0.1, 600)
     node = Option(0, "1: the whole node of the client dies with it", "", 0, 1)
     doing = "held a lock"
-
-    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(context, spec)
-        self._heirs: list[str] = []
+    _heirs: tuple[str, ...] = ()
 
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
@@ -233,7 +230,7 @@ class KillHolder(KillClient, kind="kill-holder"):
             self.within,
         )
         took = time.monotonic() - began
-        self._heirs.append(f"{heir} held a lock {took:.2f} s after {victim.name} was killed with one")
+        self._heirs += (f"{heir} held a lock {took:.2f} s after {victim.name} was killed with one",)
 
     def _kill_node(self, victim: Victim) -> None:
         node = victim.node

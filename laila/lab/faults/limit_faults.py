@@ -224,12 +224,12 @@ class NoFiles(ProcessFault, kind="nofile"):
         def full() -> str:
             if end := died(self.driver, name):
                 return f"{end}: it had {len(self._before[name][0].numbers)} files open and could open no more"
-            bell, said = self._bells.get(name), "its port cannot be probed from here"
-            if bell is not None:
-                if not (now := bell.silence()):
+            port, said = self._ports.get(name), "its port cannot be probed from here"
+            if port is not None:
+                if not (now := port.silence()):
                     self._strike(name)  # a file was closed, and its descriptor is free again
                     return ""
-                said = f"{bell} answered before, {now}"
+                said = f"{port} answered before, {now}"
             main, *others = files(self.driver, name)
             if any(one.free > 0 for one in (main, *others)):
                 return ""

@@ -33,7 +33,6 @@ from laila.lab.faults.network import (
     RESET,
     Dial,
     Effect,
-    NetworkControl,
     PacketControl,
     ProxyControl,
     by_packets,
@@ -85,7 +84,7 @@ class NetworkFault(Fault):
         return why if driver.lever(FaultCapability.LINKS) else cls.links_cannot
 
     @cached_property
-    def wires(self) -> NetworkControl:
+    def wires(self) -> PacketControl | ProxyControl:
         return (PacketControl if by_packets(self.driver) else ProxyControl)(self.context, self.id)
 
     def _choose(self) -> LinkSelection:

@@ -284,6 +284,3 @@ class ProxyControl:
     def end(self) -> None:
         while self._pipes:
             self._pipes.popitem()[1].close()
-
-
-NetworkControl = PacketControl | ProxyControl

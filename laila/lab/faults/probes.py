@@ -149,7 +149,6 @@ class PeerProbe:
     """The port of one node, and the place from which it is probed: this machine, or beside another node."""
 
     driver: Driver
-    node: str
     host: str
     port: int
     asker: str
@@ -163,14 +162,14 @@ class PeerProbe:
         port = address.port if driver.topology.foreign else address.status_port
         others = [name for name in driver.topology.names if name != node]
         for asker in (_HERE, *others) if driver.near else others:
-            answer = _knock(driver, asker, address.host, port, patience)
+            answer = _connect_from(driver, asker, address.host, port, patience)
             if answer is not None and not answer[1]:
-                return cls(driver, node, address.host, port, asker, answer[0])
+                return cls(driver, address.host, port, asker, answer[0])
         return None
 
     def silence(self) -> str:
         """How the port does not answer now; empty when it answers."""
-        answer = _knock(self.driver, self.asker, self.host, self.port, _SILENCE)
+        answer = _connect_from(self.driver, self.asker, self.host, self.port, _SILENCE)
         if answer is None:
             return "no node is left to probe it"
         return answer[1] and f"now it {answer[1]}"
@@ -180,7 +179,9 @@ class PeerProbe:
         return f"{self.host}:{self.port}{beside}"
 
 
-def _knock(driver: Driver, asker: str, host: str, port: int, patience: float) -> tuple[float, str] | None:
+def _connect_from(
+    driver: Driver, asker: str, host: str, port: int, patience: float
+) -> tuple[float, str] | None:
     """Call `connect_probe` here or beside another node. None when that is not possible."""
     if not port:
         return None

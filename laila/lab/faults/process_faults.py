@@ -37,15 +37,15 @@ class ProcessFault(NodeFault):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self._bells: dict[str, PeerProbe] = {}
+        self._ports: dict[str, PeerProbe] = {}
         self._were: dict[str, str] = {}
 
     def _look(self, name: str) -> Any:
         """Record the process and the port."""
         self.driver.need(name, self.needed, self.kind)
         self._were[name] = incarnation(self.driver, name)
-        if (bell := PeerProbe.of(self.driver, name)) is not None:
-            self._bells[name] = bell
+        if (port := PeerProbe.of(self.driver, name)) is not None:
+            self._ports[name] = port
 
     def _facts(self) -> dict[str, Any]:
         return {"were": self._were}
@@ -56,21 +56,21 @@ class ProcessFault(NodeFault):
 
     def _unanswered(self, name: str) -> str:
         """Check that the port does not answer any more. Raises FaultHadNoEffect."""
-        if (bell := self._bells.get(name)) is None:
+        if (port := self._ports.get(name)) is None:
             return "its port cannot be probed from here"
-        now = self.until(bell.silence, FaultHadNoEffect, f"the port of {name} to stop answering")
-        return f"{bell} answered in {bell.before * 1000:.0f} ms before, {now}"
+        now = self.until(port.silence, FaultHadNoEffect, f"the port of {name} to stop answering")
+        return f"{port} answered in {port.before * 1000:.0f} ms before, {now}"
 
     def _back(self, name: str) -> str:
         """Check that the node runs and answers. Raises NotHealed."""
         self._until_it_runs(name)
         who = incarnation(self.driver, name)
         text = f"{name} runs" + (f" as {who}" if who else "")
-        if name not in self._bells and self.driver.topology.foreign:
+        if name not in self._ports and self.driver.topology.foreign:
             return text
         what = f"the port of {name} to answer"
-        bell = self.until(lambda: PeerProbe.of(self.driver, name), NotHealed, what)
-        return f"{text}, {bell} answers in {bell.before * 1000:.0f} ms"
+        port = self.until(lambda: PeerProbe.of(self.driver, name), NotHealed, what)
+        return f"{text}, {port} answers in {port.before * 1000:.0f} ms"
 
     def _proof_of_healing(self, name: str) -> str:
         """Check that another process runs now, and answers."""
