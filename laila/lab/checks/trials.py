@@ -306,7 +306,7 @@ def _idle(spec: FaultSpec, driver: Driver, played: Collection[str]) -> str:
     if spec.kind == "kill-holder" and "lock" not in played and set(played) <= set(workloads.WORKLOADS):
         return f"none of the workloads has locks ({', '.join(played)}); add lock"
     kind = faults.known(spec)
-    return kind.hindrance_of(driver, spec) if issubclass(kind, Damage) else ""
+    return kind.hindrance(driver, spec) if issubclass(kind, Damage) else ""
 
 
 def _unasked(spec: FaultSpec, driver: Driver) -> str:
