@@ -172,7 +172,7 @@ def signed_by(entry: dict[str, Any], key: bytes) -> bool:
         signature = bytes.fromhex(entry["signature"])
     except ValueError:
         return False
-    return holds(key, signature, entry["entry_hash"].encode())
+    return holds(key, signature, entry["entry_hash"].encode("utf-8", "replace"))
 
 
 def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tuple[int, str]]:
