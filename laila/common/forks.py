@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import weakref
 from typing import Any
 
 connected: weakref.WeakSet[Any] = weakref.WeakSet()
-"""Objects with connections. A forked child calls `leave_to_parent()` of each."""
+"""Objects with connections or locks. A forked child calls `leave_to_parent()` of each."""
 
 
 def _after_fork() -> None:
-    for owner in list(connected):
-        owner.leave_to_parent()
+    with contextlib.ExitStack() as calls:  # makes every call, also after one of them raised
+        for owner in list(connected):
+            calls.callback(owner.leave_to_parent)
 
 
 os.register_at_fork(after_in_child=_after_fork)

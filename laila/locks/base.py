@@ -14,15 +14,14 @@ Rules
 
 from __future__ import annotations
 
-import os
 import threading
-import weakref
 from _thread import allocate_lock
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from types import EllipsisType
 from typing import Any, ClassVar, Self
 
+from laila.common import forks
 from laila.common.name_rules import check_name
 from laila.errors import BadValue, LockError, LockLost, LockReentered, LockTimeout, LockUnavailable
 
@@ -331,7 +330,7 @@ class LockService(ABC):
         self.node = node_name(node)
         self.closed = False
         self._holds: dict[tuple[str, object], Hold] = {}
-        _services.add(self)
+        forks.connected.add(self)
 
     def _place(self, name: str) -> Any:
         """Return what this service keeps for a name, for `place` of its locks."""
@@ -384,7 +383,8 @@ class LockService(ABC):
         if self.closed:
             raise LockUnavailable(f"this {self.kind} lock service was closed; connect again")
 
-    def _forked(self) -> None:
+    def leave_to_parent(self) -> None:
+        """Run in a forked child: mark its copies of holds as lost, and start again without connections."""
         for hold in list(self._holds.values()):
             hold._orphan()
         self._holds.clear()
@@ -398,14 +398,3 @@ class LockService(ABC):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}{' closed' if self.closed else ''}>"
-
-
-_services: weakref.WeakSet[LockService] = weakref.WeakSet()
-
-
-def _in_child() -> None:
-    for service in list(_services):
-        service._forked()
-
-
-os.register_at_fork(after_in_child=_in_child)

@@ -26,9 +26,9 @@ import functools
 import json
 import os
 import stat
-import weakref
 from pathlib import Path
 
+from laila.common import forks
 from laila.common.durable_files import identity, open_or_create, share
 from laila.common.mounts import mount_of
 from laila.errors import LockUnavailable, StorageError
@@ -48,9 +48,6 @@ _BODY = len(_HEAD + b"%20d by\n" % 0)
 _END = b"\nend of token "
 _WORD = 100
 """Maximum bytes of a host, node or purpose in a record."""
-
-
-_open: weakref.WeakSet[LockFile] = weakref.WeakSet()
 
 
 def _open_quietly(path: str, flags: int) -> int:
@@ -92,7 +89,7 @@ class LockFile:
         self.device = status.st_dev
         self.mode = status.st_mode
         self.networked = _networked(self.device, path)
-        _open.add(self)
+        forks.connected.add(self)
 
     @classmethod
     def open(cls, path: str, *, create: bool = True) -> LockFile:
@@ -139,6 +136,8 @@ class LockFile:
         if fd >= 0:
             with contextlib.suppress(OSError):  # a volume that went away reports it here
                 os.close(fd)
+
+    leave_to_parent = close  # in a forked child, an open description would keep a dead parent's lock
 
     def __del__(self) -> None:
         self.close()  # an interrupt between locking and returning the hold must not leave the file locked
@@ -256,12 +255,3 @@ def unavailable(path: str, error: OSError) -> LockUnavailable:
         text = f"{path} cannot be locked: {error.strerror} ({reason})"
         todo = "repair the volume, then try again"
     return LockUnavailable(f"{text}; {todo}")
-
-
-def _in_child() -> None:
-    """Close all lock files in a forked child: an open description would keep a dead parent's lock."""
-    for file in list(_open):
-        file.close()
-
-
-os.register_at_fork(after_in_child=_in_child)

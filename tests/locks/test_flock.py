@@ -383,6 +383,20 @@ class TestQueue:
             finally:
                 os.kill(child, 9)
 
+    def test_a_service_that_fails_in_a_child_does_not_affect_the_others(self, place: Path) -> None:
+        """Starting again can fail, as when a kubeconfig was removed. The child still holds nothing of any service."""
+        code = (
+            "import os, sys\nfrom laila.locks import FlockService\n"
+            "FlockService._after_fork = lambda self: 1 // 0\n"
+            "sys.unraisablehook = lambda error: None\n"
+            "holds = [FlockService(sys.argv[1]).lock(name).acquire(0) for name in 'ab']\n"
+            "if os.fork() == 0: print([hold.loss for hold in holds], flush=True); os._exit(0)\n"
+            "os.wait()"
+        )
+        with python(code, place) as process:
+            assert process.stdout is not None
+            assert process.stdout.readline().count(b"forked from its holder") == 2
+
     def test_many_threads_read_at_once(self, service: FlockService) -> None:
         """Each shared hold has a description of its own; what is not needed later is closed."""
         lock = service.lock("a")
