@@ -15,7 +15,7 @@ Rules
 from __future__ import annotations
 
 import threading
-from _thread import allocate_lock
+from _thread import LockType, allocate_lock
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from types import EllipsisType
@@ -40,6 +40,7 @@ class LockCapabilities:
     """A holder that was stopped (SIGSTOP, a suspended machine) still holds it afterwards; no other process got it."""
 
 
+@dataclass(slots=True, weakref_slot=True, eq=False, repr=False)
 class Hold(ABC):
     """One acquisition of a lock. Release it, or use it as a context manager (also `async with`).
 
@@ -50,27 +51,15 @@ class Hold(ABC):
     next instruction. The storage of the guarded data must compare tokens and refuse a smaller one.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_lock",
-        "_loss",
-        "_once",
-        "_owner",
-        "purpose",
-        "shared",
-        "since",
-        "token",
-    )
-
-    def __init__(self, lock: Lock, token: int, shared: bool, since: float, purpose: str) -> None:
-        self._lock = lock
-        self.token = token
-        self.shared = shared
-        self.since = since
-        self.purpose = purpose
-        self._owner: object = None  # the thread or task that holds it; None until `acquire` returns it
-        self._loss = ""
-        self._once = allocate_lock()  # acquired by the first call of `release`, and never released
+    _lock: Lock
+    token: int
+    shared: bool
+    since: float
+    purpose: str
+    _owner: object = field(default=None, init=False)  # the thread or task; None until `acquire` returns it
+    _loss: str = field(default="", init=False)
+    _once: LockType = field(default_factory=allocate_lock, init=False)
+    """Acquired by the first call of `release`, and never released."""
 
     @abstractmethod
     def _find_loss(self) -> str:
@@ -116,8 +105,7 @@ class Hold(ABC):
         if not self._once.acquire(False):
             return
         self._give_back()  # first, because others wait for it
-        if self._owner is not None:
-            self._lock._holds.pop((self._lock.name, self._owner), None)
+        self._lock._holds.pop((self._lock.name, self._owner), None)
 
     async def release_async(self) -> None:
         """Release the lock without blocking the event loop. A cancelled call still releases."""
