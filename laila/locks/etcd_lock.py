@@ -26,7 +26,6 @@ import math
 import secrets
 import threading
 import time
-from dataclasses import dataclass
 from typing import Any
 
 from ..common.server_address import client_library
@@ -39,20 +38,12 @@ PAUSE = 0.05
 """Seconds before the same key is watched again: a watch may end at once when a server or a proxy cuts it."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
-class EtcdSession:
-    """A lease at the server, for all keys of a service, and how long it is certainly valid."""
+class EtcdLease(Lease):
+    """A lease at the server, for all keys of a service."""
 
-    gateway: EtcdGateway
-    lease: int
-    term: Lease
-
-    @property
-    def lasts(self) -> float:
-        return self.term.ttl
-
-    def remove(self, timeout: float) -> None:
-        self.gateway.revoke(timeout, self.lease)
+    def __init__(self, id: int, sent: float, ttl: float) -> None:
+        super().__init__(sent, ttl)
+        self.id = id
 
 
 class Queue:
@@ -74,28 +65,24 @@ class EtcdHold(LeasedHold):
         super().__init__(service, lock, shared, purpose)
         self.queue = queue = service.queue(lock)
         self.key = ""
+        self.lasts = math.inf  # other holds renew the same lease
         self._rivals = queue.writers if shared else queue.all
         self._created = self._revision = 0
         self._before = self._watched = ""
         """The youngest key that blocked this one at the last request, and at the last watch."""
 
-    @property
-    def lasts(self) -> float:
-        return math.inf  # other holds renew the same lease
-
     def ask(self, queue: bool) -> int | None:
         self.since = time.time()
         if self.queued:
             return self._turn()
-        session = self.service.session()
-        self.term = session.term
+        self.term = lease = self.service.valid_lease()
         self.key = f"{self.queue.first}{'r' if self.shared else 'x'}{secrets.token_hex(12)}"
-        token = self._join(session, queue)
+        token = self._join(lease, queue)
         return self._turn() if token is None and self.queued else token
 
-    def _join(self, session: EtcdSession, queue: bool) -> int | None:
+    def _join(self, lease: EtcdLease, queue: bool) -> int | None:
         """Return the token if the lock is free; else, with `queue`, put the key into the queue. One round trip."""
-        put = {"request_put": {**self._record(self.key), "lease": session.lease}}
+        put = {"request_put": {**self._record(self.key), "lease": lease.id}}
         # Without `queue` too: an earlier attempt of this request may have run, and its answer may have been lost.
         look = [_range(self.key)]
         answer = self._transact(
@@ -154,7 +141,7 @@ class EtcdHold(LeasedHold):
         return "" if _keys(answer, 0) else "its key is gone from the server"
 
     def remove(self, timeout: float) -> None:
-        if self.service.renews(self.term):  # else the end of the lease deletes the key
+        if self.term is self.service.lease:  # else the end of the lease deletes the key
             self.service.gateway.delete(timeout, self.key)
 
     def _transact(self, compare: list[Any], success: list[Any], failure: list[Any] | None = None) -> Any:
@@ -191,53 +178,49 @@ class EtcdService(LeasedLockService):
         self.server = self._address.server()
 
     def _after_fork(self) -> None:
-        self._session: EtcdSession | None = None
+        self.lease: EtcdLease | None = None
+        """The lease that is in use now."""
         self._opening = threading.Lock()
         self.gateway = EtcdGateway(self._address)
         super()._after_fork()
 
     @property
     def ttl(self) -> float:
-        session = self._session
-        return session.term.ttl if session is not None else self.settings.ttl
+        lease = self.lease
+        return lease.ttl if lease is not None else self.settings.ttl
 
-    def session(self) -> EtcdSession:
+    def valid_lease(self) -> EtcdLease:
         """Return a lease with enough time left: the present one, or a new one."""
         with self._opening:
-            session = self._session
-            if session is not None and session.term.left < session.term.ttl / 2:
+            lease = self.lease
+            if lease is not None and lease.left < lease.ttl / 2:
                 self._renew([], self.settings.timeout)
-            if session is None or session.term.left <= 0:
+            if lease is None or lease.left <= 0:
                 sent = now()
-                lease, ttl = self.gateway.grant(self.settings.timeout, math.ceil(self.settings.ttl))
-                self._session = session = EtcdSession(self.gateway, lease, Lease(sent, ttl))
-            return session
-
-    def renews(self, term: Lease) -> bool:
-        """Whether this is the lease that is in use now."""
-        session = self._session
-        return session is not None and session.term is term
+                id, ttl = self.gateway.grant(self.settings.timeout, math.ceil(self.settings.ttl))
+                self.lease = lease = EtcdLease(id, sent, ttl)
+            return lease
 
     def _renew(self, requests: list[EtcdHold], timeout: float) -> None:
-        session, sent = self._session, now()
-        if session is None:
+        lease, sent = self.lease, now()
+        if lease is None:
             return
-        if session.term.left > 0 and self.gateway.renew(timeout, session.lease):
-            session.term.renewed(sent)
+        if lease.left > 0 and self.gateway.renew(timeout, lease.id):
+            lease.renewed(sent)
         else:
-            self._give_up(session, "its lease was not renewed in time, or the server ended it")
+            self._give_up(lease, "its lease was not renewed in time, or the server ended it")
 
-    def _give_up(self, session: EtcdSession, why: str) -> None:
+    def _give_up(self, lease: EtcdLease, why: str) -> None:
         """End the lease, with all its holds and waiters."""
-        session.term.broken(why)
+        lease.broken(why)
         with self._mutex:
-            if self._session is session:
-                self._session = None
-        self.release_later(session)
+            if self.lease is lease:
+                self.lease = None
+        self._remove_later(lambda timeout: self.gateway.revoke(timeout, lease.id), lease.ttl)
 
     def _flush_pending_releases(self, timeout: float) -> None:
-        if self.closed and not self._in_use and self._session is not None:
-            self._give_up(self._session, "the service was closed")
+        if self.closed and not self._in_use and self.lease is not None:
+            self._give_up(self.lease, "the service was closed")
         super()._flush_pending_releases(timeout)
 
     def queue(self, lock: Lock) -> Queue:

@@ -21,7 +21,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol, Self
+from typing import Any, ClassVar, Self
 
 from laila.common.server_address import ServerAddress, split
 from laila.errors import BadConfig, LockUnavailable
@@ -246,17 +246,6 @@ class LeaseRenewer:
             thread.join(patience)
 
 
-class Removable(Protocol):
-    """Something in the server that a service removes when it is not needed any more."""
-
-    @property
-    def lasts(self) -> float:
-        """Seconds after which the server removes it by itself."""
-
-    def remove(self, timeout: float) -> None:
-        """Remove it, if it exists. Raises LockUnavailable."""
-
-
 class LeasedHold(Hold):
     """One request for a lock, and the hold that it becomes: it asks, waits and holds. For one thread, until it holds.
 
@@ -272,10 +261,8 @@ class LeasedHold(Hold):
         self.queued = False
         """Whether it may be in the server's queue."""
         self.held = False
-
-    @property
-    def lasts(self) -> float:
-        return self.term.ttl
+        self.lasts = ttl
+        """Seconds after which the server removes it by itself."""
 
     @abstractmethod
     def ask(self, queue: bool) -> int | None:
@@ -343,7 +330,8 @@ class LeasedLockService(ServedLockService):
 
     def _after_fork(self) -> None:
         super()._after_fork()
-        self._pending: dict[Removable, float] = {}
+        self._pending: dict[Callable[[float], None], float] = {}
+        """Removals that must be repeated, and until when. Each takes a timeout."""
         self._renewer = LeaseRenewer(self._beat, self._idle, self.ttl / BEATS)
 
     @property
@@ -364,11 +352,15 @@ class LeasedLockService(ServedLockService):
                 return
         self.release_later(request)
 
-    def release_later(self, unneeded: Removable) -> None:
-        """Remove something that may be in the server; the server removes it by itself when its time is over."""
+    def release_later(self, request: LeasedHold) -> None:
+        """End a request that may be in the server; the renewer thread removes it there."""
+        self._remove_later(request.remove, request.lasts)
+        self.leave(request)
+
+    def _remove_later(self, remove: Callable[[float], None], lasts: float) -> None:
+        """Repeat `remove` until it succeeds, or the server has done it by itself after `lasts` seconds."""
         with self._mutex:
-            self._pending[unneeded] = now() + unneeded.lasts + self.settings.timeout
-        self.leave(unneeded)
+            self._pending[remove] = now() + lasts + self.settings.timeout
         self._renewer.wake(AGAIN)
 
     def _idle(self) -> bool:
@@ -390,11 +382,11 @@ class LeasedLockService(ServedLockService):
     def _flush_pending_releases(self, timeout: float) -> None:
         with self._mutex:
             pending = dict(self._pending)
-        for unneeded, until in pending.items():
+        for remove, until in pending.items():
             if now() < until:
-                unneeded.remove(timeout)
+                remove(timeout)
             with self._mutex:
-                self._pending.pop(unneeded, None)
+                self._pending.pop(remove, None)
 
     def _shut(self) -> None:
         super()._shut()

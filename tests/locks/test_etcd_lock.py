@@ -68,7 +68,7 @@ class TestEtcdLock(LeasedLock):
     def test_a_lease_that_was_revoked_is_lost(self, server, service, another):
         """Another one gets it with a greater token; the service goes on with a new lease."""
         hold = service.lock("a").acquire(0)
-        server.post("lease/revoke", {"ID": service.session().lease})
+        server.post("lease/revoke", {"ID": service.valid_lease().id})
         with another.lock("a").acquire(10) as later:
             assert later.token > hold.token
             assert hold.lost
@@ -113,7 +113,7 @@ class TestEtcdLock(LeasedLock):
         with service.lock("a").shared():
             pass
         assert self.keys(server, service.settings.prefix) == [f"{service.settings.prefix}a/last"]
-        lease = service.session().lease
+        lease = service.valid_lease().id
         service.close()
         assert str(lease) not in [each["ID"] for each in server.post("lease/leases", {}).get("leases", [])]
 
