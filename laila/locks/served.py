@@ -71,7 +71,7 @@ class LeaseSettings:
             raise BadConfig(f"prefix of a lock service is printable text of at most {MAX_PREFIX} characters")
 
     @classmethod
-    def of(cls, url: str, ttl: float | None, timeout: float | None, prefix: str | None) -> tuple[Self, str]:
+    def of(cls, url: str, **given: float | str | None) -> tuple[Self, str]:
         """Return the settings, and the address without them.
 
         Arguments come before the address, which comes before defaults.
@@ -80,7 +80,6 @@ class LeaseSettings:
         options: dict[str, Any] = {
             name: text if name == "prefix" else _number(name, text) for name, text in said.items()
         }
-        given = {"ttl": ttl, "timeout": timeout, "prefix": prefix}
         options.update({name: value for name, value in given.items() if value is not None})
         return cls(**options), address
 
@@ -102,17 +101,9 @@ class ServedLockService(LockService):
     """Seconds after which a waiter checks whether its caller went away or the service was closed."""
     server: LockServer
 
-    def __init__(
-        self,
-        url: str,
-        *,
-        node: str = "",
-        ttl: float | None = None,
-        timeout: float | None = None,
-        prefix: str | None = None,
-    ) -> None:
+    def __init__(self, url: str, *, node: str = "", **settings: float | str | None) -> None:
+        self.settings, address = LeaseSettings.of(url, **settings)
         super().__init__(node)
-        self.settings, address = LeaseSettings.of(url, ttl, timeout, prefix)
         self._configure(address)
         self._after_fork()
 
