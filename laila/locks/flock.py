@@ -120,7 +120,7 @@ class FlockService(LockService):
     def _after_fork(self) -> None:
         self._mutex = threading.Lock()
         for place in list(self._places.values()):
-            place.after_fork()
+            place.start()
 
     def __repr__(self) -> str:
         return f"<FlockService {str(self.directory)!r}{' closed' if self.closed else ''}>"

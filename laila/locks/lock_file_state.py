@@ -82,15 +82,19 @@ class LockFileState:
         self.closed = False
         self._directory = directory
         self._path = f"{directory.path}/{name}.lock"
-        self._gate = WaitersFile(f"{directory.path}/.{name}.gate")
         self._node = node
-        self._idle: list[LockFile] = []
-        self._waiter_thread = WaiterThread(name, self.block, self.release)
         self._turn_ends = self._released_at = self._backoff_ends = 0.0
         self._last_content: bytes | None = None  # the last record that this process wrote, and its token
         self._last_token = 0
         self._template = b""
+        self.start()
+
+    def start(self) -> None:
+        """Start without descriptors and waiters. A forked child starts again, with its own pid in the records."""
         self._purpose: str | None = None
+        self._idle: list[LockFile] = []
+        self._gate = WaitersFile(f"{self._directory.path}/.{self.name}.gate")
+        self._waiter_thread = WaiterThread(self.name, self.block, self.release)
 
     # --- acquiring
 
@@ -227,8 +231,8 @@ class LockFileState:
 
         Raises LockUnavailable, and unlocks then.
         """
+        last = self.last_token(file)
         try:
-            last = self._last(file)
             now_us = int(since * 1_000_000)
             token = now_us if now_us > last else last + 1
             if token > self._gate.ceiling:
@@ -254,18 +258,15 @@ class LockFileState:
     def last_token(self, file: LockFile) -> int:
         """Return the last exclusive token in a locked file. Raises LockUnavailable, and unlocks then."""
         try:
-            return self._last(file)
+            content = file.read() if file.networked else os.pread(file.fd, RECORD_SIZE, 0)
+            if content == self._last_content:
+                return self._last_token
+            token = token_in(content) or self._gate.read_ceiling()  # 0: new, truncated or damaged
         except OSError as error:
             raise self._failed(file, error) from error
         except LockUnavailable:
             self.release(file)
             raise
-
-    def _last(self, file: LockFile) -> int:
-        content = file.read() if file.networked else os.pread(file.fd, RECORD_SIZE, 0)
-        if content == self._last_content:
-            return self._last_token
-        token = token_in(content) or self._gate.read_ceiling()  # 0: new, truncated or damaged
         return token if token > self._last_token else self._last_token
 
     def find_loss(self, file: LockFile, token: int) -> str:
@@ -381,10 +382,3 @@ class LockFileState:
         self.closed = True
         self._waiter_thread.close()
         self.close_idle()
-
-    def after_fork(self) -> None:
-        """Start again in a forked child, whose descriptors were closed, with this process's id in the records."""
-        self._purpose = None
-        self._idle.clear()
-        self._gate.after_fork()
-        self._waiter_thread = WaiterThread(self.name, self.block, self.release)

@@ -26,6 +26,7 @@ import functools
 import json
 import os
 import stat
+from dataclasses import dataclass
 from pathlib import Path
 
 from laila.common import forks
@@ -206,15 +207,13 @@ def _quoted(text: str) -> str:
     return quoted
 
 
+@dataclass(slots=True, eq=False)
 class LockDirectory:
     """The directory of lock files: notices that its volume is not mounted any more."""
 
-    __slots__ = ("_identity", "_point", "path")
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self._identity = (-1, -1)
-        self._point = ""
+    path: Path
+    _identity: tuple[int, int] = (-1, -1)
+    _point: str = ""
 
     def require_mounted(self) -> None:
         """Raise LockUnavailable when its volume was unmounted: no other node would see a lock that is made there."""

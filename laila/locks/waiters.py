@@ -22,6 +22,7 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import dataclass, field
 
 from laila.errors import LockError, LockUnavailable
 
@@ -33,20 +34,18 @@ _CEILING = b"laila lock gate; tokens up to: "
 _DIGITS = 23
 
 
+@dataclass(slots=True, eq=False)
 class WaitersFile:
     """The gate file of one lock name, for all threads of a service.
 
     They share a file description, so they are counted.
     """
 
-    __slots__ = ("_file", "_mutex", "_path", "_waiting", "ceiling")
-
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self._file: LockFile | None = None
-        self._mutex = threading.Lock()
-        self._waiting = 0
-        self.ceiling = 0
+    _path: str
+    _file: LockFile | None = None
+    _mutex: threading.Lock = field(default_factory=threading.Lock)
+    _waiting: int = 0
+    ceiling: int = 0
 
     def occupied(self) -> bool:
         """Whether there are waiters, of this service or of another."""
@@ -107,12 +106,6 @@ class WaitersFile:
             if not self._waiting:
                 self._drop()
 
-    def after_fork(self) -> None:
-        """Start again in a forked child: the descriptor was closed, and there are no waiters."""
-        self._mutex = threading.Lock()
-        self._file = None
-        self._waiting = 0
-
     def _read(self, file: LockFile) -> int:
         try:
             content = file.read()
@@ -155,22 +148,18 @@ IDLE = 2.0
 """Seconds after which a thread without requests ends."""
 
 
+@dataclass(slots=True, eq=False)
 class WaiterThread:
     """The thread of one lock name, started when needed. `block(shared)` returns a locked file, `release` unlocks it."""
 
-    __slots__ = ("_block", "_changed", "_closed", "_name", "_release", "_requests", "_running")
-
-    def __init__(
-        self, name: str, block: Callable[[bool], LockFile], release: Callable[[LockFile], None]
-    ) -> None:
-        self._name = name
-        self._block = block
-        self._release = release
-        self._changed = threading.Condition()
-        self._requests: dict[Future[LockFile], bool] = {}
-        """Those without a result, in order of arrival, and whether each is shared."""
-        self._running = False
-        self._closed = False
+    _name: str
+    _block: Callable[[bool], LockFile]
+    _release: Callable[[LockFile], None]
+    _changed: threading.Condition = field(default_factory=threading.Condition)
+    _requests: dict[Future[LockFile], bool] = field(default_factory=dict)
+    """Those without a result, in order of arrival, and whether each is shared."""
+    _running: bool = False
+    _closed: bool = False
 
     def ask(self, shared: bool) -> Future[LockFile]:
         """Queue a request. Return its future result: the locked file, which the caller owns then, or the error."""
