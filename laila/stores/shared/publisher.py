@@ -17,13 +17,12 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...artifacts import Artifact, Head, Saved, Signer, create_maif, read_head
+from ...artifacts import Artifact, Head, Signer, create_maif, read_head
 from ...artifacts.layout import MAX_AGENT_ID
 from ...common.durable_files import share, storage_error, sync_directory, sync_file, told
 from ...errors import (
@@ -104,19 +103,14 @@ class Publisher(VersionReader):
             raise LockLost(f"{name!r} was replaced while its lock is held: a process writes without the lock")
         return artifact
 
-    def _publish(self, name: str, artifact: Artifact, base: Base, hold: Hold) -> Saved:
+    def _publish(self, name: str, artifact: Artifact, base: Base, hold: Hold) -> None:
         """Make `artifact` the version after `base`, durably.
 
         Raises: LockLost when another holder published in between, AlreadyPublished when the artifact was loaded before
         `base` was published, BadValue when it is another artifact's version, StorageError. The old version stays then.
         """
         hold.check()
-        base = self._followed(name, artifact, base, hold)
-        artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
-        path = self._place.artifact(name)
-        saved = self._save(artifact, path, name, base, hold)
-        self._seen.note(name, HighWaterMark(saved.sequence, saved.root))
-        return saved
+        self._save(name, artifact, self._followed(name, artifact, base, hold), hold)
 
     @contextlib.contextmanager
     def _sealing(self, name: str, base: Base, hold: Hold) -> Iterator[None]:
@@ -161,27 +155,18 @@ class Publisher(VersionReader):
     def _write_tombstone(self, name: str, base: Base, hold: Hold) -> None:
         note = create_maif(agent_id_of(name))
         note.add_text(f"{name} was removed", title="Removed")
-        note.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
-        path = self._place.artifact(name)
-        with told(f"remove {path}"):
+        with told(f"remove {self._place.artifact(name)}"):
             self._place.make_housekeeping()
-            unlink = partial(path.unlink, missing_ok=True)
-            saved = self._save(note, self._place.removed(name), name, base, hold, then=unlink)
-            sync_directory(self._place.root)
-        self._seen.note(name, HighWaterMark(saved.sequence, saved.root))
+            self._save(name, note, base, hold, tombstone=True)
 
     # -- parts -------------------------------------------------------------------------------------------
 
     def _save(
-        self,
-        artifact: Artifact,
-        path: Path,
-        name: str,
-        base: Base,
-        hold: Hold,
-        then: Callable[[], None] | None = None,
-    ) -> Saved:
-        """Write and rename, with the last check in between. `then` is called before another holder can publish."""
+        self, name: str, artifact: Artifact, base: Base, hold: Hold, *, tombstone: bool = False
+    ) -> None:
+        """Write the version after `base` and rename it, with the last check in between."""
+        artifact.name_as(name, sequence=base.sequence + 1, parent=base.root, fence=base.next_fence)
+        path = self._place.removed(name) if tombstone else self._place.artifact(name)
         with contextlib.ExitStack() as gate:
             try:
                 saved = artifact.save(
@@ -190,9 +175,11 @@ class Publisher(VersionReader):
             except StorageError as error:
                 raise self._failed(name, base, error) from error
             share(path, path.parent)
-            if then is not None:
-                then()
-        return saved
+            if tombstone:  # within the gate: before another holder can publish
+                self._place.artifact(name).unlink(missing_ok=True)
+        if tombstone:
+            sync_directory(self._place.root)
+        self._seen.note(name, HighWaterMark(saved.sequence, saved.root))
 
     def _failed(self, name: str, base: Base, error: StorageError) -> StorageError:
         """The error of a failed save, with advice, and a note when the new version is there in spite of it."""
