@@ -46,7 +46,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from ...artifacts import Head, Signer, TrustSet, read_head
+from ...artifacts import Signer, TrustSet
 from ...artifacts.canonical import parse_metadata
 from ...artifacts.input_buffer import InputBuffer
 from ...artifacts.layout import Version
@@ -67,7 +67,7 @@ from ...errors import ArtifactCorrupt, ArtifactError, ArtifactNotFound, LockLost
 from ..shared.certificate_file import CertificateFile
 from ..shared.store_directory import SUFFIX, StoreDirectory
 from ..shared.store_locks import StoreLocks
-from ..shared.version_reader import settled
+from ..shared.version_reader import head_of, settled
 
 if TYPE_CHECKING:
     from ...locks import Hold, LockService
@@ -376,13 +376,6 @@ def _texts(document: ParsedFile) -> tuple[Text, ...]:
                 title = ""
             found.append(Text(str(title), bytes(document.data(block)).decode("utf-8", "replace")))
     return tuple(found)
-
-
-def head_of(path: Path) -> Head | None:
-    """The head of the file at `path`; None when it is missing or not valid. Raises StorageError."""
-    with contextlib.suppress(FileNotFoundError, ArtifactError), told(f"read {path}"):
-        return read_head(path)
-    return None
 
 
 def _fence(path: Path) -> int:

@@ -35,10 +35,11 @@ from ...artifacts.layout import unpack_file_header
 from ...common.durable_files import reported, told
 from ...errors import ArtifactError, BadName
 from ..shared.store_directory import SUFFIX, names_in
+from ..shared.version_reader import head_of
 from .liveness import VolumeClock, note
 from .records import ACTIVE, GONE, REGISTRATION, Registration
 from .registry import AgentRegistry, Enrolled, listed, status_of
-from .signed_files import ABANDONED, MAX_SUMMARY, SUMMARY, AgentFiles, FencedHold, SignedFile, Text, head_of
+from .signed_files import ABANDONED, MAX_SUMMARY, SUMMARY, AgentFiles, FencedHold, SignedFile, Text
 
 AUTHOR = "agent-states"
 """The agent id with which public MAIF programs create the file."""

@@ -36,7 +36,7 @@ from ...errors import (
 )
 from .rollback_guard import HighWaterMark
 from .store_directory import Fingerprint
-from .version_reader import VersionReader
+from .version_reader import VersionReader, head_of
 
 if TYPE_CHECKING:
     from ...locks import Hold
@@ -206,13 +206,8 @@ class Publisher(VersionReader):
         """The base when there is no valid current file: from the versions seen and the version that a removal left."""
         floor = self._seen.highest(name)
         known = Base(there) if floor is None else Base(there, floor.sequence, floor.root)
-        try:
-            with told(f"read {self._place.removed(name)}"):
-                head = read_head(self._place.removed(name))
-            head.require(self._trust)
-        except (FileNotFoundError, ArtifactError):  # not removed, or not trusted
-            return known
-        if head.name != name or head.sequence <= known.sequence:
+        head = head_of(self._place.removed(name), self._trust)
+        if head is None or head.name != name or head.sequence <= known.sequence:
             return known
         return Base(there, head.sequence, head.root, head.fence)
 

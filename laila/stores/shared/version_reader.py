@@ -224,6 +224,16 @@ class VersionReader:
             ) from error
 
 
+def head_of(path: Path, trust: TrustSet | None = None) -> Head | None:
+    """The head of a file; None when it is missing, not valid, or with `trust` not trusted. Raises StorageError."""
+    with contextlib.suppress(FileNotFoundError, ArtifactError), told(f"read {path}"):
+        head = read_head(path)
+        if trust is not None:
+            head.require(trust)
+        return head
+    return None
+
+
 def settled(attempt: Callable[[], T], *, one_kernel: bool, missing: bool = True) -> T:
     """The result of `attempt`, which is retried for a bounded time after errors that may be temporary.
 
