@@ -14,7 +14,7 @@ import contextlib
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from laila.errors import LockUnavailable
@@ -72,7 +72,10 @@ class LeaseCache:
         """
         until = now() + timeout
         calm, current = CALM, False
-        with self._taking_turns(timeout):
+        with contextlib.ExitStack() as turn:
+            # Threads take turns, to avoid lost races between them. Correctness does not depend on it.
+            if self._turn.acquire(timeout=timeout):
+                turn.callback(self._turn.release)
             while True:
                 if not self._known:
                     self.look(max(until - now(), 0.01))
@@ -114,19 +117,6 @@ class LeaseCache:
             self.look(timeout)
         else:
             self._saw(answer)
-
-    @contextlib.contextmanager
-    def _taking_turns(self, timeout: float) -> Iterator[None]:
-        """Let threads of one process take turns, to avoid lost races between them.
-
-        Correctness does not depend on it.
-        """
-        got = self._turn.acquire(timeout=timeout)
-        try:
-            yield
-        finally:
-            if got:
-                self._turn.release()
 
     def _saw(self, lease: dict[str, Any] | None, *, unless: int | None = None) -> QueueState:
         """Store the object as it is now; return its state. An older one is stored only if the serial is `unless`."""
