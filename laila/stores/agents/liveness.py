@@ -26,9 +26,9 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import tempfile
 import threading
 import time
-import uuid
 import weakref
 import zlib
 from collections.abc import Callable
@@ -172,13 +172,8 @@ class VolumeClock:
             os.close(open_shared(self._directory / name, flags))
 
     def _volume_time(self) -> int:
-        probe = self._directory / f"probe-{uuid.uuid4().hex}"
-        descriptor = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666)
-        try:
-            return os.fstat(descriptor).st_mtime_ns
-        finally:
-            os.close(descriptor)
-            probe.unlink()
+        with tempfile.NamedTemporaryFile(prefix="probe-", dir=self._directory) as probe:
+            return os.fstat(probe.fileno()).st_mtime_ns
 
     def _sweep(self, before: int) -> None:
         """Remove values below `before`. The last value stays for readers that are listing the directory."""
