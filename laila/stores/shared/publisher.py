@@ -91,8 +91,6 @@ class Publisher(VersionReader):
                 head = self._head_once(name)
         except FileNotFoundError:
             return self._left(name, None)
-        if head.version is None:
-            return Base(head, 0, head.root)
         return Base(head, head.sequence, head.root, head.fence)
 
     def _current(self, name: str, base: Base) -> Artifact:

@@ -22,7 +22,7 @@ from .cache import Cache
 from .certificate_file import CertificateFile
 from .publisher import Publisher, agent_id_of
 from .rollback_guard import RollbackGuard
-from .store_directory import StoreDirectory, admit
+from .store_directory import SUFFIX, StoreDirectory, admit, names_in
 from .store_locks import StoreLocks
 from .version_reader import RESTORED
 
@@ -169,7 +169,8 @@ class SharedArtifactStore(Publisher):
     def names(self) -> list[str]:
         """The names of all artifacts, sorted. The files are not verified. Raises StorageError."""
         self._require_open()
-        return self._place.names()
+        self._place.require()
+        return names_in(self._place.root, SUFFIX)
 
     def holder(self, name: str) -> Holder | None:
         """The exclusive holder of the artifact's lock, as far as it is known. Raises LockUnavailable."""

@@ -61,11 +61,6 @@ class StoreDirectory:
         """The path of the version that records the removal of an artifact."""
         return self.root / _HOUSEKEEPING / _REMOVED / f"{check_name('artifact', name)}{SUFFIX}"
 
-    def names(self) -> list[str]:
-        """The names of all artifacts in the store, sorted."""
-        self.require()
-        return names_in(self.root, SUFFIX)
-
     def unfinished(self) -> dict[str, list[Path]]:
         """The temporary files by artifact: of versions that are being written, and of writers that were killed."""
         found: dict[str, list[Path]] = {}

@@ -61,7 +61,7 @@ class StoreLocks:
             self.service: LockService = connect(locks, node=node)
         else:
             self.service = self._flock if locks is None else locks
-        self._ours = not (locks is None or self.service is locks)
+        self._ours = isinstance(locks, str)
         self._gated = self.service.kind != self._flock.kind
         self._told = False
         self._offset_file = place.root / ".laila" / "fencing"
