@@ -483,12 +483,6 @@ class Communication:
             call()
             return
         done = threading.Event()
-
-        def work() -> None:
-            try:
-                call()
-            finally:
-                done.set()
-
-        reactor.call_soon(work)
+        reactor.call_soon(call)
+        reactor.call_soon(done.set)  # the calls run in order, also after one of them raised
         done.wait(5.0)

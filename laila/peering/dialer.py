@@ -16,7 +16,7 @@ from ..errors import Closed, LailaError, SelfPeer, Unreachable
 from ..futures import Future
 from .peer import Events
 from .transport.link import Link, LinkState
-from .transport.reactor import Reactor, Timer
+from .transport.reactor import Reactor
 from .transport.tcp import ContextCache, is_literal, resolve, start_connect
 
 _STEADY = 5.0
@@ -69,6 +69,8 @@ class Dialer:
         self.host, self.port = host, port
         self.address = format_address(host, port)
         self.state = DialerState.CONNECTING
+        self.closed = False
+        """Set for ever by `close`, from any thread; the I/O thread may change `state` at the same moment."""
         self.last_error: LailaError | None = None
         self.peer_id = ""
         self.attempts = 0
@@ -79,7 +81,6 @@ class Dialer:
         self._drops = 0
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
         self._pause = communication.limits.reconnect_first
-        self._timer: Timer | None = None
         self._up_at = 0.0
         communication.reactor.call_soon(self._attempt)
 
@@ -88,9 +89,7 @@ class Dialer:
 
     def close(self) -> None:
         """Stop dialing. A link that is up stays."""
-        self.state = DialerState.CLOSED
-        if self._timer is not None:
-            self._timer.cancel()
+        self.closed, self.state = True, DialerState.CLOSED
         link = self.link
         if link is not None and link.state is not LinkState.OPEN:
             link.refuse(Closed(f"{self.address}: dialing was given up"))
@@ -98,14 +97,10 @@ class Dialer:
         if first is not None:
             first.reject(Closed(f"{self.address}: this node was closed while it was dialing"))
 
-    @property
-    def closed(self) -> bool:
-        return self.state is DialerState.CLOSED
-
     # ---- in the I/O thread ----
 
     def _attempt(self) -> None:
-        if self.state is DialerState.CLOSED:
+        if self.closed:
             return
         if self.peer_id and self._communication.is_connected(self.peer_id):
             self.state = DialerState.UP  # the peer has dialed this node in the meantime
@@ -122,7 +117,7 @@ class Dialer:
         self._next_address(Unreachable(f"{self.address} has no address"))
 
     def _next_address(self, error: LailaError) -> None:
-        if self.state is DialerState.CLOSED:
+        if self.closed:
             return
         while self._addresses:
             family, address = self._addresses.pop(0)
@@ -169,7 +164,7 @@ class Dialer:
         self._failed(error)
 
     def _failed(self, error: LailaError) -> None:
-        if self.state is DialerState.CLOSED:
+        if self.closed:
             return
         self.last_error = error
         first, self._first = self._first, None
@@ -189,7 +184,7 @@ class Dialer:
 
     def _attempt_later(self, seconds: float) -> None:
         with contextlib.suppress(Closed):  # this node is closing
-            self._timer = self._communication.reactor.call_later(seconds, self._attempt)
+            self._communication.reactor.call_later(seconds, self._attempt)
 
     def peer_lost(self) -> None:
         """The peer lost a link, which may have been one that the peer dialed. Dial it again if no link is left."""

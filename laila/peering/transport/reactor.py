@@ -57,18 +57,6 @@ class Handler(Protocol):
         """Finish the work that a calling thread left."""
 
 
-class Timer:
-    """A call at a later time; `cancel` drops it."""
-
-    __slots__ = ("call",)
-
-    def __init__(self, call: Callable[[], object]) -> None:
-        self.call: Callable[[], object] | None = call
-
-    def cancel(self) -> None:
-        self.call = None
-
-
 class Reactor:
     """One thread with an epoll set and timers. `close` ends the thread and waits for it."""
 
@@ -78,7 +66,7 @@ class Reactor:
         self._poll.register(self._wake, select.EPOLLIN)
         self._handlers: dict[int, Handler] = {}
         self._calls: deque[Callable[[], object]] = deque()
-        self._timers: list[tuple[float, int, Timer]] = []
+        self._timers: list[tuple[float, int, Callable[[], object]]] = []
         self._order = itertools.count()
         self._spin = spin
         self._skips = 1
@@ -118,19 +106,13 @@ class Reactor:
         if first and not self.stopping:
             os.eventfd_write(self._wake, 1)
 
-    def call_later(self, delay: float, call: Callable[[], object]) -> Timer:
+    def call_later(self, delay: float, call: Callable[[], object]) -> None:
         """Run `call` in the I/O thread after `delay` seconds."""
-        timer = Timer(call)
-        when = time.monotonic() + delay
-
-        def enter() -> None:
-            heapq.heappush(self._timers, (when, next(self._order), timer))
-
+        timer = (time.monotonic() + delay, next(self._order), call)
         if self.inside:
-            enter()
+            heapq.heappush(self._timers, timer)
         else:
-            self.call_soon(enter)
-        return timer
+            self.call_soon(lambda: heapq.heappush(self._timers, timer))
 
     def patrol(self, handler: Handler) -> None:
         """Call `handler.patrol` within some milliseconds, and again as long as it has work.
@@ -230,9 +212,7 @@ class Reactor:
     def _run_timers(self) -> None:
         now = time.monotonic() if self._timers else 0.0
         while self._timers and self._timers[0][0] <= now:
-            call = heapq.heappop(self._timers)[2].call
-            if call is not None:
-                self._guarded(call)
+            self._guarded(heapq.heappop(self._timers)[2])
 
     def _run_patrols(self) -> None:
         now = time.monotonic()
