@@ -425,9 +425,10 @@ class Communication:
             if onward is link:
                 raise UnknownPeer(f"{target!r} is the caller itself; name another node")
             envelope = pack_call(call.op, call.pool, call.arguments, ["from", link.peer_id, link.peer.name])
+            # Without ids: the asking node keeps the order of its own calls.
             onward.submit(envelope, request.buffers, relay, self.limits.request_timeout)
         except LailaError as error:
-            link.reply_error(request.request_id, error)
+            link.reply(request.request_id, error)
 
     def _has_room(self) -> bool:
         """Whether another connection may be accepted: not when too many connections have not proved the secret yet.

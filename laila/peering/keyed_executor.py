@@ -200,8 +200,12 @@ class KeyedExecutor:
         self._waiting.close(done)
 
 
-class OrderedReply(Protocol):
+class PendingCall(Protocol):
     """The receiver of an answer: a future, or the relay of a peer's request."""
+
+    @property
+    def what(self) -> str:
+        """The name of the call for messages, made only when needed."""
 
     def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None: ...
     def failed(self, error: LailaError) -> None: ...
@@ -221,7 +225,7 @@ class EntryOrder:
         return bool(self._order.last)
 
     def submit(
-        self, ids: Sequence[str], answer: OrderedReply, send: Callable[[OrderedReply], None], *, large: bool
+        self, ids: Sequence[str], answer: PendingCall, send: Callable[[PendingCall], None], *, large: bool
     ) -> None:
         """Call `send` with the receiver of the answer, now or when the earlier calls on these entries allow it.
 
@@ -278,9 +282,13 @@ class _Turn(_Ordered):
     """A call in the order. It receives the answer of a call with a large body, and then lets the next ones go."""
 
     order: EntryOrder
-    answer: OrderedReply
-    send: Callable[[OrderedReply], None]
+    answer: PendingCall
+    send: Callable[[PendingCall], None]
     large: bool
+
+    @property
+    def what(self) -> str:
+        return self.answer.what
 
     @property
     def done(self) -> bool:

@@ -119,7 +119,7 @@ class RemoteMemory(MemoryApi):
             future.driver = link
             try:
                 envelope = pack_call(future.op, pool, arguments, route)
-                link.submit(envelope, buffers, future, timeout)
+                link.submit(envelope, buffers, future, timeout, future.ids)
             except PeerLost as error:
                 # This link may have been retired in the meantime because it was one of two. Then the other link is
                 # used.

@@ -223,12 +223,10 @@ class PeerReply:
         # themselves.
         self._thread = 0 if relayed else threading.get_ident()
 
-    ids: tuple[str, ...] = ()
-    """Empty: the asking node keeps the order of its own calls."""
     what = "a relayed call"
 
     def answered(self, envelope: bytes, buffers: Sequence[Buffer]) -> None:
         self._link.reply(self._request_id, envelope, buffers, flush=threading.get_ident() != self._thread)
 
     def failed(self, error: BaseException) -> None:
-        self._link.reply_error(self._request_id, error, flush=threading.get_ident() != self._thread)
+        self._link.reply(self._request_id, error, flush=threading.get_ident() != self._thread)

@@ -34,7 +34,7 @@ from laila.errors import (
 )
 from laila.futures import Future
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.keyed_executor import EntryOrder, OrderedReply, _Turn
+from laila.peering.keyed_executor import EntryOrder, PendingCall, _Turn
 from laila.peering.memory_api import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.transport import link as link_module
@@ -155,10 +155,10 @@ class Answer:
 def test_calls_wait_for_earlier_ones_on_each_of_their_entries() -> None:
     """A large one in between stops the others again, and one that cannot be sent does not."""
     order, went = EntryOrder(), []
-    receivers: dict[str, OrderedReply] = {}
+    receivers: dict[str, PendingCall] = {}
 
     def submit(name: str, ids: str, *, large: bool = False, error: LailaError | None = None) -> Answer:
-        def send(receiver: OrderedReply) -> None:
+        def send(receiver: PendingCall) -> None:
             went.append(name)
             receivers[name] = receiver
             if error is not None:
@@ -225,9 +225,9 @@ def test_a_fork_while_another_thread_orders_its_calls(peer: Peer) -> None:
     """Its lock stays locked in the child, which must not wait for it."""
     link = peer.link
     assert link is not None
-    large = _Turn((), link._order, Answer(), print, True)
+    large = _Turn((), link._order, CallFuture(Opcode.KEYS, (), True), print, True)
     with link._order._lock:
-        link.pending[0] = (large, time.monotonic() + 60, CallFuture(Opcode.KEYS, (), True))
+        link.pending[0] = (large, time.monotonic() + 60)
         pid = os.fork()
         if not pid:
             os._exit(0)

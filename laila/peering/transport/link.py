@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import Callable, Sequence
 from enum import Enum
+from functools import partial
 from typing import Protocol
 
 from ... import errors
@@ -31,7 +32,7 @@ from ...errors import (
     Unreachable,
 )
 from ...futures import Future
-from ..keyed_executor import EntryOrder, OrderedReply
+from ..keyed_executor import EntryOrder, PendingCall
 from ..wire import frames as wire
 from ..wire.frames import FrameKind, needs_credit
 from ..wire.messages import Hello, pack_error, unpack_error
@@ -56,15 +57,6 @@ class LinkState(Enum):
     HELLO = "hello"
     OPEN = "open"
     CLOSED = "closed"
-
-
-class PendingCall(OrderedReply, Protocol):
-    """A call: its name for messages, made only when needed, and the ids of its entries."""
-
-    @property
-    def what(self) -> str: ...
-    @property
-    def ids(self) -> Sequence[str]: ...
 
 
 class LinkListener(Protocol):
@@ -115,8 +107,9 @@ class Link(Channel):
         self.retired_as = ""
         """The code of the goodbye that was sent or received."""
         self.retired_at = 0.0
-        self.pending: dict[int, tuple[OrderedReply, float, PendingCall]] = {}
-        self._answering: tuple[OrderedReply, float, PendingCall] | None = None
+        self.pending: dict[int, tuple[PendingCall, float]] = {}
+        """The calls without an answer, and their deadlines, by request id."""
+        self._answering: tuple[PendingCall, float] | None = None
         self._order = EntryOrder()
         self._moving: set[int] = set()
         self._looked = self.since
@@ -162,35 +155,34 @@ class Link(Channel):
 
     # ---- requests ----
 
-    def submit(self, envelope: bytes, buffers: Sequence[Buffer], call: PendingCall, timeout: float) -> None:
-        """Queue a request. `call` gets the reply or the error. Raises PeerLost, Busy, LimitExceeded."""
+    def submit(
+        self,
+        envelope: bytes,
+        buffers: Sequence[Buffer],
+        call: PendingCall,
+        timeout: float,
+        ids: Sequence[str] = (),
+    ) -> None:
+        """Queue a request, behind earlier ones on the entries `ids`. `call` gets the reply or the error.
+
+        Raises PeerLost, Busy, LimitExceeded.
+        """
         assert self.peer is not None
         if self._calls >= self.peer.max_requests:
             self._make_room(self.peer.max_requests, time.monotonic() + timeout)
         large = needs_credit(envelope, buffers)
-        if not (large or self._order):
-            self._submit(envelope, buffers, call, call, timeout)
-            return
+        if large or self._order:
+            self._order.submit(ids, call, partial(self._submit, envelope, buffers, timeout), large=large)
+        else:
+            self._submit(envelope, buffers, timeout, call)
 
-        def send(receiver: OrderedReply) -> None:
-            self._submit(envelope, buffers, receiver, call, timeout)
-
-        self._order.submit(call.ids, call, send, large=large)
-
-    def _submit(
-        self,
-        envelope: bytes,
-        buffers: Sequence[Buffer],
-        answer: OrderedReply,
-        call: PendingCall,
-        timeout: float,
-    ) -> None:
+    def _submit(self, envelope: bytes, buffers: Sequence[Buffer], timeout: float, call: PendingCall) -> None:
         with self.lock:
             if self.state is not LinkState.OPEN or self.session.said_goodbye:
                 raise PeerLost(f"{self.where()} is not connected; {call.what} was not sent", executed="no")
             alone = not self.pending
             request_id = self.session.request(envelope, buffers)
-            self.pending[request_id] = (answer, time.monotonic() + timeout, call)
+            self.pending[request_id] = (call, time.monotonic() + timeout)
             self.requests_out += 1
             self.send_locked(now=alone or self.session.out_bytes >= _COALESCE)
 
@@ -214,33 +206,30 @@ class Link(Channel):
                 raise DeadlineExceeded(f"{self.where()} had {most} requests in flight all the time")
 
     def reply(
-        self, request_id: int, envelope: bytes, buffers: Sequence[Buffer] = (), *, flush: bool = False
+        self,
+        request_id: int,
+        answer: bytes | BaseException,
+        buffers: Sequence[Buffer] = (),
+        *,
+        flush: bool = False,
     ) -> None:
-        """Answer a request. `flush` is needed when the caller is not handling events of this link."""
-        self._release(request_id)
-        with self.lock:
-            self.serving -= 1
-            if self.state is not LinkState.OPEN:
-                return
-            try:
-                self.session.reply(request_id, envelope, buffers)
-            except LimitExceeded as error:
-                self.session.error(request_id, pack_error(error))
-            if flush:
-                self.flush_locked()
-
-    def _release(self, request_id: int) -> None:
+        """Answer a request with an envelope and its buffers, or with an error. `flush` is needed when the caller is not
+        handling events of this link.
+        """
         if self._served and (size := self._served.pop(request_id, 0)):
             self._budget.give(size)
-
-    def reply_error(self, request_id: int, error: BaseException, *, flush: bool = False) -> None:
-        self._release(request_id)
-        self.errors += 1
         with self.lock:
             self.serving -= 1
             if self.state is not LinkState.OPEN:
                 return
-            self.session.error(request_id, pack_error(error))
+            if isinstance(answer, bytes):
+                try:
+                    self.session.reply(request_id, answer, buffers)
+                except LimitExceeded as error:
+                    self.session.error(request_id, pack_error(error))
+            else:
+                self.errors += 1
+                self.session.error(request_id, pack_error(answer))
             if flush:
                 self.flush_locked()
 
@@ -270,7 +259,7 @@ class Link(Channel):
                 busy = Busy(
                     f"more than max_requests={self._limits.max_requests} requests of yours are being served"
                 )
-                self.reply_error(event.request_id, busy)
+                self.reply(event.request_id, busy)
             else:
                 self._owner.requested(self, event)
         elif type(event) is wire.BodyOffered:
@@ -447,7 +436,7 @@ class Link(Channel):
                 self.refuse(PeerLost(text))
                 return
         moving = self._moving
-        for request_id, (answer, deadline, call) in list(self.pending.items())[:256]:
+        for request_id, (call, deadline) in list(self.pending.items())[:256]:
             if deadline > now:
                 return
             if request_id in moving:
@@ -457,7 +446,7 @@ class Link(Channel):
             with self.lock:
                 self.session.cancel(request_id)
                 self.flush_locked()
-            answer.failed(
+            call.failed(
                 DeadlineExceeded(f"{call.what}: {self.where()} gave no answer in time; it may have run")
             )
 
@@ -519,10 +508,10 @@ class Link(Channel):
         try:
             self._owner.lost(self, error)
         finally:
-            for request_id, (answer, _, call) in pending.items():
+            for request_id, (call, _) in pending.items():
                 executed = "maybe" if request_id <= sent_up_to else "no"
                 tail = "it may have run" if executed == "maybe" else "it was not sent"
-                answer.failed(PeerLost(f"{call.what}: {error.message}; {tail}", executed=executed))
+                call.failed(PeerLost(f"{call.what}: {error.message}; {tail}", executed=executed))
 
     def _end_error(self, text: str) -> LailaError:
         if self.state in {LinkState.OPEN, LinkState.CLOSED}:
@@ -538,8 +527,8 @@ class Link(Channel):
         self.state = LinkState.CLOSED
         self._order.abandon()
         pending, self.pending = self.pending, {}
-        for answer, _, call in pending.values():
-            answer.failed(PeerLost(f"{call.what}: this process was forked; the answer goes to the parent"))
+        for call, _ in pending.values():
+            call.failed(PeerLost(f"{call.what}: this process was forked; the answer goes to the parent"))
 
     def where(self) -> str:
         """The name and address of the other node for messages."""
