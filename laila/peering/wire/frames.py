@@ -14,6 +14,7 @@ the buffers where the value will stay.
 from __future__ import annotations
 
 import struct
+from collections import deque
 from collections.abc import Sequence
 from enum import IntEnum, IntFlag
 from typing import NamedTuple
@@ -108,37 +109,33 @@ def parse_table(payload: bytes | memoryview) -> tuple[list[int], bytes, int]:
 class OutgoingBody:
     """Buffers that are being sent in chunks."""
 
-    __slots__ = ("_index", "_offset", "_views", "kind", "left", "request_id", "seen")
+    __slots__ = ("_views", "kind", "left", "request_id", "seen")
 
     def __init__(self, kind: int, request_id: int, buffers: Sequence[Buffer]) -> None:
         self.kind = kind
         self.request_id = request_id
-        self._views = [view for buffer in buffers if (view := memoryview(buffer).cast("B")).nbytes]
-        self._index = 0
-        self._offset = 0
+        self._views = deque(view for buffer in buffers if (view := memoryview(buffer).cast("B")).nbytes)
         self.left = self.seen = sum(view.nbytes for view in self._views)
         """The bytes that are still to be sent, now and at the last look at its progress."""
 
     def take(self, most: int) -> memoryview:
-        """The next bytes, at most `most`, never across two buffers; empty at the end."""
-        if not self.left:
-            return memoryview(b"")
-        view = self._views[self._index]
-        piece = view[self._offset : self._offset + most]
-        self._offset += piece.nbytes
+        """The next bytes, at most `most`, never across two buffers. Only while `left` is above 0."""
+        piece = self._views.popleft()  # a buffer that was sent is freed
+        if piece.nbytes > most:
+            self._views.appendleft(piece[most:])
+            piece = piece[:most]
         self.left -= piece.nbytes
-        if self._offset == view.nbytes:
-            self._views[self._index] = memoryview(b"")  # free the buffer that was sent
-            self._index += 1
-            self._offset = 0
         return piece
 
 
 class IncomingBody:
-    """A body that is being received. `accept` allocates its memory; before that no byte may come."""
+    """A body that is being received. `accept` allocates its memory; before that no byte may come.
+
+    `tabled`: `sizes` has only the size of the table, which comes first and has the envelope and the other sizes.
+    """
 
     def __init__(
-        self, request_id: int, envelope: bytes, sizes: Sequence[int], *, size: int, table_size: int = 0
+        self, request_id: int, envelope: bytes, sizes: Sequence[int], *, size: int, tabled: bool = False
     ) -> None:
         self.request_id = request_id
         self.envelope = envelope
@@ -146,32 +143,28 @@ class IncomingBody:
         self.size = size
         self.left = self.seen = size
         self.idle = 0
-        self.tabled = table_size
+        self.tabled = tabled
         self.accepted = False
         self.discard = False
         """Whether this answer was cancelled: the rest of it still comes, and is dropped at the end."""
-        self._views: list[memoryview] = []
-        self._index = 0
-        self._offset = 0
 
     def accept(self) -> None:
         self.accepted = True
-        if self.tabled:
-            self._views = [allocate(self.tabled)]
-        else:
-            self._views = [allocate(size) for size in self.sizes]
-        self._skip_full()
+        self.buffers = tuple(map(allocate, self.sizes))
+        self._unfilled = deque(view for view in self.buffers if view.nbytes)
 
     def view(self, most: int) -> memoryview:
         """Where the next bytes go, at most `most`; never empty while `left` is above 0."""
-        return self._views[self._index][self._offset : self._offset + most]
+        return self._unfilled[0][:most]
 
     def advance(self, count: int) -> None:
         """`count` bytes were written at `view`."""
-        self._offset += count
         self.left -= count
-        if self._offset == self._views[self._index].nbytes:
-            self._skip_full()
+        view = self._unfilled.popleft()
+        if count < view.nbytes:
+            self._unfilled.appendleft(view[count:])
+        elif self.tabled:
+            self._read_table(self.buffers[0])
 
     def fill(self, data: memoryview) -> None:
         """Copy in bytes that arrived together with others."""
@@ -182,25 +175,12 @@ class IncomingBody:
             self.advance(count)
             data = data[count:]
 
-    @property
-    def buffers(self) -> tuple[Buffer, ...]:
-        return tuple(self._views)
-
-    def _skip_full(self) -> None:
-        while self._index < len(self._views) and self._offset == self._views[self._index].nbytes:
-            self._index += 1
-            self._offset = 0
-            if self.tabled and self._index == 1:
-                self._read_table()
-
-    def _read_table(self) -> None:
-        sizes, envelope, end = parse_table(self._views[0])
-        if end != self.tabled or sum(sizes) != self.left:
+    def _read_table(self, data: memoryview) -> None:
+        sizes, envelope, end = parse_table(data)
+        if end != data.nbytes or sum(sizes) != self.left:
             raise ProtocolError("a message's table does not agree with its announced size")
-        self.tabled = 0
-        self.sizes, self.envelope = sizes, envelope
-        self._views = [allocate(size) for size in sizes]
-        self._index = 0
+        self.sizes, self.envelope, self.tabled = sizes, envelope, False
+        self.accept()
 
 
 # ---- events ----

@@ -389,7 +389,7 @@ class Session:
                 raise ProtocolError(
                     f"an announced message table has {table_size} bytes; 1 to {MAX_TABLE} are allowed"
                 )
-            body = IncomingBody(request_id, b"", (), size=table_size + rest, table_size=table_size)
+            body = IncomingBody(request_id, b"", [table_size], size=table_size + rest, tabled=True)
         else:
             raise ProtocolError(f"the other side sent flags {flags:#x} that have no meaning")
         if len(self._incoming) >= 2 * self.hello.max_requests:
