@@ -26,6 +26,12 @@ class Identity:
     def __repr__(self) -> str:
         return f"Identity({self.node_id})"
 
+    def pem(self) -> bytes:
+        """The private key, not encrypted."""
+        return self.key.private_bytes(
+            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        )
+
     @classmethod
     def ephemeral(cls) -> Identity:
         return cls(Ed25519PrivateKey.generate())
@@ -66,11 +72,8 @@ def _create(path: Path) -> None:
     )
 
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    pem = Ed25519PrivateKey.generate().private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
     with AtomicWrite(path.parent, name=f".{KEY_FILE}.{secrets.token_hex(8)}", private=True) as file:
-        file.write(pem)
+        file.write(Identity.ephemeral().pem())
         file.sync()
         add_name(file.path, path)  # when another process created the file first, its key is used
     sync_directory(path.parent)

@@ -13,7 +13,7 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from cryptography import x509
@@ -54,15 +54,8 @@ def authority(secret: str) -> tuple[Ed25519PrivateKey, x509.Certificate]:
     key = authority_key(secret)
     public = key.public_key()
     certificate = (
-        x509.CertificateBuilder()
-        .subject_name(_CA_NAME)
-        .issuer_name(_CA_NAME)
-        .public_key(public)
+        _certificate(_CA_NAME, public, _CA_FROM, _CA_UNTIL, ca=True)
         .serial_number(1)
-        .not_valid_before(_CA_FROM)
-        .not_valid_after(_CA_UNTIL)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_key_usage(sign_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
         .sign(key, None)
     )
@@ -76,16 +69,10 @@ def issue_leaf(
     now = now or datetime.datetime.now(datetime.UTC)
     ca_key, ca = authority(secret)
     public = identity.key.public_key()
+    name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.node_id)])
     leaf = (
-        x509.CertificateBuilder()
-        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.node_id)]))
-        .issuer_name(_CA_NAME)
-        .public_key(public)
+        _certificate(name, public, now - BACKDATE, now + LEAF_LIFETIME, ca=False)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATE)
-        .not_valid_after(now + LEAF_LIFETIME)
-        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_key_usage(sign_certificates=False), critical=True)
         .add_extension(
             x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
             critical=False,
@@ -97,6 +84,33 @@ def issue_leaf(
         .sign(ca_key, None)
     )
     return leaf, ca
+
+
+def _certificate(
+    name: x509.Name, key: Ed25519PublicKey, start: datetime.datetime, end: datetime.datetime, *, ca: bool
+) -> x509.CertificateBuilder:
+    """Begin a certificate that the authority issues: its own with `ca`, else a leaf."""
+    usage = x509.KeyUsage(
+        digital_signature=not ca,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=ca,
+        crl_sign=ca,
+        encipher_only=False,
+        decipher_only=False,
+    )
+    return (
+        x509.CertificateBuilder()
+        .subject_name(name)
+        .issuer_name(_CA_NAME)
+        .public_key(key)
+        .not_valid_before(start)
+        .not_valid_after(end)
+        .add_extension(x509.BasicConstraints(ca=ca, path_length=0 if ca else None), critical=True)
+        .add_extension(usage, critical=True)
+    )
 
 
 def make_context(
@@ -116,11 +130,11 @@ def make_context(
     context.load_verify_locations(
         cadata="".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in authorities)
     )
-    key = identity.key.private_bytes(
-        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    with _in_memory_file(leaf.public_bytes(serialization.Encoding.PEM) + key) as path:
-        context.load_cert_chain(path)
+    # The ssl module loads keys only from files. This file is in memory: the key is never on a disk, and no writable
+    # file system is needed.
+    with os.fdopen(os.memfd_create("laila", os.MFD_CLOEXEC), "wb", buffering=0) as file:
+        file.write(leaf.public_bytes(serialization.Encoding.PEM) + identity.pem())
+        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     return context
 
 
@@ -193,25 +207,18 @@ class TlsStream:
 
     def send(self) -> bool:
         """Write ciphertext to the socket; False when the socket takes no more for now. Raises OSError."""
-        if self._unsent:
-            if not self._push(self._unsent):
+        while self._unsent or self._outbound.pending:
+            data = self._unsent or memoryview(self._outbound.read())
+            try:
+                count = self._socket.send(data)
+            except BlockingIOError:
+                count = 0
+            self.sent += count
+            if count < data.nbytes:
+                self._unsent = data[count:]
                 return False
             self._unsent = _EMPTY
-        if self._outbound.pending:
-            data = self._outbound.read()
-            return self._push(memoryview(data))
         return True
-
-    def _push(self, data: memoryview) -> bool:
-        try:
-            count = self._socket.send(data)
-        except BlockingIOError:
-            count = 0
-        self.sent += count
-        if count == data.nbytes:
-            return True
-        self._unsent = data[count:]
-        return False
 
 
 _FAILURES = (
@@ -244,29 +251,3 @@ def explain(error: ssl.SSLError, where: str) -> tuple[str, str]:
         if re.search(pattern, text):
             return reason, sentence.format(where)
     return "handshake", f"{where}: the TLS handshake failed ({error.reason or error})"
-
-
-def _key_usage(*, sign_certificates: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
-        digital_signature=not sign_certificates,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        key_cert_sign=sign_certificates,
-        crl_sign=sign_certificates,
-        encipher_only=False,
-        decipher_only=False,
-    )
-
-
-@contextlib.contextmanager
-def _in_memory_file(content: bytes) -> Iterator[str]:
-    # The ssl module loads keys only from files. This file is in memory: the key is never on a disk, and no writable
-    # file system is needed.
-    descriptor = os.memfd_create("laila", os.MFD_CLOEXEC)
-    try:
-        os.write(descriptor, content)
-        yield f"/proc/self/fd/{descriptor}"
-    finally:
-        os.close(descriptor)
