@@ -157,15 +157,11 @@ def bind(host: str, port: int) -> socket.socket:
     """A listening socket. Raises Unreachable when the name does not resolve, BadConfig when it cannot be bound."""
     where = format_address(host, port)
     family, address = resolve(host, port, flags=socket.AI_PASSIVE, doing="cannot listen on ")[0]
-    sock = socket.socket(family, socket.SOCK_STREAM)
+    both = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # `::` takes IPv4 connections too
     try:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if family == socket.AF_INET6 and address[0] == "::":
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        sock.bind(address)
-        sock.listen(4096)  # at most what net.core.somaxconn allows
+        # The backlog is at most what net.core.somaxconn allows.
+        sock = socket.create_server(address, family=family, backlog=4096, dualstack_ipv6=both)
     except OSError as error:
-        sock.close()
         advice = {
             errno.EADDRINUSE: "another program has this port; stop it or choose another port (0 takes a free one)",
             errno.EACCES: "this user may not bind that port; choose one above 1023",
