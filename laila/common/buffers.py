@@ -12,76 +12,59 @@ import os
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TypeVar
+from contextvars import ContextVar
 
 from ..codec import Buffer, Encoded
 
 MAP_FROM = 1024 * 1024
 _PIECE = 4 << 20
 _HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
-
-class _Counts(threading.local):
-    before: Callable[[int], None] | None = None
-    after: Callable[[mmap.mmap], None] | None = None
-
-
-_counts = _Counts()
+_counts: ContextVar[tuple[Callable[[int], None], Callable[[mmap.mmap], None]] | None] = ContextVar(
+    "laila_counts", default=None
+)
+"""The arguments of the `counted` block around the caller."""
 
 
 @contextlib.contextmanager
 def counted(before: Callable[[int], None], after: Callable[[mmap.mmap], None]) -> Iterator[None]:
-    """Call `before` with the size and `after` with the memory of each large allocation of this thread in the block, and
-    `before` also with the size of each small record.
+    """Call `before` with the size and `after` with the memory of each large allocation in the block, and `before` also
+    with the size of each small record. Other threads count when they run in a copy of the block's context.
     """
-    _counts.before, _counts.after = before, after
+    token = _counts.set((before, after))
     try:
         yield
     finally:
-        _counts.before = _counts.after = None
+        _counts.reset(token)
 
 
 def counting() -> bool:
     """Whether this thread is in a block of `counted`."""
-    return _counts.before is not None
-
-
-def carried(work: Callable[[Item], Result]) -> Callable[[Item], Result]:
-    """`work` for other threads, whose large allocations count as those of this thread."""
-    before, after = _counts.before, _counts.after
-    if before is None or after is None:
-        return work
-
-    def counting_work(item: Item) -> Result:
-        with counted(before, after):
-            return work(item)
-
-    return counting_work
+    return _counts.get() is not None
 
 
 def allocate(size: int) -> memoryview:
     """New writable memory of `size` bytes."""
     if size < MAP_FROM:
         return memoryview(bytearray(size))
-    if _counts.before is not None:
-        _counts.before(size)
+    before, after = _counts.get() or (None, None)
+    if before is not None:
+        before(size)
     if _HUGE_PAGES is None:
         area = mmap.mmap(-1, size)
     else:  # Private, because Linux keeps shared anonymous memory in a file system without huge pages.
         area = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         with contextlib.suppress(OSError):  # a kernel without huge pages uses ordinary ones
             area.madvise(_HUGE_PAGES)
-    if _counts.after is not None:
-        _counts.after(area)
+    if after is not None:
+        after(area)
     return memoryview(area)
 
 
 def count_small(size: int) -> None:
     """Count a record whose memory `allocate` did not make, because it has fewer than MAP_FROM bytes."""
-    if _counts.before is not None and size < MAP_FROM:
-        _counts.before(size)
+    before, _ = _counts.get() or (None, None)
+    if before is not None and size < MAP_FROM:
+        before(size)
 
 
 def read(descriptor: int, size: int) -> memoryview:

@@ -160,7 +160,7 @@ class AnswerBudget:
     @contextmanager
     def reading(self) -> Iterator[None]:
         """Count the large allocations of this thread in the block, and of those that it gives a part of the work to
-        (`buffers.carried`). They raise LimitExceeded and Busy.
+        (`buffers.counted`). They raise LimitExceeded and Busy.
         """
         taken, turn = [0, 0], threading.Lock()
         end = time.monotonic() + self._patience if may_wait() else None

@@ -13,6 +13,7 @@ Rules
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import hashlib
 import io
 import secrets
@@ -341,8 +342,9 @@ class S3Pool(ServerPool):
             return [operation(item) for item in items]
         from concurrent.futures import ThreadPoolExecutor
 
+        context = contextvars.copy_context()  # for `buffers.counted`
         with ThreadPoolExecutor(min(AT_ONCE, len(items)), "laila-s3") as threads:
-            return list(threads.map(buffers.carried(operation), items))
+            return list(threads.map(lambda item: context.copy().run(operation, item), items))
 
     def _client(self, *, once: bool = False) -> Any:
         """Return a boto3 client; with `once`, one that never repeats a request."""
