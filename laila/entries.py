@@ -6,13 +6,14 @@ do not change the entry. A record is the codec's encoding of `[kind, nickname, e
 
 from __future__ import annotations
 
+import uuid
 from enum import Enum
 from typing import Any, Final
 
 from . import codec
 from .codec import Encoded
 from .common import buffers
-from .common.ids import new_id, nickname_id
+from .common.ids import nickname_id
 from .errors import BadValue, Corrupt, UnsupportedType
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
@@ -74,7 +75,7 @@ class Entry:
             _freeze(data)
         record = buffers.private(encoded) if copy else encoded
         if global_id is None:
-            global_id = nickname_id(nickname) if nickname is not None else new_id()
+            global_id = nickname_id(nickname) if nickname is not None else str(uuid.uuid4())
         return cls._build(global_id, kind, nickname, evolution, record, data)
 
     @classmethod
@@ -156,16 +157,11 @@ def variable(data: Any, *, nickname: str | None = None, global_id: str | None = 
 
 
 def unpack_record(record: Encoded) -> tuple[str, str | None, int, Any]:
-    """Kind, nickname, evolution and payload of a record. Raises Corrupt."""
+    """Kind, nickname, evolution and payload of a record; arrays use its buffers as they are. Raises Corrupt."""
     value = codec.decode(record)
     if type(value) is not list or len(value) != 4 or value[0] not in _KINDS:
         raise Corrupt("these bytes are a value, but not an entry's record")
     return value[0], value[1], value[2], value[3]
-
-
-def payload_of(record: Encoded) -> Any:
-    """Only the payload; arrays use the record's buffers as they are."""
-    return unpack_record(record)[3]
 
 
 def _freeze(data: Any) -> None:

@@ -1,20 +1,14 @@
-"""Ids: random for entries, derived from the text for nicknames, derived from the key for nodes.
+"""Ids: derived from the text for nicknames, derived from the key for nodes.
 
 Nicknames use the scheme of the public LAILA library, so that existing data keeps its ids.
 """
 
 from __future__ import annotations
 
-import os
 import uuid
 
 NICKNAME_NAMESPACE = uuid.UUID("6c8dcd4c-d490-58bc-81a7-6afbe8d17594")
 """uuid5(NAMESPACE_DNS, "laila"), as a constant because computing it would import hashlib."""
-
-
-def new_id() -> str:
-    """A random id (UUID version 4, 36 characters)."""
-    return str(uuid.UUID(bytes=os.urandom(16), version=4))
 
 
 def nickname_id(nickname: str) -> str:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from ..codec import Buffer, Encoded
 from ..common import buffers
 from ..common.ids import nickname_id
-from ..entries import Entry, payload_of
+from ..entries import Entry, unpack_record
 from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
 from ..futures import Future, collect
 from .wire.messages import Opcode, ServiceAnswer, join_records, unpack
@@ -144,7 +144,7 @@ class CallFuture(Future):
 
     def _to_data(self, value: Any) -> Any:
         if self.op is Opcode.REMEMBER:
-            payloads = [payload_of(record) for record in value]
+            payloads = [unpack_record(record)[3] for record in value]
             if any(record.buffers for record in value):
                 self._value = None  # the caller may change this memory from now on
             return payloads if self.plural else payloads[0]
