@@ -153,7 +153,7 @@ class Pool(ABC):
 
     def _fill(self, items: Sequence[tuple[str, Encoded]]) -> None:
         try:
-            self._put_new(items)
+            self._put_many(items, replace=False)
         except LailaError as error:
             self.fill_failures += 1
             self.last_fill_failure = error.with_traceback(None)
@@ -232,9 +232,9 @@ class Pool(ABC):
         """
         self.put_many([(key, record)])
 
-    @abstractmethod
     def put_many(self, items: Sequence[tuple[str, Encoded]]) -> None:
         """Store several records, all or nothing unless the store says otherwise; of equal keys the last one counts."""
+        self._put_many(items, replace=True)
 
     @abstractmethod
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
@@ -275,8 +275,8 @@ class Pool(ABC):
         """Remove every record here."""
 
     @abstractmethod
-    def _put_new(self, items: Sequence[tuple[str, Encoded]]) -> None:
-        """Store the records whose key is not here yet; leave the others unchanged."""
+    def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
+        """Store the records; without `replace` only those whose key is not here yet."""
 
     @abstractmethod
     def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
@@ -292,15 +292,10 @@ class Pool(ABC):
 class StoredPool(Pool):
     """A pool on a disk or in a server. The calls with keys are checked here; the store gets valid keys, in UTF-8."""
 
-    def put_many(self, items: Sequence[tuple[str, Encoded]]) -> None:
+    def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
         self._check_open()
         if batch := {check_key(key): record for key, record in items}:
-            self._store(batch, replace=True)
-
-    def _put_new(self, items: Sequence[tuple[str, Encoded]]) -> None:
-        self._check_open()
-        if batch := {check_key(key): record for key, record in items}:
-            self._store(batch, replace=False)
+            self._store(batch, replace=replace)
 
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
         self._check_open()

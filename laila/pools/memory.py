@@ -80,15 +80,12 @@ class MemoryPool(Pool):
             records[key] = record
             self._nbytes += grown
 
-    def put_many(self, items: Sequence[tuple[str, Encoded]]) -> None:
+    def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
         batch = _checked(items)
         with self._writing:
+            if not replace:
+                batch = {key: record for key, record in batch.items() if key not in self._records}
             self._place(batch)
-
-    def _put_new(self, items: Sequence[tuple[str, Encoded]]) -> None:
-        batch = _checked(items)
-        with self._writing:
-            self._place({key: record for key, record in batch.items() if key not in self._records})
 
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
         batch = _checked([(key, after)])

@@ -141,7 +141,7 @@ def test_a_fill_that_comes_second_does_not_replace_and_leaves_no_file(
     with FilesystemPool(tmp_path) as pool:
         pool.put("k", record(b"written"))
         monkeypatch.setattr(pool, "_is_stored", lambda key: False)  # as it was an instant before that write
-        pool._put_new([("k", record(b"filled"))])
+        pool._put_many([("k", record(b"filled"))], replace=False)
         assert content(pool.get("k")) == content(record(b"written"))
         assert len(list(tmp_path.glob(".tmp/*"))) == 1  # the one that is locked while this writer lives
 

@@ -121,4 +121,4 @@ def test_a_server_that_ignores_conditions_is_refused_by_the_first_swap() -> None
             pool.swap("k", None, record())
         assert caught.value.reason == "ENOTSUP"
         with pytest.raises(errors.StorageError, match="ignores If-Match"):
-            pool._put_new([("k", record())])  # what fills a cache would replace what is newer
+            pool._put_many([("k", record())], replace=False)  # what fills a cache would replace what is newer
