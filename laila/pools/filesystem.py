@@ -27,7 +27,7 @@ import secrets
 import threading
 import time
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, ClassVar
 
@@ -214,49 +214,51 @@ class FilesystemPool(StoredPool):
     # -- writing -----------------------------------------------------------------------------------------
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
-        """Write all files, then place them all, then make the names durable."""
-        place = _place if replace else _place_new
         if not replace:
             batch = {key: record for key, record in batch.items() if not self._is_stored(key)}
-        if not batch:
-            return
+        if batch:
+            self._write(batch, _place if replace else _place_new)
+
+    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
+        return self._write({key: after}, _place, only_if=lambda: same(self._record(key), before))
+
+    def _write(
+        self,
+        batch: dict[bytes, Encoded],
+        place: Callable[[Path, Path], None],
+        only_if: Callable[[], bool] | None = None,
+    ) -> bool:
+        """Write all files, then place them all, then make the names durable. No unfinished file remains.
+
+        `only_if` is asked while no other writer can change anything; when it is false, so is the result.
+        """
         finals = [self._file(raw) for raw in batch]
         shards: dict[Path, list[Path]] = {}
         for final in finals:
             shards.setdefault(final.parent, []).append(final)
+        unfinished: list[Path] = []
         self._check_root()
-        with reported(self._what(batch)):
+        with reported(
+            f"write {finals[0]}" if len(batch) == 1 else f"write {len(batch)} entries in {self.path}"
+        ):
             self._make_shards(shards.keys() - self._known_shards)
-            staged = self._stage(list(batch.items()))
             try:
-                with self._changing(alone=False):
-                    for temporary, final in zip(staged, finals, strict=True):
+                self._stage(list(batch.items()), unfinished)
+                with self._changing(alone=only_if is not None):
+                    if only_if is not None and not only_if():
+                        return False
+                    for temporary, final in zip(unfinished, finals, strict=True):
                         place(temporary, final)
+                unfinished.clear()
                 for shard, files in shards.items():
                     self._sync(shard, *files)
             except OSError:
                 self._known_shards.clear()  # another process may have removed a directory
-                for temporary in staged:
-                    temporary.unlink(missing_ok=True)
-                raise
-
-    def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
-        final = self._file(key)
-        self._check_root()
-        with reported(f"write {final}"):
-            self._make_shards({final.parent} - self._known_shards)
-            staged = self._stage([(key, after)])[0]
-            try:
-                with self._changing(alone=True):
-                    if not same(self._record(key), before):
-                        return False
-                    _place(staged, final)
-            except OSError:
-                self._known_shards.clear()
                 raise
             finally:
-                staged.unlink(missing_ok=True)
-            self._sync(final.parent, final)
+                for temporary in unfinished:
+                    with contextlib.suppress(OSError):
+                        temporary.unlink()
         return True
 
     @contextlib.contextmanager
@@ -286,33 +288,19 @@ class FilesystemPool(StoredPool):
             sync_directory(self.path)
             self._known_shards |= shards
 
-    def _what(self, batch: dict[bytes, Encoded]) -> str:
-        if len(batch) == 1:
-            return f"write {self._file(next(iter(batch)))}"
-        return f"write {len(batch)} entries in {self.path}"
-
-    def _stage(self, batch: Sequence[tuple[bytes, Encoded]]) -> list[Path]:
-        """Write the records to unfinished files, on disk. On failure none of them remains."""
-        staged: list[Path] = []
-        try:
-            for start in range(0, len(batch), _GROUP):
-                with contextlib.ExitStack() as stack:
-                    files = []
-                    for raw, record in batch[start : start + _GROUP]:
-                        staged.append(self._unfinished())
-                        files.append(stack.enter_context(staged[-1].open("xb")))
-                        share(files[-1].fileno(), self.path)
-                        for piece in pack(raw, record):
-                            files[-1].write(piece)
-                        files[-1].flush()
-                    for file in files:  # after all writes: the first fsync also writes most of the others
-                        os.fsync(file.fileno())
-        except OSError:
-            for temporary in staged:
-                with contextlib.suppress(OSError):
-                    temporary.unlink()
-            raise
-        return staged
+    def _stage(self, batch: Sequence[tuple[bytes, Encoded]], unfinished: list[Path]) -> None:
+        """Write the records to new files, on disk. Each name is added to `unfinished` before its file is made."""
+        for start in range(0, len(batch), _GROUP):
+            with contextlib.ExitStack() as stack:
+                files = []
+                for raw, record in batch[start : start + _GROUP]:
+                    unfinished.append(self._unfinished())
+                    files.append(stack.enter_context(unfinished[-1].open("xb")))
+                    share(files[-1].fileno(), self.path)
+                    files[-1].writelines(pack(raw, record))
+                    files[-1].flush()
+                for file in files:  # after all writes: the first fsync also writes most of the others
+                    os.fsync(file.fileno())
 
     def _remove(self, keys: list[bytes]) -> int:
         return self._unlink([self._file(key) for key in keys])
