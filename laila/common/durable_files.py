@@ -130,35 +130,25 @@ def open_directory(path: Path | str) -> int:
         raise
 
 
-@contextlib.contextmanager
-def inside(path: Path) -> Iterator[int]:
+def inside(path: Path) -> contextlib.AbstractContextManager[int]:
     """`open_directory` for the time of the block."""
-    descriptor = open_directory(path)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
+    return closing(open_directory(path))
 
 
 def sync_file(path: Path | str) -> None:
     """Make the file's bytes durable (fsync)."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with closing(os.open(path, os.O_RDONLY | os.O_CLOEXEC)) as descriptor:
         os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def sync_directory(path: Path) -> None:
     """Make the directory's entries durable (fsync)."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # EINVAL: some file systems cannot sync directories, and need not
-            raise
-    finally:
-        os.close(descriptor)
+    with closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
+        try:
+            os.fsync(descriptor)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # some file systems cannot sync directories, and need not
+                raise
 
 
 class AtomicWrite:
@@ -252,14 +242,12 @@ def sweep(directory: Path, older: float = OLD, *, suffix: str = TEMPORARY) -> in
 
 def remove_unlocked(path: str | Path, access: int = os.O_RDWR) -> bool:
     """Remove a file and return True, unless another process has locked it (flock). Raises OSError."""
-    descriptor = os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        os.unlink(path)  # noqa: PTH108  # scandir gives a str
-    except BlockingIOError:
-        return False
-    finally:
-        os.close(descriptor)
+    with closing(os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW)) as descriptor:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.unlink(path)  # noqa: PTH108  # scandir gives a str
+        except BlockingIOError:
+            return False
     return True
 
 
@@ -342,7 +330,8 @@ def private_directory(base: Path, name: str) -> Path:
 
     Raises BadConfig when others may write there or another user owns it, StorageError when it cannot be made.
     """
-    with reported(_advice(base)):
+    advice = "give a local_cache, or set LAILA_STATE_DIR or XDG_CACHE_HOME, where this user may write"
+    with reported(f"make the private directory {base} ({advice})"):
         make_directory(base, private=True)
         _refuse_foreign(base, base.stat(), sticky_will_do=True)
         directory = base / name
@@ -375,10 +364,3 @@ def _refuse_foreign(path: Path, status: os.stat_result, *, sticky_will_do: bool)
             f"{path} may be written by others (mode {stat.S_IMODE(status.st_mode):o}), who could change files that are "
             "trusted here; check its files and run chmod go-w on it, or give another local_cache"
         )
-
-
-def _advice(base: Path) -> str:
-    return (
-        f"make the private directory {base} (give a local_cache, or set LAILA_STATE_DIR or XDG_CACHE_HOME, "
-        "where this user may write)"
-    )

@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ..errors import LailaError, StorageError
-from .durable_files import cache_home, private_directory, replace_durably
+from .durable_files import cache_home, closing, private_directory, replace_durably
 
 ONE_KERNEL = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "f2fs"})
 """File systems that only one kernel uses at a time: all locks on them go through that kernel."""
@@ -147,22 +147,15 @@ def _existing(path: Path) -> Path:
 
 def _mount_number(path: Path) -> int:
     # "/." triggers an automount
-    descriptor = os.open(f"{path}/." if path.is_dir() else path, os.O_PATH | os.O_CLOEXEC)
-    try:
+    with closing(os.open(f"{path}/." if path.is_dir() else path, os.O_PATH | os.O_CLOEXEC)) as descriptor:
         facts = (_PROC / "self/fdinfo" / str(descriptor)).read_bytes().decode()
-    finally:
-        os.close(descriptor)
     return next((int(line[7:]) for line in facts.splitlines() if line.startswith("mnt_id:")), -1)
 
 
 def _by_prefix(mounts: Mapping[int, Mount], path: str) -> Mount | None:
     """The mount with the longest matching path, the last of equals. For kernels that give no `mnt_id`."""
-    best: Mount | None = None
-    for mount in mounts.values():
-        inside = path == mount.point or path.startswith(mount.point.rstrip("/") + "/")
-        if inside and (best is None or len(mount.point) >= len(best.point)):
-            best = mount
-    return best
+    around = [mount for mount in mounts.values() if f"{path}/".startswith(mount.point.rstrip("/") + "/")]
+    return max(reversed(around), key=lambda mount: len(mount.point), default=None)
 
 
 def _client_options(point: str) -> set[str]:

@@ -35,6 +35,7 @@ from laila.codec import Encoded
 from laila.common.buffers import same
 from laila.common.durable_files import (
     TEMPORARY,
+    closing,
     identity,
     inside,
     make_directory,
@@ -271,11 +272,9 @@ class FilesystemPool(StoredPool):
                 raise
             yield  # no space even for an empty file: no swap has happened here yet, and deleting must work
             return
-        try:
+        with closing(descriptor):
             _lock_within(descriptor, fcntl.LOCK_EX if alone else fcntl.LOCK_SH, self.path)
             yield
-        finally:
-            os.close(descriptor)
 
     def _make_shards(self, shards: set[Path]) -> None:
         """Create directories, and also fsync those that another process has just created but not yet fsynced."""
