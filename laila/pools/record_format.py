@@ -141,7 +141,13 @@ def file_name(key: bytes, longest: int = MAX_STEM) -> str:
 
 def key_of(path: Path) -> str | None:
     """Return the key of an entry's file; None for a file that is no entry, or that was removed."""
-    return _key_inside(path) if path.suffix == HASHED_SUFFIX else spelled_key(path.name)
+    if path.suffix != HASHED_SUFFIX:
+        return spelled_key(path.name)
+    try:
+        with path.open("rb") as file:
+            return key_in(file, path.name, path)
+    except FileNotFoundError:
+        return None
 
 
 def spelled_key(name: str, longest: int = MAX_STEM) -> str | None:
@@ -156,22 +162,13 @@ def spelled_key(name: str, longest: int = MAX_STEM) -> str | None:
         return None
 
 
-def _key_inside(path: Path) -> str | None:
-    try:
-        with path.open("rb") as file:
-            key = key_in(file)
-            if file_name(key) == path.name:  # the name is the key's hash, so it verifies the key
-                return key.decode()
-    except FileNotFoundError:
-        return None
-    raise Corrupt(f"{path} is damaged: the key in it is not the one it is named for")
-
-
-def key_in(file: BinaryIO) -> bytes:
-    """Return the key in an entry's file, unchecked: a damaged file gives a wrong key."""
+def key_in(file: BinaryIO, name: str, path: Path | str, longest: int = MAX_STEM) -> str:
+    """Return the key in a file whose name is the key's hash, and so verifies it. Raises Corrupt, which names `path`."""
     fixed = file.read(_FIXED.size)
-    if len(fixed) < _FIXED.size:
-        return b""
-    key_length, count = _FIXED.unpack(fixed)[4:6]
-    file.seek(8 * count, os.SEEK_CUR)
-    return file.read(key_length)
+    if len(fixed) == _FIXED.size:
+        key_length, count = _FIXED.unpack(fixed)[4:6]
+        file.seek(8 * count, os.SEEK_CUR)
+        key = file.read(key_length)
+        if file_name(key, longest) == name:
+            return key.decode()
+    raise Corrupt(f"{path} is damaged: the key in it is not the one it is named for")

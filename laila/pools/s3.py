@@ -234,10 +234,7 @@ class S3Pool(ServerPool):
         found = self._beginning(self._prefix + name, MAX_KEY_BYTES * 4)
         if found is None:
             return None
-        key = key_in(io.BytesIO(found[1]))
-        if file_name(key, MAX_NAME) != name:
-            raise Corrupt(f"{name} in {self.server} is damaged: the key in it is not the one it is named for")
-        return key.decode()
+        return key_in(io.BytesIO(found[1]), name, f"{name} in {self.server}", MAX_NAME)
 
     # -- writing -----------------------------------------------------------------------------------------
 
