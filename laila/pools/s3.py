@@ -177,17 +177,13 @@ class S3Pool(ServerPool):
         return [found is not None for found in self._each(self._head, keys)]
 
     def _entry(self, key: bytes) -> Encoded | None:
-        data = self._content(key, self._name(key))
-        return None if data is None else unpack(data, key, self._place(key))
-
-    def _content(self, raw: bytes, name: str) -> memoryview | None:
-        """Return the object's bytes; read it again when the connection ended in the middle."""
+        """Return an object's record; read it again when the connection ended in the middle."""
         from botocore.exceptions import BotoCoreError, HTTPClientError
 
         whole = memoryview(b"")
         for again in range(_TRIES - 1, -1, -1):
             with self._asking("read", absent_is_none=True):
-                found = self._client().get_object(Bucket=self.bucket, Key=name)
+                found = self._client().get_object(Bucket=self.bucket, Key=self._name(key))
                 with contextlib.closing(found["Body"]) as body:
                     if len(whole) != found["ContentLength"]:
                         whole = buffers.allocate(found["ContentLength"])
@@ -199,10 +195,10 @@ class S3Pool(ServerPool):
                         if not again:
                             raise
                 if at == len(whole):
-                    return whole
+                    return unpack(whole, key, self._place(key))
                 if again:
                     continue
-                raise Corrupt(f"{self._place(raw)} ended after {at} of {len(whole)} bytes; try again")
+                raise Corrupt(f"{self._place(key)} ended after {at} of {len(whole)} bytes; try again")
             return None
         return None
 
@@ -242,26 +238,28 @@ class S3Pool(ServerPool):
         self, raw: bytes, pieces: list[bytes | memoryview], condition: dict[str, str], *, once: bool = False
     ) -> bool:
         """Store an object; return whether the condition was true."""
-        place = {"Bucket": self.bucket, "Key": self._name(raw)}
-        metadata = {"Metadata": {_DIGEST: _digest(pieces)}}
         unless = "; the change may have been made: check before trying again" if once else ""
         with self._asking("write", unless, changed_is_none=bool(condition)):
-            connected = self._client(once=once)
-            if _size(pieces) <= PART:
-                connected.put_object(**place, **metadata, **condition, Body=b"".join(pieces))
-            else:
-                self._put_parts(place, metadata, condition, pieces, connected)
+            self._upload(self._name(raw), pieces, condition, once=once, large=_size(pieces) > PART)
             return True
         return False
 
-    def _put_parts(
+    def _upload(
         self,
-        place: dict[str, str],
-        metadata: dict[str, Any],
-        condition: dict[str, str],
+        name: str,
         pieces: list[bytes | memoryview],
-        connected: Any,
+        condition: dict[str, str],
+        *,
+        once: bool,
+        large: bool,
     ) -> None:
+        """Upload an object, a `large` one in parts. With `once`, the request with the condition is never repeated."""
+        place = {"Bucket": self.bucket, "Key": name}
+        metadata = {"Metadata": {_DIGEST: _digest(pieces)}}
+        connected = self._client(once=once)
+        if not large:
+            connected.put_object(**place, **metadata, **condition, Body=b"".join(pieces))
+            return
         again = self._client()
         upload = {**place, "UploadId": again.create_multipart_upload(**place, **metadata)["UploadId"]}
         try:
@@ -302,14 +300,11 @@ class S3Pool(ServerPool):
 
     def _tried(self, large: bool) -> _Conditions:
         place = {"Bucket": self.bucket, "Key": f"{self._prefix}{secrets.token_hex(8)}.probe"}
-        once = self._client(once=True)  # a repeated request would be refused, though the server is right
 
         def put(**condition: str) -> bool:
             with self._asking("swap", changed_is_none=True):
-                if large:
-                    self._put_parts(place, {}, condition, [b"probe"], once)
-                else:
-                    once.put_object(**place, **condition, Body=b"probe")
+                # A repeated request would be refused, though the server is right.
+                self._upload(place["Key"], [b"probe"], condition, once=True, large=large)
                 return True
             return False
 
