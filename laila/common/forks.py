@@ -9,6 +9,8 @@ from typing import Any
 
 connected: weakref.WeakSet[Any] = weakref.WeakSet()
 """Objects with connections or locks. A forked child calls `leave_to_parent()` of each."""
+inherited: list[object] = []
+"""Connections of the parent process: kept, so that the garbage collector does not close them."""
 
 
 def _after_fork() -> None:

@@ -416,12 +416,9 @@ class S3Pool(ServerPool):
 
     def leave_to_parent(self) -> None:
         """Put aside the parent's connections in a forked child."""
-        _parents.extend(self._made.values())
+        forks.inherited.extend(self._made.values())
         self._making, self._probing = threading.Lock(), threading.Lock()
         self._made = {}
-
-
-_parents: list[Any] = []
 
 
 def _parts_of(url: str) -> tuple[tuple[str, str] | None, str, str]:

@@ -321,12 +321,9 @@ class Database:
 
     def leave_to_parent(self) -> None:
         """Put aside the parent's connections in a forked child, without closing them."""
-        _parents_connections.extend(self._idle)
+        forks.inherited.extend(self._idle)
         self._idle = []
         self._writing = threading.Lock()
-
-
-_parents_connections: list[_Connection] = []
 
 
 def _patiently(operation: Callable[[], object]) -> None:
