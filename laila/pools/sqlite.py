@@ -55,21 +55,17 @@ class SqlitePool(StoredPool):
         self._database = Database(self.path)
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
-        def store(connection: sqlite3.Connection) -> None:
+        with self._database.transaction() as connection:
             for key, record in batch.items():
                 if replace or connection.execute(_EXISTS, (key,)).fetchone() is None:
                     self._replace(connection, key, record)
 
-        self._database.write(store)
-
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
-        def exchange(connection: sqlite3.Connection) -> bool:
+        with self._database.transaction() as connection:
             if not buffers.same(self._select(connection, key), before):
                 return False
             self._replace(connection, key, after)
             return True
-
-        return self._database.write(exchange)
 
     def _replace(self, connection: sqlite3.Connection, key: bytes, record: Encoded) -> None:
         connection.execute("DELETE FROM chunks WHERE key = ?", (key,))
@@ -86,21 +82,15 @@ class SqlitePool(StoredPool):
 
     def _remove(self, keys: list[bytes]) -> int:
         batch = [(key,) for key in keys]
-
-        def remove(connection: sqlite3.Connection) -> int:
+        with self._database.transaction() as connection:
             connection.executemany("DELETE FROM chunks WHERE key = ?", batch)
             return connection.executemany("DELETE FROM records WHERE key = ?", batch).rowcount
 
-        return self._database.write(remove)
-
     def empty(self) -> None:
         self._check_open()
-
-        def remove(connection: sqlite3.Connection) -> None:
+        with self._database.transaction() as connection:
             connection.execute("DELETE FROM chunks")
             connection.execute("DELETE FROM records")
-
-        self._database.write(remove)
 
     def keys(self) -> Iterator[str]:
         return self._decoded(key for (key,) in self._rows("SELECT key FROM records"))

@@ -129,8 +129,9 @@ class Database:
             self._reopen()
         raise StorageError(f"cannot read {self.path}: it changes all the time", reason="EBUSY")
 
-    def write(self, operation: Callable[[sqlite3.Connection], Result]) -> Result:
-        """Run `operation` in a transaction: on disk when this returns, rolled back when it raises."""
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[sqlite3.Connection]:
+        """Write in a transaction: on disk when the block ends, rolled back when it raises."""
         if not self._writable():
             self._check_file()  # or a new file would begin where its disk is not mounted any more
             self._reopen()  # it may be writable now
@@ -147,9 +148,8 @@ class Database:
         try:
             with self._borrowed("write") as connection:
                 connection.execute("BEGIN IMMEDIATE")
-                result = operation(connection)
+                yield connection
                 connection.execute("COMMIT")
-            return result
         finally:
             writing.release()
 
