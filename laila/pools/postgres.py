@@ -63,6 +63,10 @@ _UPDATE_IF = (
 )
 _DROP_CHUNKS = "DELETE FROM laila_chunks WHERE pool = $1 AND id = $2"
 _ADD_CHUNK = "INSERT INTO laila_chunks VALUES ($1, $2, $3, $4)"
+_FIRST_CHUNK = (
+    "SELECT size, content, (SELECT coalesce(sum(length(data)), 0)::bigint FROM laila_chunks "
+    "WHERE pool = $1 AND id = $2) FROM laila_records WHERE pool = $1 AND id = $2"
+)
 _GROUP = 500  # entries per SELECT statement
 _ALWAYS_SYNC = (
     "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"
@@ -109,33 +113,31 @@ class PostgresPool(ServerPool):
 
         def store(session: PostgresSession) -> None:
             for row in rows:
-                if session.ask(insert, *row.first(self.name)).changed:
-                    self._chunks(session, row, fresh=not replace)
+                self._write(session, insert, row)
 
         self._change("write", store)
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         row = _Row.of(key, after)
-        expected = None if before is None else _Row.of(key, before).digest
+        expected = () if before is None else (_Row.of(key, before).digest,)
+        sql = _UPDATE_IF if expected else _INSERT_OR_KEEP
+        return self._change(
+            "swap", lambda session: self._write(session, sql, row, *expected), repeatable=False
+        )
 
-        def exchange(session: PostgresSession) -> bool:
-            values = row.first(self.name)
-            if expected is None:
-                changed = session.ask(_INSERT_OR_KEEP, *values)
-            else:
-                changed = session.ask(_UPDATE_IF, *values, expected)
-            if changed.changed:
-                self._chunks(session, row, fresh=expected is None)
-            return bool(changed.changed)
-
-        return self._change("swap", exchange, repeatable=False)
-
-    def _chunks(self, session: PostgresSession, row: _Row, *, fresh: bool) -> None:
-        """Write the chunks after the first one; this transaction has locked the row."""
-        if not fresh:
-            session.ask(_DROP_CHUNKS, self.name, row.id)
-        for number, chunk in enumerate(row.others, 1):
-            session.ask(_ADD_CHUNK, self.name, row.id, number, chunk)
+    def _write(self, session: PostgresSession, sql: str, row: _Row, *expected: bytes) -> bool:
+        """Run a statement that may write the row, and return whether it did. Then this transaction has locked the row,
+        and writes the chunks after the first one.
+        """
+        pool, content = self.name, row.content
+        values = (pool, row.id, row.key, row.digest, len(content), content[:CHUNK])
+        if not session.ask(sql, *values, *expected).changed:
+            return False
+        if sql != _INSERT_OR_KEEP:  # a new row has no chunks
+            session.ask(_DROP_CHUNKS, pool, row.id)
+        for number, at in enumerate(range(CHUNK, len(content), CHUNK), 1):
+            session.ask(_ADD_CHUNK, pool, row.id, number, content[at : at + CHUNK])
+        return True
 
     def _remove(self, keys: list[bytes]) -> int:
         pool = self.name
@@ -207,18 +209,11 @@ class PostgresPool(ServerPool):
         """Return an entry of several rows, all from one snapshot; None when it was deleted meanwhile."""
         pool, id_ = self.name, _id(key)
         session.ask("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        rows = session.ask(
-            "SELECT size, content FROM laila_records WHERE pool = $1 AND id = $2", pool, id_
-        ).rows
+        rows = session.ask(_FIRST_CHUNK, pool, id_).rows
         if not rows:
             session.ask("COMMIT")
             return None
-        size, content = rows[0]
-        (total,) = session.ask(
-            "SELECT coalesce(sum(length(data)), 0)::bigint FROM laila_chunks WHERE pool = $1 AND id = $2",
-            pool,
-            id_,
-        ).rows[0]
+        size, content, total = rows[0]
         damaged = Corrupt(f"{self._place(key)} is damaged: some of its chunks are missing")
         if len(content) + total != size:  # before memory is allocated for it
             raise damaged
@@ -328,12 +323,3 @@ class _Row(NamedTuple):
     def of(cls, key: bytes, record: Encoded) -> _Row:
         content = b"".join(pack(key, record))
         return cls(key, _id(key), hashlib.sha256(content).digest(), memoryview(content))
-
-    def first(self, pool: str) -> tuple[str | bytes | memoryview | int, ...]:
-        """Return the values of the row in `laila_records`."""
-        return pool, self.id, self.key, self.digest, len(self.content), self.content[:CHUNK]
-
-    @property
-    def others(self) -> Iterator[memoryview]:
-        """The chunks after the first one."""
-        return (self.content[at : at + CHUNK] for at in range(CHUNK, len(self.content), CHUNK))
