@@ -18,67 +18,6 @@ from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:
-    from .codec import register
-    from .common.limits import Limits
-    from .common.secret import new_secret
-    from .entries import Entry, constant, variable
-    from .errors import LailaError
-    from .futures import Future, FutureGroup, guarantee, guarantee_async
-    from .peering.communication import Communication
-    from .peering.memory_api import MemoryApi
-    from .peering.policy import (
-        exists,
-        forget,
-        keys,
-        local_policies,
-        memorize,
-        remember,
-        terminate,
-        universe,
-        using,
-    )
-    from .pools.base import Pool
-    from .pools.pool_registry import PoolRegistry
-    from .stores.agents import DistributedAgent
-    from .stores.replicated.store import ReplicatedStore
-    from .stores.shared import SharedArtifactStore
-    from .version import VERSION as __version__
-
-    active_policy: MemoryApi
-    memory: PoolRegistry
-    communication: Communication
-    peers: Mapping[str, Any]
-    alpha_pool: Pool
-
-__all__ = [
-    "DistributedAgent",
-    "Entry",
-    "Future",
-    "FutureGroup",
-    "LailaError",
-    "Limits",
-    "ReplicatedStore",
-    "SharedArtifactStore",
-    "__version__",
-    "constant",
-    "exists",
-    "forget",
-    "guarantee",
-    "guarantee_async",
-    "keys",
-    "local_policies",
-    "memorize",
-    "new_secret",
-    "register",
-    "remember",
-    "terminate",
-    "universe",
-    "using",
-    "variable",
-]
-
-
 _MODULES = {
     "codec": "register",
     "common.limits": "Limits",
@@ -92,6 +31,44 @@ _MODULES = {
     "stores.shared": "SharedArtifactStore",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
+
+if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
+    from .codec import register as register
+    from .common.limits import Limits as Limits
+    from .common.secret import new_secret as new_secret
+    from .entries import Entry as Entry
+    from .entries import constant as constant
+    from .entries import variable as variable
+    from .errors import LailaError as LailaError
+    from .futures import Future as Future
+    from .futures import FutureGroup as FutureGroup
+    from .futures import guarantee as guarantee
+    from .futures import guarantee_async as guarantee_async
+    from .peering.communication import Communication
+    from .peering.memory_api import MemoryApi
+    from .peering.policy import exists as exists
+    from .peering.policy import forget as forget
+    from .peering.policy import keys as keys
+    from .peering.policy import local_policies as local_policies
+    from .peering.policy import memorize as memorize
+    from .peering.policy import remember as remember
+    from .peering.policy import terminate as terminate
+    from .peering.policy import universe as universe
+    from .peering.policy import using as using
+    from .pools.base import Pool
+    from .pools.pool_registry import PoolRegistry
+    from .stores.agents import DistributedAgent as DistributedAgent
+    from .stores.replicated.store import ReplicatedStore as ReplicatedStore
+    from .stores.shared import SharedArtifactStore as SharedArtifactStore
+
+    __version__: str
+    active_policy: MemoryApi
+    memory: PoolRegistry
+    communication: Communication
+    peers: Mapping[str, Any]
+    alpha_pool: Pool
+else:
+    __all__ = sorted([*_MODULE_OF, "__version__"])
 
 
 def __getattr__(name: str) -> Any:
@@ -109,7 +86,8 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__, "active_policy", "alpha_pool", "communication", "memory", "peers"})
+    properties = ("active_policy", "alpha_pool", "communication", "memory", "peers")
+    return sorted({*globals(), *_MODULE_OF, "__version__", *properties})
 
 
 def _policy() -> Any:
