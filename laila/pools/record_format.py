@@ -62,26 +62,6 @@ def unpack(data: Buffer, key: bytes, path: Path | str) -> Encoded:
     """Return the record in a file's content, without copying buffers. Raises Corrupt, which names `path`."""
     view = memoryview(data).toreadonly()
     buffers.count_small(len(view))
-    lengths = _checked_lengths(view, path)
-    key_length, buffer_lengths = lengths[0], lengths[2:]
-    position = _FIXED.size + 8 * len(buffer_lengths)
-    if view[position : position + key_length] != key:
-        raise Corrupt(f"{path} holds another key than its name says; was it renamed by hand?")
-    position += key_length
-    head = bytes(view[position : position + lengths[1]])
-    position += lengths[1]
-    found = []
-    for length in buffer_lengths:
-        position += -position % _ALIGNMENT
-        found.append(view[position : position + length])
-        position += length
-    if position != len(view):
-        raise Corrupt(f"{path} has {len(view)} bytes where its header says {position}")
-    return Encoded(head, tuple(found))
-
-
-def _checked_lengths(view: memoryview, path: Path | str) -> tuple[int, ...]:
-    """Check the header; return the lengths of key, head and buffers."""
     if len(view) < _FIXED.size:
         raise Corrupt(f"{path} is damaged: {len(view)} bytes are too few for an entry")
     magic, version, zero, checksum, key_length, count, head_length = _FIXED.unpack_from(view)
@@ -93,9 +73,22 @@ def _checked_lengths(view: memoryview, path: Path | str) -> tuple[int, ...]:
         raise Corrupt(
             f"{path} is damaged: its checksum is wrong; restore it from a replica and delete this file"
         )
-    if _FIXED.size + 8 * count > len(view):
+    position = _FIXED.size + 8 * count
+    if position > len(view):
         raise Corrupt(f"{path} is damaged: it announces {count} buffers")
-    return (key_length, head_length, *struct.unpack_from(f"<{count}Q", view, _FIXED.size))
+    if view[position : position + key_length] != key:
+        raise Corrupt(f"{path} holds another key than its name says; was it renamed by hand?")
+    position += key_length
+    head = bytes(view[position : position + head_length])
+    position += head_length
+    found = []
+    for length in struct.unpack_from(f"<{count}Q", view, _FIXED.size):
+        position += -position % _ALIGNMENT
+        found.append(view[position : position + length])
+        position += length
+    if position != len(view):
+        raise Corrupt(f"{path} has {len(view)} bytes where its header says {position}")
+    return Encoded(head, tuple(found))
 
 
 def content(path: Path) -> tuple[bytes | memoryview, int]:
