@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from ..codec import Encoded
@@ -80,7 +81,7 @@ class Communication:
         self._server = RequestHandler(memory, self.access, limits, self.stats, lanes, self.services, answers)
         self._budget = ReceiveBudget(limits.body_budget)
         self._reactor: Reactor | None = None
-        self._resolver: ThreadPoolExecutor | None = None
+        self._resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
         self._starting = threading.Lock()
         self._listeners: dict[DefaultTCPIPProtocol, Listener] = {}
         self._dialers: list[Dialer] = []
@@ -202,8 +203,7 @@ class Communication:
             time.sleep(0.01)
         for link in list(self._links):
             self._part(link)
-        if self._resolver is not None:
-            self._resolver.shutdown(wait=False, cancel_futures=True)
+        self._resolver.shutdown(wait=False, cancel_futures=True)
         self._reactor.close()
         self.services.close()
         self.peers.clear()
@@ -294,17 +294,14 @@ class Communication:
         self, host: str, port: int, done: Callable[[Any], None], failed: Callable[[LailaError], None]
     ) -> None:
         """Resolve a name in another thread, and call `done` or `failed` in the I/O thread."""
-        if self._resolver is None:
-            self._resolver = ThreadPoolExecutor(4, thread_name_prefix=f"laila-dns-{self.name}")
 
         def work() -> None:
             try:
                 addresses = resolve(host, port)
             except LailaError as error:
-                problem = error
-                self.reactor.call_soon(lambda: failed(problem))
+                self.reactor.call_soon(partial(failed, error))
             else:
-                self.reactor.call_soon(lambda: done(addresses))
+                self.reactor.call_soon(partial(done, addresses))
 
         self._resolver.submit(work)
 

@@ -23,6 +23,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from functools import partial
 
 from ...errors import LailaError, Unreachable
 from ...futures import Future
@@ -306,13 +307,11 @@ class Channel(ABC):
                 self._update_mask()
         except (OSError, ValueError) as error:
             # This must not be handled under the lock, so the I/O thread does it later.
-            problem = error
-            self._reactor.call_soon(lambda: self.broke(problem))
+            self._reactor.call_soon(partial(self.broke, error))
         except BaseException as error:
             # The signal may have come between encrypting and sending. Then the other side could not decrypt what
             # follows.
-            signal = error
-            self._reactor.call_soon(lambda: self.interrupted(signal))
+            self._reactor.call_soon(partial(self.interrupted, error))
             raise
 
     def _send(self, stream: TlsStream) -> bool:
