@@ -24,9 +24,9 @@ from laila.peering.transport.link import Link
 from laila.peering.transport.tls import make_context
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Hello, Opcode, pack, pack_call
-from laila.peering.wire.session import Session
 from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.support import SECRET, node, until
+from tests.sessions import FedSession
 
 QUIET = Limits(ping_interval=1000.0, dead_after=2000.0)
 """No ping wakes a link that stands still, and no call runs out of time but by `let_time_pass`."""
@@ -43,7 +43,7 @@ class HandMovedPeer:
     def __init__(self, sock: socket.socket, node_id: str) -> None:
         self.socket = sock
         self.node_id = node_id
-        self.session = Session(Hello(node_id, "by hand", "x", max_body=1 << 40))
+        self.session = FedSession(Hello(node_id, "by hand", "x", max_body=1 << 40))
 
     def send_piece(self) -> bool:
         """Send all small frames, or else one chunk of a body; whether there was anything."""
@@ -81,7 +81,7 @@ def hand_moved(port: int) -> Iterator[HandMovedPeer]:
         peer = HandMovedPeer(sock, identity.node_id)
         peer.session.send_hello()
         peer.send()
-        peer.read_until(wire.HelloReceived)
+        peer.read_until(Hello)
         yield peer
 
 

@@ -10,15 +10,15 @@ from laila.errors import ProtocolError
 from laila.peering.wire import frames as wire
 from laila.peering.wire.frames import HEADER, MAX_CHUNK, MAX_FRAME, MAX_INLINE, Flag, FrameKind, frame
 from laila.peering.wire.messages import Hello
-from laila.peering.wire.session import Session
 from tests.effort import amount
+from tests.sessions import FedSession
 
 
 def hello(name: str) -> Hello:
     return Hello(node_id=f"id-{name}", name=name, instance=f"start-{name}")
 
 
-def drained(session: Session) -> bytes:
+def drained(session: FedSession) -> bytes:
     """All that the session has to send now."""
     out = b""
     while pieces := session.output():
@@ -26,17 +26,17 @@ def drained(session: Session) -> bytes:
     return out
 
 
-def opened() -> tuple[Session, Session]:
+def opened() -> tuple[FedSession, FedSession]:
     """Two sessions that have greeted each other."""
-    left, right = Session(hello("left")), Session(hello("right"))
+    left, right = FedSession(hello("left")), FedSession(hello("right"))
     left.send_hello()
     right.send_hello()
-    assert right.feed(drained(left)) == [wire.HelloReceived(hello("left"))]
-    assert left.feed(drained(right)) == [wire.HelloReceived(hello("right"))]
+    assert right.feed(drained(left)) == [hello("left")]
+    assert left.feed(drained(right)) == [hello("right")]
     return left, right
 
 
-def pump(left: Session, right: Session, step: int = 0) -> tuple[list[wire.Event], list[wire.Event]]:
+def pump(left: FedSession, right: FedSession, step: int = 0) -> tuple[list[wire.Event], list[wire.Event]]:
     """Carry bytes both ways, `step` at a time (0: all at once), accepting every body; the events of each side."""
     events: tuple[list[wire.Event], list[wire.Event]] = ([], [])
     moved = True
@@ -286,4 +286,4 @@ def test_nothing_but_a_hello_may_come_first() -> None:
     for kind in FrameKind:
         if kind not in (FrameKind.HELLO, FrameKind.GOODBYE):
             with pytest.raises(ProtocolError):
-                Session(hello("x")).feed(frame(kind, 1, b""))
+                FedSession(hello("x")).feed(frame(kind, 1, b""))

@@ -275,8 +275,8 @@ class Link(Channel):
                 self.rtt = max(0.0, time.monotonic() - float(event.token))
         elif type(event) is wire.Goodbye:
             self._on_goodbye(event)
-        elif type(event) is wire.HelloReceived:
-            self._on_hello(event.hello)
+        elif type(event) is Hello:
+            self._on_hello(event)
 
     def broke(self, error: Exception | None) -> None:
         if isinstance(error, Unreachable):

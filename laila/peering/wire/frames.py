@@ -68,11 +68,6 @@ class Flag(IntFlag):
     """Sizes and envelope are too large for a frame: they are sent as the first buffer of the body."""
 
 
-def header(kind: int, request_id: int, length: int) -> bytes:
-    """The header of a frame, 12 bytes."""
-    return HEADER.pack(length, kind, 0, 0, request_id)
-
-
 def frame(kind: int, request_id: int, payload: bytes = b"", flags: int = 0) -> bytes:
     """A whole small frame."""
     return HEADER.pack(len(payload), kind, flags, 0, request_id) + payload
@@ -186,10 +181,6 @@ class IncomingBody:
 # ---- events ----
 
 
-class HelloReceived(NamedTuple):
-    hello: Hello
-
-
 class Request(NamedTuple):
     request_id: int
     envelope: bytes
@@ -232,4 +223,4 @@ class Goodbye(NamedTuple):
     text: str
 
 
-Event = HelloReceived | Request | Reply | Failure | BodyOffered | BodyReceived | Pong | Goodbye
+Event = Hello | Request | Reply | Failure | BodyOffered | BodyReceived | Pong | Goodbye

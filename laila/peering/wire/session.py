@@ -34,14 +34,12 @@ from .frames import (
     Flag,
     FrameKind,
     Goodbye,
-    HelloReceived,
     IncomingBody,
     OutgoingBody,
     Pong,
     Reply,
     Request,
     frame,
-    header,
     parse_table,
     table,
 )
@@ -215,7 +213,7 @@ class Session:
         piece = body.take(CHUNK)
         if body.left:
             self._active.append(body)
-        return [header(body.kind, body.request_id, piece.nbytes), piece]
+        return [HEADER.pack(piece.nbytes, body.kind, 0, 0, body.request_id), piece]
 
     # ---- bytes in -> events out ----
 
@@ -245,18 +243,6 @@ class Session:
         else:
             self._end += count
             self._parse(events)
-        return events
-
-    def feed(self, data: bytes) -> list[Event]:
-        """Receive bytes that are already in memory."""
-        events: list[Event] = []
-        view = memoryview(data)
-        while view.nbytes:
-            room = self.want()
-            count = min(room.nbytes, view.nbytes)
-            room[:count] = view[:count]
-            events += self.received(count)
-            view = view[count:]
         return events
 
     def _parse(self, events: list[Event]) -> None:
@@ -357,7 +343,7 @@ class Session:
                 events.append(Pong(payload))
             case FrameKind.HELLO:
                 self.phase = Phase.OPEN
-                events.append(HelloReceived(unpack_hello(payload)))
+                events.append(unpack_hello(payload))
             case FrameKind.GOODBYE:
                 self.phase = Phase.DRAINING if self.phase is Phase.OPEN else Phase.CLOSED
                 events.append(Goodbye(*unpack_goodbye(payload)))

@@ -1,0 +1,20 @@
+"""A session for tests, which have the received bytes in memory."""
+
+from __future__ import annotations
+
+from laila.peering.wire.frames import Event
+from laila.peering.wire.session import Session
+
+
+class FedSession(Session):
+    def feed(self, data: bytes) -> list[Event]:
+        """Receive bytes that are already in memory."""
+        events: list[Event] = []
+        view = memoryview(data)
+        while view.nbytes:
+            room = self.want()
+            count = min(room.nbytes, view.nbytes)
+            room[:count] = view[:count]
+            events += self.received(count)
+            view = view[count:]
+        return events
