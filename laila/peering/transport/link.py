@@ -222,14 +222,14 @@ class Link(Channel):
             self.serving -= 1
             if self.state is not LinkState.OPEN:
                 return
-            if isinstance(answer, bytes):
+            if isinstance(answer, BaseException):
+                self.errors += 1
+                self.session.error(request_id, pack_error(answer))
+            else:
                 try:
                     self.session.reply(request_id, answer, buffers)
                 except LimitExceeded as error:
                     self.session.error(request_id, pack_error(error))
-            else:
-                self.errors += 1
-                self.session.error(request_id, pack_error(answer))
             if flush:
                 self.flush_locked()
 
