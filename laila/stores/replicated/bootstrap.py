@@ -34,7 +34,7 @@ from ...errors import (
 )
 from .clones import is_clone
 from .configuration import READ, WRITE, Configuration, Member, Quorums, SignedMembership, encode, names, place
-from .member_connections import GRACE, MemberConnections, ask_all, let_go, share_vouchers
+from .member_connections import GRACE, MemberConnections, ask_all, share_vouchers
 from .paxos import Acceptor, decide
 from .quorum_call import ReplicaGroup, Responses, listed, no_quorum
 from .replica import Replica, ReplicaIdentity
@@ -87,7 +87,7 @@ def open_membership(
     try:
         return opening.run()
     finally:
-        let_go(opening.crowd)
+        opening.crowd.close(grace=0.0)
 
 
 @dataclass
@@ -145,7 +145,7 @@ class _Opening:
             self._enrol(members)
         except BaseException:
             used = members.crowd.replicas.values()
-            let_go(members.crowd)
+            members.crowd.close(grace=0.0)
             close_quietly([replica for replica in used if replica not in listed])
             raise
         used = members.crowd.replicas.values()
@@ -336,11 +336,10 @@ class _Opening:
         except LailaError as error:
             hidden = not stamp.at_home and _may_be_there(member.where)
             return f"which cannot be asked from here ({error}), in" if hidden else ""
-        crowd = ReplicaGroup({member.id: original})
-        answers = ask_all(
-            crowd, [member.id], lambda id, there: is_clone(replica, there, number), self._left()
-        )
-        let_go(crowd)
+        with ReplicaGroup({member.id: original}) as crowd:
+            answers = ask_all(
+                crowd, [member.id], lambda id, there: is_clone(replica, there, number), self._left()
+            )
         if original is not replica:
             close_quietly([original])
         if answers.got.get(member.id, False):

@@ -130,11 +130,9 @@ class MemberConnections:
         while True:
             with self._lock:
                 document, replicas = self.document, self.crowd.replicas
-            crowd = ReplicaGroup(replicas)  # a call in the threads of the other group may wait for this one
-            try:
-                newer = self._newest(crowd, document, max(0.0, deadline - time.monotonic()))
-            finally:
-                let_go(crowd)
+            # A group of its own, because a call in the threads of the other group may wait for this one.
+            with ReplicaGroup(replicas) as crowd:
+                newer = self._newest(crowd, document, deadline - time.monotonic())
             if newer.view.number == document.view.number:
                 return document
             with contextlib.suppress(LailaError):  # a member that cannot be opened counts as silent
@@ -270,13 +268,6 @@ def ask_all(
     """Call all these replicas. Do not wait longer than GRACE seconds once `need` is true of the ids that answered."""
     soon = time.monotonic() + GRACE
     return crowd.ask(ids, call, timeout, lambda answers: time.monotonic() >= soon and need(answers.got))
-
-
-def let_go(crowd: ReplicaGroup) -> None:
-    """Close a replica group without waiting for replicas that hang. The replicas stay open."""
-    for id in crowd.replicas:
-        crowd.dismiss(id)
-    crowd.close()
 
 
 # -- certificates under a new secret --

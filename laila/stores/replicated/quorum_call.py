@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Generic, Self, TypeVar
 
 from ...errors import Busy, Closed, MembershipStale, QuorumLost
 from .replica import Replica
@@ -73,7 +73,7 @@ def no_quorum(problem: str, reasons: Mapping[str, str], needed: int, advice: str
 
 
 class ReplicaGroup:
-    """Replicas by member id. Safe under threads; close it."""
+    """Replicas by member id. Safe under threads. Close it; the end of a `with` block does so without waiting."""
 
     def __init__(self, replicas: Mapping[str, Replica]) -> None:
         self._lock = threading.Lock()
@@ -114,33 +114,37 @@ class ReplicaGroup:
 
         `weight`: bytes that each call keeps until it has ended.
         """
+        with self._lock:
+            queues = {} if self._closed else dict(self._queues)
         round = _Round[T](ids)
         for id in list(round.answers.silent):
-            with self._lock:
-                queue = None if self._closed else self._queues.get(id)
-            if queue is None:
-                round.end(id, None, Closed("it is not open here"))
-            else:
-                queue.take(partial(round.run, id, queue.replica, call), round, weight)
+            if id not in queues:
+                round.end(id, Closed("it is not open here"))
+            elif refusal := queues[id].take(partial(round.run, id, queues[id].replica, call), round, weight):
+                round.end(id, refusal)
         found = round.wait(enough, timeout)
         for id in list(found.silent):
-            with self._lock:
-                queue = self._queues.get(id)
-            if queue is not None and (refusal := queue.relieve(round)) is not None:
+            if refusal := queues[id].relieve(round):
                 found.silent.discard(id)
                 found.failed[id] = refusal
         return found
 
-    def close(self) -> None:
-        """Refuse new calls and wait up to GRACE seconds for running ones. Idempotent. Does not close the replicas."""
+    def close(self, grace: float = GRACE) -> None:
+        """Refuse new calls and wait up to `grace` seconds for running ones. Idempotent. Does not close the replicas."""
         with self._lock:
             self._closed = True
             queues = list(self._queues.values())
-        for queue in queues:
-            queue.close()
-        deadline = time.monotonic() + GRACE
-        for queue in queues:
-            queue.join(deadline)
+        threads = [thread for queue in queues for thread in queue.close()]
+        deadline = time.monotonic() + grace
+        for thread in threads:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, deadline - time.monotonic()))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close(grace=0.0)
 
 
 class _Round(Generic[T]):
@@ -152,20 +156,17 @@ class _Round(Generic[T]):
 
     def run(self, id: str, replica: Replica, call: Callable[[str, Replica], T]) -> None:
         try:
-            value = call(id, replica)
+            self.end(id, call(id, replica))
         except Exception as error:
-            self.end(id, None, error)
-        else:
-            self.end(id, value, None)
+            self.end(id, error)
 
-    def end(self, id: str, value: T | None, error: Exception | None) -> None:
+    def end(self, id: str, outcome: T | Exception) -> None:
         with self._changed:
-            answers = self.answers
-            answers.silent.discard(id)
-            if error is not None:
-                answers.failed[id] = _without_frames(error)
+            self.answers.silent.discard(id)
+            if isinstance(outcome, Exception):
+                self.answers.failed[id] = _without_frames(outcome)
             else:
-                answers.got[id] = value  # type: ignore[assignment]  # T may be None
+                self.answers.got[id] = outcome
             self._changed.notify_all()
 
     def wait(self, enough: Callable[[Responses[T]], bool], timeout: float) -> Responses[T]:
@@ -201,36 +202,29 @@ class _ReplicaQueue:
 
     def __init__(self, id: str, replica: Replica) -> None:
         self.replica = replica
-        self._id = id
+        self._name = f"laila-replica-{id[:8]}"
         self._work: deque[tuple[Callable[[], None], int, object]] = deque()
         self._ready = threading.Condition()
         self._threads: set[threading.Thread] = set()
         self._idle = 0
         self._closed = False
 
-    def take(self, work: Callable[[], None], round: _Round[T], weight: int) -> None:
+    def take(self, work: Callable[[], None], round: _Round[T], weight: int) -> Exception | None:
+        """Add a call, and start a thread if none is free. Return an error when no thread can run the call."""
         with self._ready:
-            refusal: Exception | None = Closed("it was closed") if self._closed else None
+            if self._closed:
+                return Closed("it was closed")
+            if self._idle <= len(self._work) and len(self._threads) < THREADS:
+                # Daemons: a call that hangs on a dead disk must not keep the interpreter from ending.
+                thread = threading.Thread(target=self._serve, name=self._name, daemon=True)
+                try:
+                    thread.start()
+                    self._threads.add(thread)
+                except RuntimeError as error:  # the system has no further thread now
+                    if not self._threads:
+                        return Busy(f"no thread can be started to ask it ({error}); try again in a moment")
             self._work.append((work, weight, round))
-            if refusal is None and self._idle < len(self._work) and len(self._threads) < THREADS:
-                refusal = self._start()
-            if refusal is None:
-                self._ready.notify()
-            else:
-                self._work.pop()
-        if refusal is not None:
-            round.end(self._id, None, refusal)
-
-    def _start(self) -> Exception | None:
-        """Start a thread. Return an error when there is none to do the work."""
-        # Daemons: a call that hangs on a dead disk must not keep the interpreter from ending.
-        thread = threading.Thread(target=self._serve, name=f"laila-replica-{self._id[:8]}", daemon=True)
-        try:
-            thread.start()
-        except RuntimeError as error:  # the system has no further thread now
-            busy = Busy(f"no thread can be started to ask it ({error}); try again in a moment")
-            return None if self._threads else busy
-        self._threads.add(thread)
+            self._ready.notify()
         return None
 
     def relieve(self, round: _Round[T]) -> Exception | None:
@@ -242,21 +236,14 @@ class _ReplicaQueue:
             if len(left) == len(self._work):
                 return None
             self._work = left
-        refusal = Busy(f"{len(left)} calls wait for it already; it does not answer, or not fast enough")
-        round.end(self._id, None, refusal)
-        return refusal
+        return Busy(f"{len(left)} calls wait for it already; it does not answer, or not fast enough")
 
-    def close(self) -> None:
+    def close(self) -> list[threading.Thread]:
+        """Refuse new calls. Return the threads, which end after the waiting calls."""
         with self._ready:
             self._closed = True
             self._ready.notify_all()
-
-    def join(self, deadline: float) -> None:
-        with self._ready:
-            threads = list(self._threads)
-        for thread in threads:
-            if thread is not threading.current_thread():
-                thread.join(max(0.0, deadline - time.monotonic()))
+            return list(self._threads)
 
     def _serve(self) -> None:
         while True:

@@ -47,7 +47,7 @@ from .configuration import (
     place,
     verify_identity,
 )
-from .member_connections import MemberConnections, ask_all, let_go
+from .member_connections import MemberConnections, ask_all
 from .paxos import Acceptor, decide, majority, read_vote, reset
 from .quorum_call import ReplicaGroup, Responses, no_quorum
 from .replica import Replica, ReplicaIdentity
@@ -254,11 +254,8 @@ class Reconfiguration:
                 close_quietly([new])
 
     def _admitted(self, view: Configuration, new: Replica) -> str:
-        crowd = ReplicaGroup({"new": new})
-        try:
+        with ReplicaGroup({"new": new}) as crowd:
             answers = crowd.ask(["new"], lambda id, replica: _admit(view, replica), self.members.timeout)
-        finally:
-            let_go(crowd)
         for error in answers.failed.values():
             raise error
         if not answers.got:
