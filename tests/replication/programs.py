@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from laila.artifacts import Signer, TrustSet
 from laila.errors import StorageError
-from laila.stores.replicated.bootstrap import MembershipDiffers, open_membership
+from laila.stores.replicated.bootstrap import Bootstrap, MembershipDiffers
 from laila.stores.replicated.configuration import Configuration, Quorums, SignedMembership, place
 from laila.stores.replicated.member_connections import MemberConnections
 from laila.stores.replicated.quorum_call import ReplicaGroup
@@ -89,14 +89,14 @@ class World:
             if differs:  # not safe under threads, so only where it is needed
                 stack.enter_context(warnings.catch_warnings())
                 warnings.simplefilter("ignore", MembershipDiffers)
-            members = open_membership(
+            members = Bootstrap(
                 [open(where) for where in wheres],
                 open,
                 signer=self.signer,
                 trust=self.trust,
-                quorums=quorums,
+                quorums=quorums or Quorums(),
                 timeout=timeout,
-            )
+            ).run()
         caught_up: list[Configuration] = []
 
         def noted(view: Configuration) -> None:

@@ -27,7 +27,7 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.stores.replicated import bootstrap, member_connections
-from laila.stores.replicated.bootstrap import MembershipDiffers, open_membership
+from laila.stores.replicated.bootstrap import Bootstrap, MembershipDiffers
 from laila.stores.replicated.configuration import (
     NAME,
     Configuration,
@@ -41,6 +41,7 @@ from laila.stores.replicated.configuration import (
 from laila.stores.replicated.member_connections import MemberConnections, enrol
 from laila.stores.replicated.paxos import Acceptor, Ballot, read_vote
 from laila.stores.replicated.replica import ReplicaIdentity
+from laila.stores.replicated.store import ReplicatedStore
 from tests.replication.programs import Links, Program, World
 from tests.replication.versions import Author
 
@@ -411,13 +412,13 @@ def test_a_lost_disk_that_is_no_member_any_more_is_not_enrolled(world: World) ->
 
 def open_only(world: World, *wheres: str) -> Configuration:
     """As who must not make a store."""
-    members = open_membership(
+    members = Bootstrap(
         [world.replica(where) for where in wheres],
         world.replica,
         signer=world.signer,
         trust=world.trust,
         create=False,
-    )
+    ).run()
     members.close()
     return members.view
 
@@ -552,9 +553,9 @@ def test_one_that_hangs_does_not_keep_a_store_from_being_made(
         return replica
 
     try:
-        found = open_membership(
+        found = Bootstrap(
             [opened(where) for where in ABC], opened, signer=world.signer, trust=world.trust, timeout=30
-        )
+        ).run()
         assert found.view.number == 1
         assert len(found.crowd.replicas) == 3
     finally:
@@ -608,9 +609,8 @@ def test_the_list_must_be_one(world: World) -> None:
     with pytest.raises(BadConfig, match="listed twice"):
         with world.program(["/a", "/x/../a"]):
             pass
-    with pytest.raises(BadConfig, match="no replicas"):
-        with world.program([]):
-            pass
+    with pytest.raises(BadConfig, match="give a list of replicas"):
+        ReplicatedStore([])
     with pytest.raises(BadConfig, match="need not meet"):
         with world.program(ABC, quorums=Quorums(1, 1)):
             pass

@@ -17,8 +17,8 @@ import contextlib
 import time
 import uuid
 import warnings
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import InitVar, dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...artifacts import Signer, TrustSet
@@ -64,57 +64,49 @@ class Said:
         return not self.stamp.store
 
 
-def open_membership(
-    replicas: Sequence[Replica],
-    open: Callable[[ReplicaPlace], Replica],
-    *,
-    signer: Signer,
-    trust: TrustSet,
-    quorums: Quorums | None = None,
-    timeout: float = 30.0,
-    create: bool = True,
-) -> MemberConnections:
-    """Open the store of these replicas, and close those that it does not need.
+@dataclass(eq=False, repr=False)
+class Bootstrap:
+    """One opening of the store of these replicas. A listed replica is identified by its position in the list.
 
     `open(where)` opens the members that were not listed. With `create` false no store is created: a listed replica
-    must know one, else QuorumLost. When this raises, the given replicas still belong to the caller. Raises: BadConfig
-    for an invalid list or quorums; QuorumLost when no majority answers for a new store; MixedReplicas; ArtifactError
-    when the signer of the membership is not trusted.
+    must know one, else QuorumLost. Raises BadConfig for a place that is listed twice.
     """
-    quorums = quorums or Quorums()
-    _check_list(replicas)
-    opening = _Opening(replicas, open, signer, trust, quorums, timeout, create)
-    try:
-        return opening.run()
-    finally:
-        opening.crowd.close(grace=0.0)
 
+    replicas: Sequence[Replica]
+    open: Callable[[ReplicaPlace], Replica]
+    signer: Signer
+    trust: TrustSet
+    quorums: Quorums = field(default_factory=Quorums)
+    timeout: float = 30.0
+    create: bool = True
 
-@dataclass
-class _Opening:
-    """One opening of a store. A listed replica is identified by its position in the list."""
-
-    replicas: InitVar[Sequence[Replica]]
-    _open: Callable[[ReplicaPlace], Replica]
-    _signer: Signer
-    _trust: TrustSet
-    _quorums: Quorums
-    _timeout: float
-    _may_create: bool
-
-    def __post_init__(self, replicas: Sequence[Replica]) -> None:
-        self.listed = {str(number): replica for number, replica in enumerate(replicas)}
+    def __post_init__(self) -> None:
+        places = [place(replica.where) for replica in self.replicas]
+        for number, replica in enumerate(self.replicas):
+            if places[number] in places[:number]:
+                raise BadConfig(f"{replica.where} is listed twice; each replica is a place of its own")
+        self.listed = {str(number): replica for number, replica in enumerate(self.replicas)}
         self.crowd = ReplicaGroup(self.listed)
-        self._deadline = time.monotonic() + self._timeout
+        self._deadline = time.monotonic() + self.timeout
         self._answered: set[int] = set()
         self._where = {key: replica.where for key, replica in self.listed.items()}
 
     def run(self) -> MemberConnections:
+        """Open the store, and close the listed replicas that it does not need.
+
+        When this raises, the listed replicas still belong to the caller. Raises: BadConfig for invalid quorums;
+        QuorumLost when no majority answers for a new store; MixedReplicas; ArtifactError when the signer of the
+        membership is not trusted.
+        """
+        with self.crowd:
+            return self._run()
+
+    def _run(self) -> MemberConnections:
         patience = min(self._deadline, time.monotonic() + FOUNDING)
         while True:
             answers = self._survey()
             document = self._newest(answers)
-            if document is None and not self._may_create:
+            if document is None and not self.create:
                 raise self._unknown(answers)
             if document is None and self._prepare(answers):
                 answers = self._survey()
@@ -130,8 +122,7 @@ class _Opening:
                 raise self._stranger(document.view, strangers[0])
             time.sleep(0.05)
         self._refuse_clones(document.view, known, answers)
-        members = MemberConnections(document, self._open, self._trust, self._timeout)
-        listed = list(self.listed.values())
+        members = MemberConnections(document, self.open, self.trust, self.timeout)
         try:
             self._reach_all(members, known)
             view = members.view
@@ -146,10 +137,10 @@ class _Opening:
         except BaseException:
             used = members.crowd.replicas.values()
             members.crowd.close(grace=0.0)
-            close_quietly([replica for replica in used if replica not in listed])
+            close_quietly([replica for replica in used if replica not in self.replicas])
             raise
         used = members.crowd.replicas.values()
-        close_quietly([replica for replica in listed if replica not in used])
+        close_quietly([replica for replica in self.replicas if replica not in used])
         return members
 
     # -- asking --
@@ -163,7 +154,7 @@ class _Opening:
         stamp = replica.stamp()
         replica.vouchers()
         raw = replica.membership()
-        said = Said(stamp, None if raw is None else SignedMembership.read(raw, self._trust))
+        said = Said(stamp, None if raw is None else SignedMembership.read(raw, self.trust))
         self._answered.add(id(replica))
         return said
 
@@ -220,12 +211,12 @@ class _Opening:
     def _create(self, answers: Responses[Said]) -> SignedMembership | None:
         """Decide on membership number 1; None when others changed the store since. Raises QuorumLost."""
         count = len(self.listed)
-        self._quorums.check(count)
+        self.quorums.check(count)
         view = Configuration(
             uuid.uuid4().hex,
             1,
             tuple(Member(uuid.uuid4().hex, replica.where) for replica in self.listed.values()),
-            quorums=self._quorums,
+            quorums=self.quorums,
         )
         needed = count // 2 + 1
         if len(answers.got) < needed:
@@ -236,7 +227,7 @@ class _Opening:
                 needed,
             )
         self._require_different(answers)
-        data = encode(view, self._signer, self._trust, change="made the store")
+        data = encode(view, self.signer, self.trust, change="made the store")
 
         def be_there(key: str, replica: Replica) -> None:
             if replica.ballot() is None:
@@ -249,7 +240,7 @@ class _Opening:
             if not self._left():
                 raise
             return None
-        return SignedMembership.read(data, self._trust)
+        return SignedMembership.read(data, self.trust)
 
     def _require_different(self, answers: Responses[Said]) -> None:
         """Raise MixedReplicas when two directories are one, by a link or a mount: it would have two votes."""
@@ -332,7 +323,7 @@ class _Opening:
     def _is_clone(self, replica: Replica, stamp: ReplicaIdentity, member: Member, number: int) -> str:
         """Return why the replica is taken for a clone, in words; "" for one that moved: its old place is gone."""
         try:
-            original = self._open(member.where)
+            original = self.open(member.where)
         except LailaError as error:
             hidden = not stamp.at_home and _may_be_there(member.where)
             return f"which cannot be asked from here ({error}), in" if hidden else ""
@@ -362,7 +353,7 @@ class _Opening:
 
     def _differences(self, view: Configuration) -> list[str]:
         """Describe how the given quorums differ from the store's."""
-        count, mine, theirs = len(view.members), self._quorums, view.quorums
+        count, mine, theirs = len(view.members), self.quorums, view.quorums
         lines = []
         for word, kind, given in (("write_quorum", WRITE, mine.write), ("read_quorum", READ, mine.read)):
             if given is not None and given != theirs.of(kind, count):
@@ -394,13 +385,13 @@ class _Opening:
         there = [key for key, replica in replicas.items() if id(replica) in self._answered]
 
         def learn(key: str, replica: Replica) -> None:
-            share_vouchers(replica, self._trust)
+            share_vouchers(replica, self.trust)
             replica.learn(members.document.data)
 
         ask_all(members.crowd, there, learn, self._left())
         answers = members.crowd.ask(there, members.enrol, min(2 * GRACE, self._left()))
         for key, error in answers.failed.items():
-            if isinstance(error, MixedReplicas) and replicas[key] in self.listed.values():
+            if isinstance(error, MixedReplicas) and replicas[key] in self.replicas:
                 raise MixedReplicas(
                     f"{error}. If it is another name of a place that is listed, list that once, empty it, and begin "
                     "again: each replica has to be a place of its own"
@@ -432,17 +423,3 @@ def _may_be_there(where: str) -> bool:
     """
     scheme, kind, path = (*where.split(":", 2), "", "")[:3]
     return scheme == "laila" or (kind in ("filesystem", "sqlite") and path != "" and Path(path).exists())
-
-
-def _check_list(replicas: Iterable[Replica]) -> None:
-    """Raise BadConfig for an empty list or a place that is listed twice."""
-    seen: set[str] = set()
-    for replica in replicas:
-        where = place(replica.where)
-        if where in seen:
-            raise BadConfig(f"{replica.where} is listed twice; each replica is a place of its own")
-        seen.add(where)
-    if not seen:
-        raise BadConfig(
-            "no replicas are listed; give at least one directory, laila://NODE/STORE or pool:NICKNAME"
-        )

@@ -38,7 +38,7 @@ from ...errors import (
 from ...locks.callers import in_thread
 from ...peering.policy import present
 from .anti_entropy import AntiEntropyWorker, scrub
-from .bootstrap import open_membership
+from .bootstrap import Bootstrap
 from .configuration import NAME, Configuration, Member, Quorums
 from .hinted_handoff import Hints
 from .member_connections import VETTED, MemberConnections
@@ -148,15 +148,9 @@ class ReplicatedStore:
         opened: list[Replica] = []
         try:
             opened += [self._locations.open(place) for place in replicas]
-            members = open_membership(
-                opened,
-                self._locations.open,
-                signer=self._signer,
-                trust=self._trust,
-                quorums=quorums,
-                timeout=self._timeout,
-                create=create,
-            )
+            members = Bootstrap(
+                opened, self._locations.open, self._signer, self._trust, quorums, self._timeout, create
+            ).run()
         except BaseException:
             close_quietly(opened)
             self._locations.close()
