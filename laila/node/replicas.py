@@ -192,7 +192,6 @@ class ServedReplica:
         """
         from laila.artifacts import Artifact  # few nodes need it
 
-        counts = self.service.counts
         view: dict[str, Any] = {
             "store": self.name,
             "where": self.where,
@@ -201,10 +200,7 @@ class ServedReplica:
                 ("error", "number", "quorum", "names", "suspect", "quarantined", "lag", "compared")
             ),
             "changing": False,
-            "puts": counts.puts,
-            "fetches": counts.fetches,
-            "bytes_in": counts.bytes_taken,
-            "bytes_out": counts.bytes_served,
+            **{name: self.service.counts[name] for name in ("puts", "fetches", "bytes_in", "bytes_out")},
             **dict.fromkeys(("repairs", "quorum_failures", "owed"), 0),
             "members": [],
         }

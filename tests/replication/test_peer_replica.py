@@ -147,7 +147,7 @@ def test_a_copy_of_any_size_goes_there_and_back(link: Served, size: int) -> None
         assert link.peer.put(copy, 0) == copy.stand
     assert (link.directory / "a.maif").read_bytes() == data
     assert fetched(link, "a") == data
-    assert link.service.under_way == 0
+    assert len(link.service.under_way) == 0
     assert link.peer.fetch("b", 0) is None
 
 
@@ -171,16 +171,16 @@ def test_many_copies_go_at_the_same_time_over_one_link(link: Served) -> None:
     for copy in copies:
         copy.close()
     assert failures == []
-    assert link.service.under_way == 0
+    assert len(link.service.under_way) == 0
     assert link.peer.names(0).live == sorted(copy.name for copy in copies)
 
 
 def test_an_older_version_is_not_taken_and_need_not_travel(link: Served) -> None:
     with version("a", 1, 9 * MIB) as older, version("a", 2, 9 * MIB) as newer:
         assert link.peer.put(newer, 0) == newer.stand
-        taken = link.service.counts.bytes_taken
+        taken = link.service.counts["bytes_in"]
         assert link.peer.put(older, 0) == newer.stand
-        assert link.service.counts.bytes_taken == taken
+        assert link.service.counts["bytes_in"] == taken
 
 
 MEMORY = """
@@ -277,7 +277,7 @@ def test_damage_is_found_set_aside_and_healed_over_the_link(
     clear_suspect(link.peer, None, "e")
     for copy in copies.values():
         copy.close()
-    until(lambda: link.service.under_way == 0, 60)
+    until(lambda: len(link.service.under_way) == 0, 60)
 
 
 def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -287,9 +287,9 @@ def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pyte
             link.replica.put(copy, 0)
     scrub = link.peer.scrub()
     assert next(scrub)[0] == "a"
-    assert link.service.under_way == 1
+    assert len(link.service.under_way) == 1
     scrub.close()  # type: ignore[attr-defined]  # a generator
-    until(lambda: link.service.under_way == 0, 60)
+    until(lambda: len(link.service.under_way) == 0, 60)
 
 
 # ---- what changes, and what goes away, in the middle ----
@@ -319,7 +319,7 @@ def test_a_file_that_is_rewritten_in_place_during_a_download_is_fetched_again(li
 
         link.answer = answer
         assert fetched(link, "a") == data
-        assert link.service.under_way == 0
+        assert len(link.service.under_way) == 0
 
 
 def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
@@ -339,7 +339,7 @@ def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
     with pytest.raises(ArtifactCorrupt):
         link.peer.fetch("a", 0)
     assert begun == TRIES
-    until(lambda: link.service.under_way == 0, 60)
+    until(lambda: len(link.service.under_way) == 0, 60)
 
 
 def test_a_copy_that_was_dropped_there_is_begun_again_but_not_for_ever(link: Served) -> None:
@@ -348,8 +348,8 @@ def test_a_copy_that_was_dropped_there_is_begun_again_but_not_for_ever(link: Ser
 
         def act(count: int) -> None:
             if count % 2 == 0 and count <= 2 * times:
-                for token in list(link.service._open._items):
-                    link.service._open.drop((link.client.global_id, ""), token)
+                for token in list(link.service.under_way._items):
+                    link.service.under_way.drop((link.client.global_id, ""), token)
 
         link.before(word, act)
 
@@ -394,12 +394,12 @@ def test_a_peer_that_is_killed_in_the_middle_of_an_upload_leaves_nothing(tmp_pat
         child = subprocess.Popen([sys.executable, "-c", script])
         try:
             assert arrived.wait(150)
-            assert link.service.under_way == 1
+            assert len(link.service.under_way) == 1
         finally:
             child.kill()
             child.wait(120)
         go_on.set()
-        until(lambda: link.service.under_way == 0, 120)
+        until(lambda: len(link.service.under_way) == 0, 120)
         assert sorted(path for path in link.directory.rglob("*") if path.is_file()) == files
         assert link.replica.stat(["a"], 0) == [None]
 
@@ -447,6 +447,8 @@ def test_a_peer_that_is_not_there_is_named(link: Served) -> None:
 
 def test_access_rules_say_who_may_ask(link: Served) -> None:
     link.server.communication.access.add("deny client service:replica/store")
+    asked = []
+    link.answer = lambda *question: asked.append(question) or link.service(*question)
     with version("a") as small, version("a", size=9 * MIB) as large:
         for call in (
             lambda: link.peer.put(small, 0),
@@ -457,7 +459,7 @@ def test_access_rules_say_who_may_ask(link: Served) -> None:
         ):
             with pytest.raises(AccessDenied, match="service:replica/store"):
                 call()
-        assert link.service.counts.questions == 0
+        assert not asked
         link.server.communication.access.add("allow client read,write service:replica/store")
         assert link.peer.put(small, 0) == small.stand
 
@@ -486,6 +488,8 @@ def test_who_is_told_to_come_back_comes_back(link: Served) -> None:
 
     link.replica.check = check  # type: ignore[method-assign]  # a disk that takes its time
     found: list[Health] = []
+    asked: list[int] = []
+    link.before("check", asked.append)
     threads = [
         threading.Thread(target=lambda: found.append(link.peer.check("a", 0)))
         for _ in range(service_module.LOOKS + 2)
@@ -494,7 +498,7 @@ def test_who_is_told_to_come_back_comes_back(link: Served) -> None:
         thread.start()
     for _ in range(service_module.LOOKS):
         assert inside.acquire(timeout=120)
-    until(lambda: link.service.counts.refusals >= 2, 120, "the others were sent away")
+    until(lambda: len(asked) > len(threads) + 1, 120, "the others were sent away, and asked again")
     release.set()
     for thread in threads:
         thread.join(120)

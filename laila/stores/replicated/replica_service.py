@@ -17,6 +17,7 @@ import contextlib
 import secrets
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -66,20 +67,6 @@ Who = tuple[str, str]
 """The peer that asks, and the origin behind it if it relays, or an empty text."""
 
 
-@dataclass(slots=True)
-class ServiceCounts:
-    """Counters of the calls by peers since the node started."""
-
-    questions: int = 0
-    puts: int = 0
-    """Versions that were received and verified, newer or not."""
-    fetches: int = 0
-    bytes_taken: int = 0
-    bytes_served: int = 0
-    refusals: int = 0
-    """Questions that ended in an error."""
-
-
 @dataclass(eq=False, repr=False)
 class ReplicaService:
     """The handler of the service `replica/NAME`. Close it before the replica, which its owner closes.
@@ -94,25 +81,21 @@ class ReplicaService:
     alive: Callable[[str], bool] = lambda peer: True
 
     def __post_init__(self) -> None:
-        self.counts = ServiceCounts()
+        self.counts = Counter[str]()
+        """Since the start: `puts` (verified versions, newer or not), `fetches`, `bytes_in`, `bytes_out`."""
         self._book: tuple[list[Pair] | None, str] = (None, "")
         self._counting = threading.Lock()
         self._inside: dict[int, float] = {}
         self._looks = threading.BoundedSemaphore(LOOKS)
-        self._open = UnderWay(self.idle, self.alive)
+        self.under_way = UnderWay(self.idle, self.alive)
         self.taken: Callable[[str], None] = lambda name: None
         """Called with the name of each version that was stored."""
-
-    @property
-    def under_way(self) -> int:
-        """The number of copies and scrubs that peers have started and not ended."""
-        return len(self._open)
 
     def __call__(
         self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer] = ()
     ) -> ServiceAnswer:
         """Answer one question. Raises BadValue for an invalid one, and what the replica raises."""
-        with self._counted():
+        with self._bounded():
             do = words.get("do")
             operation = OPERATIONS.get(do) if type(do) is str else None
             if operation is None:
@@ -129,7 +112,7 @@ class ReplicaService:
 
     def close(self) -> None:
         """Drop all transfers and scrubs. Idempotent."""
-        self._open.close()
+        self.under_way.close()
 
     # ---- identity and key certificates ----
 
@@ -152,22 +135,22 @@ class ReplicaService:
             return {"stand": None}
         answer: dict[str, Any] = {BUFFERS: self._sent(copy, 0, min(copy.size, CHUNK)), "stand": copy.stand}
         if copy.size > CHUNK:
-            answer["loan"] = self._open.begin(who, LOANS, copy, copy.size)
+            answer["loan"] = self.under_way.begin(who, LOANS, copy, copy.size)
         self._note(fetches=1)
         return answer
 
     def _read(self, who: Who, loan: str, at: int, count: int) -> Buffer:
         _require_piece(count)
-        with self._open.use(who, LOANS, loan) as copy:
+        with self.under_way.use(who, LOANS, loan) as copy:
             if at + count > copy.size:
                 raise BadValue(f"a piece of {count} bytes from {at} on lies outside of {copy.size} bytes")
             return self._sent(copy, at, count)
 
     def _return(self, who: Who, loan: str, number: int) -> None:
-        with self._open.use(who, LOANS, loan) as copy:
+        with self.under_way.use(who, LOANS, loan) as copy:
             # The membership may have changed during the transfer: then this raises MembershipStale.
             self.replica.stat([copy.name], number)
-        self._open.drop(who, loan)
+        self.under_way.drop(who, loan)
 
     def _put(self, who: Who, data: Buffer, name: str, number: int, stand: VersionInfo) -> VersionInfo:
         size = memoryview(data).nbytes
@@ -186,22 +169,22 @@ class ReplicaService:
         if isinstance(there, VersionInfo) and there.tag >= stand.tag:
             return {"stand": there}
         arriving = self.replica.arrival(name, stand.size), stand
-        return {"upload": self._open.begin(who, UPLOADS, arriving, stand.size)}
+        return {"upload": self.under_way.begin(who, UPLOADS, arriving, stand.size)}
 
     def _piece(self, who: Who, piece: Buffer, upload: str, at: int) -> None:
         size = memoryview(piece).nbytes
         _require_piece(size)
-        with self._open.use(who, UPLOADS, upload) as (arriving, _):
+        with self.under_way.use(who, UPLOADS, upload) as (arriving, _):
             arriving.write(at, piece)
-        self._note(bytes_taken=size)
+        self._note(bytes_in=size)
 
     def _end(self, who: Who, token: str, number: int) -> VersionInfo:
-        with self._open.use(who, UPLOADS, token, alone=True) as (arriving, stand):
-            self._open.drop(who, token)
+        with self.under_way.use(who, UPLOADS, token, alone=True) as (arriving, stand):
+            self.under_way.drop(who, token)
             return self._given(arriving.seal(self.trust), stand, number, came=0)
 
     def _drop(self, who: Who, token: str) -> None:
-        self._open.drop(who, token)
+        self.under_way.drop(who, token)
 
     def _given(self, copy: VersionFile, announced: VersionInfo, number: int, *, came: int) -> VersionInfo:
         if not same_file(copy.stand, announced):
@@ -210,7 +193,7 @@ class ReplicaService:
                 path=copy.name,
             )
         there = self.replica.put(copy, number)
-        self._note(puts=1, bytes_taken=came)
+        self._note(puts=1, bytes_in=came)
         if there.tag == announced.tag:
             self.taken(copy.name)
         return there
@@ -248,11 +231,11 @@ class ReplicaService:
 
     def _scrub(self, who: Who, run: str | None) -> dict[str, Any]:
         if run is None:
-            return {"run": self._open.begin(who, SCRUBS, self.replica.scrub())}
-        with self._looking(), self._open.use(who, SCRUBS, run, alone=True) as found:
+            return {"run": self.under_way.begin(who, SCRUBS, self.replica.scrub())}
+        with self._looking(), self.under_way.use(who, SCRUBS, run, alone=True) as found:
             healths, done = next_healths(found, NAMES, TURN)
         if done:
-            self._open.drop(who, run)
+            self.under_way.drop(who, run)
         return {"healths": healths, "done": done}
 
     # ---- inside ----
@@ -267,38 +250,34 @@ class ReplicaService:
             self._looks.release()
 
     @contextlib.contextmanager
-    def _counted(self) -> Iterator[None]:
+    def _bounded(self) -> Iterator[None]:
+        """Run one call, unless too many others hang."""
         now, thread = time.monotonic(), threading.get_ident()
-        try:
-            with self._counting:
-                hanging = sum(now - since > HUNG for since in self._inside.values())
-                self._inside[thread] = now
+        with self._counting:
+            hanging = sum(now - since > HUNG for since in self._inside.values())
             if hanging >= MAY_HANG:
                 raise StorageError(
                     f"the disk of this replica does not answer: {hanging} calls have been waiting for it for more than "
                     f"{HUNG:g} s; see to it",
                     reason="ETIMEDOUT",
                 )
+            self._inside[thread] = now
+        try:
             with told("serve this replica"):
                 yield
-        except Exception:
-            self._note(questions=1, refusals=1)
-            raise
         finally:
             with self._counting:
                 del self._inside[thread]
-        self._note(questions=1)
 
     def _note(self, **counts: int) -> None:
         with self._counting:
-            for what, count in counts.items():
-                setattr(self.counts, what, getattr(self.counts, what) + count)
+            self.counts.update(counts)
 
     def _sent(self, copy: VersionFile, at: int, count: int) -> Buffer:
         data = copy.read(at, count)
         if len(data) != count:
             raise Closed(f"the file of {copy.name!r} was cut while it was read; begin again")
-        self._note(bytes_served=count)
+        self._note(bytes_out=count)
         return data
 
 
@@ -336,8 +315,8 @@ class UnderWay:
     def __post_init__(self) -> None:
         self._items: dict[str, _Item] = {}
         self._lock = threading.Lock()
-        self._timer: threading.Timer | None = None
-        self._closed = False
+        self._watched = False
+        self._closed = threading.Event()
 
     def __len__(self) -> int:
         return len(self._items)
@@ -350,7 +329,7 @@ class UnderWay:
         check_size(size)
         token = secrets.token_hex(16)
         with self._lock:
-            if self._closed:
+            if self._closed.is_set():
                 raise Closed("this node is stopping; ask another")
             items = [item for item in self._items.values() if item.kind == kind]
             own = [item for item in items if item.who == who]
@@ -362,7 +341,9 @@ class UnderWay:
             if sum(item.size for item in own) + size > BYTES:
                 raise Busy(f"{kind} of more than {BYTES} bytes of this peer would be under way; try later")
             self._items[token] = _Item(kind, thing, who, size, self.clock())
-            self._watch_locked()
+            if not self._watched:
+                threading.Thread(target=self._watch, name="laila-transfers", daemon=True).start()
+                self._watched = True
         return token
 
     @contextlib.contextmanager
@@ -405,21 +386,14 @@ class UnderWay:
     def close(self) -> None:
         """Drop all items and refuse new ones. Idempotent."""
         with self._lock:
-            self._closed = True
+            self._closed.set()
             self._items = {}
-            timer, self._timer = self._timer, None
-        if timer is not None:
-            timer.cancel()
 
-    def _watch_locked(self) -> None:
-        if self._timer is None and not self._closed:
-            self._timer = threading.Timer(self.idle / _LOOKS, self._turn)
-            self._timer.daemon = True
-            self._timer.start()
-
-    def _turn(self) -> None:
-        self.sweep()
-        with self._lock:
-            self._timer = None
-            if self._items:
-                self._watch_locked()
+    def _watch(self) -> None:
+        """Sweep from time to time, while there are items."""
+        while not self._closed.wait(self.idle / _LOOKS):
+            self.sweep()
+            with self._lock:
+                if not self._items:
+                    self._watched = False
+                    return
