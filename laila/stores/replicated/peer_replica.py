@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, replace
 from itertools import chain
 from operator import ge
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...artifacts import TrustSet
 from ...artifacts.trust import MOST, Pair, digest
@@ -40,6 +40,9 @@ from ...errors import (
     Unreachable,
     UntrustedSigner,
 )
+from ...peering.memory_api import CallFuture
+from ...peering.services import Caller
+from ...peering.wire.messages import Opcode, ServiceAnswer
 from .merkle_tree import wrong_parts
 from .replica import Health, Listing, MerkleNode, Replica, ReplicaIdentity
 from .replica_messages import (
@@ -57,8 +60,8 @@ from .version_file import CHUNK, IncomingVersion, VersionFile
 from .versions import Found, VersionInfo
 
 if TYPE_CHECKING:
-    from ...peering.memory_api import CallFuture
-    from ...peering.wire.messages import ServiceAnswer
+    from ...peering.peer import Peer
+    from ...peering.policy import DefaultPolicy
 
 T = TypeVar("T")
 
@@ -82,12 +85,23 @@ class _Torn(Exception):
         self.because = because
 
 
-class ServingNode(Protocol):
-    """A node whose services can be called: a peer, or this program's own node."""
+class OwnNode:
+    """This program's own node, when a replica's address names it: its services are called without a link."""
 
-    def invoke(
-        self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()
-    ) -> CallFuture: ...
+    def __init__(self, policy: DefaultPolicy) -> None:
+        self._policy = policy
+
+    def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
+        """Call a service, as a peer would; it runs in the caller's thread."""
+        future = CallFuture(Opcode.INVOKE, (), True)
+        try:
+            handler = self._policy.services.find(service)
+            answer = handler(Caller(self._policy.global_id, self._policy.name), question, buffers)
+        except LailaError as error:
+            future.reject(error)
+        else:
+            future.resolve(answer if isinstance(answer, ServiceAnswer) else ServiceAnswer(answer))
+        return future
 
 
 def _question(do: str) -> Any:
@@ -107,7 +121,7 @@ class PeerReplica(Replica):
     remote = True
 
     where: str
-    connect: Callable[[], ServingNode]
+    connect: Callable[[], Peer | OwnNode]
     service: str
     trust: TrustSet
     timeout: float = 30.0

@@ -14,28 +14,27 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from ...artifacts import TrustSet
 from ...artifacts.trust import further_secrets, known_secret
-from ...codec import Buffer
 from ...common.host_port import format_address, split_address
 from ...common.name_rules import check_name
 from ...errors import BadConfig, LailaError, Unreachable
-from ...peering.memory_api import CallFuture
-from ...peering.wire.messages import Opcode, ServiceAnswer
 from ...pools import Pool
+from .directory_replica import DirectoryReplica
+from .peer_replica import OwnNode, PeerReplica
+from .pool_replica import PoolReplica
 from .replica import Replica
 
 if TYPE_CHECKING:
     from ...peering.communication import Communication
-    from ...peering.dialer import Dialer
-    from ...peering.keyed_executor import KeyedExecutor
+    from ...peering.peer import Peer
     from ...peering.policy import DefaultPolicy
-    from .peer_replica import ServingNode
 
 ReplicaPlace = str | os.PathLike[str] | Pool | Replica
 SCHEME = "laila://"
@@ -85,9 +84,8 @@ class ReplicaAddresses:
         self._also_accept = further_secrets()
         self._timeout = timeout
         self._lock = threading.Lock()
-        self._owned: list[Dialer] = []
         self._own: Communication | None = None
-        self._lanes: KeyedExecutor | None = None
+        self._undo = contextlib.ExitStack()
 
     def open(self, place: ReplicaPlace) -> Replica:
         """Open the replica at a place; it is not called yet. Raises BadConfig, StorageError."""
@@ -97,79 +95,59 @@ class ReplicaAddresses:
         if where.startswith(SCHEME):
             return self._peer(where)
         if where.startswith(POOL):
-            from .pool_replica import PoolReplica
-
             if not isinstance(place, Pool):
                 place = self._policy_of(where).memory.pool(where.removeprefix(POOL))
             return PoolReplica(place, self._trust, where=where, store=STORE)
-        from .directory_replica import DirectoryReplica
-
         return DirectoryReplica(where, self._trust, where=where, create=False)
 
     def close(self) -> None:
         """Stop dialing; links of the program's own policy stay."""
         with self._lock:
-            own, self._own = self._own, None
-            lanes, self._lanes = self._lanes, None
-            dialers, self._owned = self._owned, []
-        if own is not None:
-            own.stop()
-        elif self._policy is not None:
-            for dialer in dialers:
-                self._policy.communication.forget_dialer(dialer)
-        if lanes is not None:
-            lanes.close()
+            self._own, undo = None, self._undo.pop_all()
+        undo.close()
 
     def _peer(self, where: str) -> Replica:
-        from .peer_replica import PeerReplica
-
         node, _, store = where.removeprefix(SCHEME).partition("/")
         node, store = unquote(node), check_name("store", unquote(store) or STORE)
         if not node:
             raise BadConfig(f"{where!r} names no node; write {SCHEME}NODE/{store}")
-        connect = self._connection(node, where)
-        return PeerReplica(where, connect, f"replica/{store}", timeout=self._timeout, trust=self._trust)
-
-    def _connection(self, node: str, where: str) -> Callable[[], ServingNode]:
-        address = address_of(node)
+        address, service = address_of(node), f"replica/{store}"
         if address is None:
             policy = self._policy_of(where)
-            return lambda: policy.communication.peers.named(node)
-        host, port = address
+            return PeerReplica(
+                where, lambda: policy.communication.peers.named(node), service, self._trust, self._timeout
+            )
         if self._secret is None:
             raise BadConfig(
                 f"{where} is to be dialed, and the cluster's secret is not known: give `secret`, or set "
                 "LAILA_SECRET_FILE"
             )
-        secret = self._secret
+        connect = partial(self._connect, where, *address, self._secret)
+        return PeerReplica(where, connect, service, self._trust, self._timeout)
 
+    def _connect(self, where: str, host: str, port: int, secret: str) -> Peer | OwnNode:
+        """Return the node at an address. A dialer that the program's policy has already is used."""
         from ...peering.dialer import DialerState
 
-        def connect() -> ServingNode:
-            communication, dialer = self._dialed(host, port, secret)
-            end = time.monotonic() + PATIENCE
-            while not dialer.peer_id and dialer.last_error is None and time.monotonic() < end:
-                time.sleep(0.002)
-            if dialer.state is DialerState.SELF and self._policy is not None:
-                return OwnNode(self._policy)
-            peer = communication.peers.get(dialer.peer_id) if dialer.peer_id else None
-            if peer is None or not peer.connected:
-                raise Unreachable(f"{where} is not connected: {dialer.last_error or 'it does not answer'}")
-            return peer
-
-        return connect
-
-    def _dialed(self, host: str, port: int, secret: str) -> tuple[Communication, Dialer]:
-        """Return the endpoint and the dialer of an address. A dialer that the program's policy has already is used."""
         address = format_address(host, port)
         with self._lock:
             communication = self._communication()
-            for dialer in communication.dialers:
-                if dialer.address == address and not dialer.closed:
-                    return communication, dialer
-            dialer = communication.maintain(host, port, secret, also_accept=self._also_accept)
-            self._owned.append(dialer)
-            return communication, dialer
+            dialer = next(
+                (one for one in communication.dialers if one.address == address and not one.closed), None
+            )
+            if dialer is None:
+                dialer = communication.maintain(host, port, secret, also_accept=self._also_accept)
+                if self._policy is not None:
+                    self._undo.callback(communication.forget_dialer, dialer)
+        end = time.monotonic() + PATIENCE
+        while not dialer.peer_id and dialer.last_error is None and time.monotonic() < end:
+            time.sleep(0.002)
+        if dialer.state is DialerState.SELF and self._policy is not None:
+            return OwnNode(self._policy)
+        peer = communication.peers.get(dialer.peer_id) if dialer.peer_id else None
+        if peer is None or not peer.connected:
+            raise Unreachable(f"{where} is not connected: {dialer.last_error or 'it does not answer'}")
+        return peer
 
     def _communication(self) -> Communication:
         if self._policy is not None:
@@ -181,10 +159,12 @@ class ReplicaAddresses:
             from ...peering.transport.identity import Identity
             from ...pools.pool_registry import PoolRegistry
 
-            lanes = self._lanes = KeyedExecutor(1, "replicas")
+            lanes = KeyedExecutor(1, "replicas")
+            self._undo.callback(lanes.close)
             self._own = Communication(
                 Identity.ephemeral(), "replicas", PoolRegistry(), Limits(), lambda: lanes
             )
+            self._undo.callback(self._own.stop)
         return self._own
 
     def _policy_of(self, where: str) -> DefaultPolicy:
@@ -194,27 +174,6 @@ class ReplicaAddresses:
                 f"(laila.macros.defaults.DefaultPolicy), give `policy`, or write {SCHEME}HOST:PORT/STORE"
             )
         return self._policy
-
-
-class OwnNode:
-    """This program's own node, when a replica's address names it: its services are called without a link."""
-
-    def __init__(self, policy: DefaultPolicy) -> None:
-        self._policy = policy
-
-    def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
-        """Call a service, as a peer would; it runs in the caller's thread."""
-        from ...peering.services import Caller
-
-        future = CallFuture(Opcode.INVOKE, (), True)
-        try:
-            handler = self._policy.services.find(service)
-            answer = handler(Caller(self._policy.global_id, self._policy.name), question, buffers)
-        except LailaError as error:
-            future.reject(error)
-        else:
-            future.resolve(answer if isinstance(answer, ServiceAnswer) else ServiceAnswer(answer))
-        return future
 
 
 def address_of(node: str) -> tuple[str, int] | None:
