@@ -513,7 +513,7 @@ def test_a_vote_that_was_begun_is_kept_by_who_gets_a_lost_vote_back(world: World
             world.disks["/a"].away = words.startswith("deciding")
 
         with pytest.raises(MembershipBusy, match="another change came first: remove /c"):
-            program.changes.renew(lost=True, progress=without_it)
+            replace(program.changes, progress=without_it).renew(lost=True)
         world.disks["/a"].away = False
         assert program.changes.resume().number == 3
         assert program.wheres == ["/a", "/b"]
@@ -682,7 +682,7 @@ def test_add_remove_and_replace(world: World) -> None:
     told: list[str] = []
     with world.program(ABC) as program:
         store = program.view.store
-        view = program.changes.add("/d", progress=told.append)
+        view = replace(program.changes, progress=told.append).add("/d")
         assert (view.number, program.wheres, view.next) == (3, ["/a", "/b", "/c", "/d"], ())
         assert program.changes.remove("/b").number == 5
         view = program.changes.replace(view.members[0].id[:8], "/e")

@@ -53,8 +53,9 @@ from .quorum_call import ReplicaGroup, Responses, no_quorum
 from .replica import Replica, ReplicaIdentity
 from .replica_addresses import ReplicaPlace, close_quietly, where_of
 
-Progress = Callable[[str], None]
 Ids = Collection[str]
+Opened = dict[str, Replica] | None
+"""The new member of a change, which is open already, by its id."""
 _SHORTEST = 8
 """Minimum digits of an id that name a member."""
 
@@ -63,100 +64,68 @@ _SHORTEST = 8
 class Reconfiguration:
     """Changes the members of one store. Safe under threads; of two changes at the same time, one fails.
 
-    `catch_up(view)` copies every name to a write quorum of `view.next`, by reading and writing under the given joint
-    view, and raises when it fails. `by` names this program, for people.
+    The methods are those of `ReplicatedStore` (`add_replica`, …), which describes them.
 
-    Each method returns the resulting view, and raises: MembershipBusy when another change came first or is in
-    progress; QuorumLost when too few members answer: a change that has started is then joint, and `resume()`
-    continues it; MixedReplicas; what `catch_up` raises. `progress` is called with a text for each step. A replica is
-    named by its location or id.
+    `catch_up(view)` copies every name to a write quorum of `view.next`, by reading and writing under the given joint
+    view, and raises when it fails. `by` names this program, for people. `progress` gets a text for each step.
     """
 
     members: MemberConnections
     signer: Signer
     catch_up: Callable[[Configuration], None]
+    progress: Callable[[str], None] = lambda step: None
     by: str = ""
 
     # -- what can be changed --
 
-    def add(self, place: ReplicaPlace, *, progress: Progress | None = None) -> Configuration:
-        """Add a replica: a blank one, or one that was a member before. It counts once it has all versions."""
-        text, tell = where_of(place), progress or _quiet
-        view = self._stable(tell)
+    def add(self, place: ReplicaPlace) -> Configuration:
+        text = where_of(place)
+        view = self._stable()
         with self._newcomer(view, place) as (member, opened):
-            return self._change(view, (*view.members, member), f"add {text}", tell, opened)
+            return self._change(view, (*view.members, member), f"add {text}", opened)
 
-    def remove(
-        self, where: ReplicaPlace, *, lost: bool = False, progress: Progress | None = None
-    ) -> Configuration:
-        """Remove a replica, by location or id. `lost`: it is gone for ever and need not learn of the change."""
-        tell = progress or _quiet
-        view = self._stable(tell)
+    def remove(self, where: ReplicaPlace, *, lost: bool = False) -> Configuration:
+        view = self._stable()
         old = _find(view, where)
         left = tuple(member for member in view.members if member != old)
         if not left:
             raise BadConfig(
                 f"{old.where} is the last replica; add another one before, or remove the store's files"
             )
-        return self._change(view, left, f"remove {old.where}", tell, lost=lost)
+        return self._change(view, left, f"remove {old.where}", lost=lost)
 
-    def replace(
-        self,
-        where: ReplicaPlace,
-        place: ReplicaPlace,
-        *,
-        lost: bool = False,
-        progress: Progress | None = None,
-    ) -> Configuration:
-        """Replace a replica by a new one. A member whose disk was exchanged needs no such change: repair rebuilds it.
-        `lost`: as for `remove`.
-        """
-        text, tell = where_of(place), progress or _quiet
-        view = self._stable(tell)
+    def replace(self, where: ReplicaPlace, place: ReplicaPlace, *, lost: bool = False) -> Configuration:
+        text = where_of(place)
+        view = self._stable()
         gone = _find(view, where)
         with self._newcomer(view, place) as (member, opened):
             following = tuple(member if one == gone else one for one in view.members)
-            return self._change(view, following, f"replace {gone.where} by {text}", tell, opened, lost)
+            return self._change(view, following, f"replace {gone.where} by {text}", opened, lost)
 
-    def resume(self, *, lost: bool = False, progress: Progress | None = None) -> Configuration:
-        """Finish a change that another program started, also one whose vote did not end. Does nothing when there is
-        none. `lost`: as for `remove`.
-        """
-        tell = progress or _quiet
-        document = self._begun(tell)
-        return self._finish(document, lost, tell) if document.view.next else document.view
+    def resume(self, *, lost: bool = False) -> Configuration:
+        document = self._begun()
+        return self._finish(document, lost) if document.view.next else document.view
 
-    def cancel(self, *, progress: Progress | None = None) -> Configuration:
-        """Return to the old members during a change. Does nothing when there is none."""
-        tell = progress or _quiet
-        document = self._begun(tell)
+    def cancel(self) -> Configuration:
+        document = self._begun()
         view = document.view
         if not view.next:
             return view
-        tell("every name is on a quorum of the old members; going back to them")
-        return self._settle(document, view.members, f"cancel: {document.change}", tell)
+        self.progress("every name is on a quorum of the old members; going back to them")
+        return self._settle(document, view.members, f"cancel: {document.change}")
 
-    def renew(self, *, lost: bool = False, progress: Progress | None = None) -> Configuration:
-        """Give a new vote to members that lost theirs with all their data, by one more membership with the same
-        members. Does nothing when all members that answer have a vote. Call it after a replica was rebuilt.
-
-        `lost` is for the case that so many votes are lost that no decision is possible. With it the caller confirms
-        that no program is changing the members now, and that no program that still runs was changing them when the
-        votes were lost. All members must answer then. If the remaining votes contain a membership that was being
-        decided, it is completed.
-        """
-        tell = progress or _quiet
-        view = self._stable(tell)
+    def renew(self, *, lost: bool = False) -> Configuration:
+        view = self._stable()
         answers = self._votes(view)
         silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
         if not silent:
             return view
         if lost:
-            self._restore_votes(view, answers, silent, tell)
+            self._restore_votes(view, answers, silent)
         again = replace(view, number=view.number + 1)
         where = ", ".join(member.where for member in view if member.id in silent)
-        document, _ = self._decide(again, f"give {where} a vote again", tell)
-        self._tell_all(document, tell)
+        document, _ = self._decide(again, f"give {where} a vote again")
+        self._tell_all(document)
         if document.view.next:
             raise self._overtaken(document, f"give {where} a vote again")
         return self.members.view
@@ -169,9 +138,7 @@ class Reconfiguration:
             self.members.crowd, view.where, lambda id, replica: read_vote(replica)[1], self.members.timeout
         )
 
-    def _restore_votes(
-        self, view: Configuration, answers: Responses[Acceptor | None], silent: Ids, tell: Progress
-    ) -> None:
+    def _restore_votes(self, view: Configuration, answers: Responses[Acceptor | None], silent: Ids) -> None:
         """On the caller's word, give lost votes back, with the content of the other votes for that number."""
         number = view.number + 1
         kept = [
@@ -183,7 +150,7 @@ class Reconfiguration:
         accepted = max(
             ((one.accepted, one.document) for one in kept if one.accepted is not None), default=None
         )
-        tell(f"giving votes on membership {number} to those that lost theirs")
+        self.progress(f"giving votes on membership {number} to those that lost theirs")
 
         def call(id: str, replica: Replica) -> None:
             verify_identity(view, id, replica)
@@ -200,13 +167,13 @@ class Reconfiguration:
                 "lost votes are given again only when all members answer", reasons, len(view.members)
             )
 
-    def _refresh(self, tell: Progress) -> SignedMembership:
-        tell("asking the members which membership is the newest")
+    def _refresh(self) -> SignedMembership:
+        self.progress("asking the members which membership is the newest")
         return self.members.refresh()
 
-    def _begun(self, tell: Progress) -> SignedMembership:
+    def _begun(self) -> SignedMembership:
         """Return the newest membership, after completing an unfinished vote on the next one."""
-        document = self._refresh(tell)
+        document = self._refresh()
         view = document.view
         if view.next:
             return document
@@ -218,61 +185,55 @@ class Reconfiguration:
         ]
         if not begun:
             return document
-        tell(f"bringing a vote on membership {view.number + 1} to its end")
+        self.progress(f"bringing a vote on membership {view.number + 1} to its end")
         data = max(begun)[1]
-        self._vote(document, data, SignedMembership.read(data, self.members.trust).change, tell)
+        self._vote(document, data, SignedMembership.read(data, self.members.trust).change)
         document = self.members.document
-        self._tell_all(document, tell)
+        self._tell_all(document)
         return document
 
-    def _stable(self, tell: Progress) -> Configuration:
+    def _stable(self) -> Configuration:
         """Return the newest membership, after a majority has learned it. Raises MembershipBusy during a change."""
-        document = self._refresh(tell)
+        document = self._refresh()
         if document.view.next:
             raise MembershipBusy(
                 f"a change is under way: {document.change} (membership {document.view.number}, by {document.by}). If "
                 "that program is gone, finish it with resume() or go back with cancel(), or run `laila replicas "
                 "members resume`"
             )
-        self._tell_all(document, tell)
+        self._tell_all(document)
         return document.view
 
     @contextlib.contextmanager
-    def _newcomer(
-        self, view: Configuration, place: ReplicaPlace
-    ) -> Iterator[tuple[Member, dict[str, Replica]]]:
+    def _newcomer(self, view: Configuration, place: ReplicaPlace) -> Iterator[tuple[Member, Opened]]:
         """Open a replica that can become a member, with its own vote. It is closed again unless it became a member."""
         if known := _at(view, where_of(place)):
             raise BadConfig(f"{where_of(place)} is a member already (replica {known.id[:8]}…)")
         new = self.members.open(place)
         id = ""
         try:
-            id = self._admitted(view, new)
+            with ReplicaGroup({"new": new}) as crowd:
+                answers = crowd.ask(["new"], lambda id, replica: _admit(view, replica), self.members.timeout)
+            if answers.failed:
+                raise answers.failed["new"]
+            if answers.silent:
+                raise QuorumLost(
+                    f"{new.where} does not answer, so it cannot become a member",
+                    needed=1,
+                    reasons=answers.reasons({"new": new.where}),
+                )
+            id = answers.got["new"]
             yield Member(id, new.where), {id: new}
         finally:
             if new is not place and self.members.crowd.replicas.get(id) is not new:
                 close_quietly([new])
-
-    def _admitted(self, view: Configuration, new: Replica) -> str:
-        with ReplicaGroup({"new": new}) as crowd:
-            answers = crowd.ask(["new"], lambda id, replica: _admit(view, replica), self.members.timeout)
-        for error in answers.failed.values():
-            raise error
-        if not answers.got:
-            raise QuorumLost(
-                f"{new.where} does not answer, so it cannot become a member",
-                needed=1,
-                reasons=answers.reasons({"new": new.where}),
-            )
-        return answers.got["new"]
 
     def _change(
         self,
         view: Configuration,
         following: tuple[Member, ...],
         words: str,
-        tell: Progress,
-        opened: dict[str, Replica] | None = None,
+        opened: Opened = None,
         lost: bool = False,
     ) -> Configuration:
         try:
@@ -280,37 +241,35 @@ class Reconfiguration:
         except BadConfig as error:
             raise BadConfig(f"cannot {words}, which leaves {len(following)} replicas: {error}") from error
         joint = replace(view, number=view.number + 1, next=following)
-        document, mine = self._decide(joint, words, tell, opened)
+        document, mine = self._decide(joint, words, opened)
         if not mine:
             # The program that made it may be dead, and the members would not learn of it.
             with contextlib.suppress(QuorumLost):
-                self._tell_all(document, tell)
+                self._tell_all(document)
             raise self._overtaken(document, words)
-        return self._finish(document, lost, tell)
+        return self._finish(document, lost)
 
-    def _finish(self, document: SignedMembership, lost: bool, tell: Progress) -> Configuration:
+    def _finish(self, document: SignedMembership, lost: bool) -> Configuration:
         """Go from the joint membership to the new members."""
         view = document.view
-        self._tell_all(document, tell, partial(_old_quorums_ended, view, lost))
-        tell(f"bringing every name to a quorum of {names(view.next)}")
+        self._tell_all(document, partial(_old_quorums_ended, view, lost))
+        self.progress(f"bringing every name to a quorum of {names(view.next)}")
         self.catch_up(view)
-        return self._settle(document, view.next, document.change, tell)
+        return self._settle(document, view.next, document.change)
 
-    def _settle(
-        self, document: SignedMembership, members: tuple[Member, ...], words: str, tell: Progress
-    ) -> Configuration:
+    def _settle(self, document: SignedMembership, members: tuple[Member, ...], words: str) -> Configuration:
         """Go from the joint membership to one of its groups."""
         view = document.view
         stable = replace(view, number=view.number + 1, members=members, next=())
-        settled, _ = self._decide(stable, words, tell)
-        self._tell_all(settled, tell)
+        settled, _ = self._decide(stable, words)
+        self._tell_all(settled)
         if settled.view.members != members:
             raise self._overtaken(settled, words)
-        tell(f"the members are {names(members)} (membership {settled.view.number})")
+        self.progress(f"the members are {names(members)} (membership {settled.view.number})")
         return self.members.view
 
     def _decide(
-        self, view: Configuration, words: str, tell: Progress, opened: dict[str, Replica] | None = None
+        self, view: Configuration, words: str, opened: Opened = None
     ) -> tuple[SignedMembership, bool]:
         """Decide on this number and adopt the document. Return it, and whether it is this program's."""
         before = self.members.document
@@ -319,17 +278,12 @@ class Reconfiguration:
         if before.view.number != view.number - 1:
             raise self._overtaken(before, words)
         data = encode(view, self.signer, self.members.trust, by=self.by, change=words, parent=before.root)
-        tell(f"deciding on membership {view.number}: {words}")
-        chosen = self._vote(before, data, words, tell, opened)
+        self.progress(f"deciding on membership {view.number}: {words}")
+        chosen = self._vote(before, data, words, opened)
         return chosen, chosen.data == data
 
     def _vote(
-        self,
-        before: SignedMembership,
-        data: bytes,
-        words: str,
-        tell: Progress,
-        opened: dict[str, Replica] | None = None,
+        self, before: SignedMembership, data: bytes, words: str, opened: Opened = None
     ) -> SignedMembership:
         """Decide on the successor of `before` and adopt it: this document, unless another one is chosen. The members
         that leave learn it before they are closed.
@@ -340,22 +294,20 @@ class Reconfiguration:
                 self.members.crowd, view.acceptors, view.number + 1, data, timeout=timeout, where=view.where
             )
         except MembershipStale as error:
-            raise self._overtaken(self._refresh(tell), words) from error
+            raise self._overtaken(self._refresh(), words) from error
         document = SignedMembership.read(chosen, self.members.trust)
         left = self.members.crowd.replicas.keys() - document.view.where.keys()
         ask_all(self.members.crowd, left, lambda id, replica: replica.learn(chosen), timeout)
         self.members.take(document, opened)
         return document
 
-    def _tell_all(
-        self, document: SignedMembership, tell: Progress, need: Callable[[Ids], bool] | None = None
-    ) -> None:
+    def _tell_all(self, document: SignedMembership, need: Callable[[Ids], bool] | None = None) -> None:
         """Send a membership to all members that answer soon, and at least the needed ones, by default a majority.
         Raises QuorumLost.
         """
         view = document.view
         need = need or partial(majority, view.acceptors)
-        tell(f"telling membership {view.number} to {names(view.everybody)}")
+        self.progress(f"telling membership {view.number} to {names(view.everybody)}")
         answers = ask_all(self.members.crowd, view.where, self.members.enrol, self.members.timeout, need)
         if not need(answers.got):
             raise no_quorum(
@@ -375,10 +327,6 @@ class Reconfiguration:
             f"{document.by}), which {state}. The members are {names(document.view.everybody)}; look at them, and try "
             "again if it is still to be done"
         )
-
-
-def _quiet(step: str) -> None:
-    """The default of `progress`."""
 
 
 def _admit(view: Configuration, replica: Replica) -> str:

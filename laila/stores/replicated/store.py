@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iter
 from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from ...artifacts import Artifact, Signer, TrustSet, Version, default_identity
 from ...artifacts.trust import known_secret
@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Steps = Callable[[str], None] | None
 log = logging.getLogger("laila.stores.replicated")
 SETTLED = 2.0
 """Seconds that `verify_replicas` waits for this store's own running puts of the name."""
@@ -72,18 +73,6 @@ def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T
     @wraps(method)
     async def call(*values: P.args, **named: P.kwargs) -> T:
         return await in_thread(partial(method, *values, **named))
-
-    return call
-
-
-def _changing(
-    method: Callable[Concatenate[Reconfiguration, P], Configuration],
-) -> Callable[Concatenate[ReplicatedStore, P], Configuration]:
-    """Return a change of the members as a method of the store."""
-
-    @wraps(method)
-    def call(store: ReplicatedStore, /, *values: P.args, **named: P.kwargs) -> Configuration:
-        return method(store._changes(), *values, **named)
 
     return call
 
@@ -433,13 +422,49 @@ class ReplicatedStore:
         """The replicas, with id and location."""
         return self.view.everybody
 
-    # Change the members. All return the new membership.
-    add_replica = _changing(Reconfiguration.add)
-    remove_replica = _changing(Reconfiguration.remove)
-    replace_replica = _changing(Reconfiguration.replace)
-    renew_members = _changing(Reconfiguration.renew)
-    cancel_change = _changing(Reconfiguration.cancel)
-    resume_change = _changing(Reconfiguration.resume)
+    def add_replica(self, place: ReplicaPlace, *, progress: Steps = None) -> Configuration:
+        """Add a replica: a blank one, or one that was a member before. It counts once it has all versions.
+
+        Like every change of the members, it calls `progress` with a text for each step and returns the new membership.
+        Raises: MembershipBusy when another change came first or is in progress; QuorumLost when too few members
+        answer: a change that has started is then joint, and `resume_change` continues it; MixedReplicas.
+        """
+        return self._changes(progress).add(place)
+
+    def remove_replica(
+        self, where: ReplicaPlace, *, lost: bool = False, progress: Steps = None
+    ) -> Configuration:
+        """Remove a replica, by location or id. `lost`: it is gone for ever and need not learn of the change."""
+        return self._changes(progress).remove(where, lost=lost)
+
+    def replace_replica(
+        self, where: ReplicaPlace, place: ReplicaPlace, *, lost: bool = False, progress: Steps = None
+    ) -> Configuration:
+        """Replace a replica by a new one. A member whose disk was exchanged needs no such change: repair rebuilds it.
+        `lost`: as for `remove_replica`.
+        """
+        return self._changes(progress).replace(where, place, lost=lost)
+
+    def resume_change(self, *, lost: bool = False, progress: Steps = None) -> Configuration:
+        """Finish a change that another program started, also one whose vote did not end. Does nothing when there is
+        none. `lost`: as for `remove_replica`.
+        """
+        return self._changes(progress).resume(lost=lost)
+
+    def cancel_change(self, *, progress: Steps = None) -> Configuration:
+        """Return to the old members during a change. Does nothing when there is none."""
+        return self._changes(progress).cancel()
+
+    def renew_members(self, *, lost: bool = False, progress: Steps = None) -> Configuration:
+        """Give a new vote to members that lost theirs with all their data, by one more membership with the same
+        members. Does nothing when all members that answer have a vote. Call it after a replica was rebuilt.
+
+        `lost` is for the case that so many votes are lost that no decision is possible. With it the caller confirms
+        that no program is changing the members now, and that no program that still runs was changing them when the
+        votes were lost. All members must answer then. If the remaining votes contain a membership that was being
+        decided, it is completed.
+        """
+        return self._changes(progress).renew(lost=lost)
 
     # -- closing -----------------------------------------------------------------------------------------
 
@@ -545,15 +570,15 @@ class ReplicatedStore:
     def _hints(self) -> Hints:
         return Hints(self._private() / "owed")
 
-    def _changes(self) -> Reconfiguration:
+    def _changes(self, progress: Steps) -> Reconfiguration:
         self._require_open()
-        return Reconfiguration(self._members, signer=self._signer, catch_up=self._catch_up)
+        return Reconfiguration(self._members, self._signer, self._catch_up, progress or (lambda step: None))
 
     def _renew(self) -> None:
         """After a rebuild, read the stamps again, and give the replica a vote on the next membership again."""
         self._members.vet_again()
         try:
-            self._changes().renew()
+            self.renew_members()
         except LailaError as error:  # it is repeated after the next rebuild
             log.info("a rebuilt replica has no vote yet", extra={"reason": str(error)})
 
