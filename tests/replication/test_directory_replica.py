@@ -203,7 +203,7 @@ def test_of_two_files_the_greater_tag_counts(replica, path, again, author) -> No
         assert found(replica) == found(again()) == found(replica)
         assert found(replica).gone
         with (
-            contextlib.closing(directory_layout.Stripes(path / ".laila" / "locks", path)) as writer,
+            contextlib.closing(directory_layout.Stripes(directory_layout.DirectoryLayout(path))) as writer,
             writer.name("doc"),
         ):
             assert replica.names(0).live == again().names(0).live == []

@@ -86,7 +86,7 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
                         "itself, and so does a copy at the same path of another machine: detach them with --copy"
                     )
     with reported(f"detach {layout.root}"), contextlib.ExitStack() as held:
-        stripes = held.enter_context(contextlib.closing(Stripes(layout.locks, layout.root)))
+        stripes = held.enter_context(contextlib.closing(Stripes(layout)))
         layout.make_housekeeping()
         for record in ("stamp", "membership", "ballot"):
             held.enter_context(stripes.record(record))

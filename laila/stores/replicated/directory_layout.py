@@ -30,6 +30,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ...common.durable_files import (
+    closing,
     make_directory,
     move_durably,
     open_shared,
@@ -59,7 +60,7 @@ PARTS = ("gone", "suspect", "quarantine", "incoming", "locks")
 
 
 class DirectoryLayout:
-    """The paths of one directory replica. The file system is not touched before `open`."""
+    """The paths and the suspect marks of one directory replica. The file system is not touched before `open`."""
 
     def __init__(self, root: str | os.PathLike[str], *, create: bool = True) -> None:
         self.root = Path(root).absolute()
@@ -74,6 +75,7 @@ class DirectoryLayout:
         self._create = create
         self._live = f"{self.root}/"
         self._tombstones = f"{self.gone}/"
+        self._marks = f"{self.suspect}/"
         self._made = False
 
     def live_file(self, name: str) -> str:
@@ -147,15 +149,52 @@ class DirectoryLayout:
         files = names_in(self.quarantine, SUFFIX, checked=False)
         return sorted(name for name in {file.rpartition(".")[0] for file in files} if is_name(name))
 
+    # -- suspect marks; these methods raise OSError --
+
+    def mark_of(self, name: str) -> Suspect | None:
+        """Return the mark of this name; None when it is not suspect."""
+        try:
+            descriptor = os.open(self._marks + name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+        except FileNotFoundError:
+            return None
+        with closing(descriptor):
+            data, status = os.read(descriptor, _MOST), os.fstat(descriptor)
+        if found := _MARK.fullmatch(data):
+            return Suspect(found[2].decode("utf-8", "replace"), found[1].decode())
+        # On a full disk the mark was written without its id: derive one from the file's inode and time.
+        told = hashlib.sha256(b"%d %d" % (status.st_ino, status.st_ctime_ns) + data).hexdigest()[:16]
+        return Suspect("the version here was damaged or lost", told)
+
+    def mark(self, name: str, reason: str) -> None:
+        """Write a new mark, durably. It contains an id and the reason, for people. The id is random for each loss, so a
+        repair that settles one loss does not clear the mark of a later one.
+        """
+        with closing(open_shared(self._marks + name, os.O_WRONLY | os.O_NOFOLLOW)) as descriptor:
+            with contextlib.suppress(OSError):  # on a full disk the empty file is the mark
+                os.truncate(descriptor, 0)
+                os.write(descriptor, f"{secrets.token_hex(8)}\n{reason}".encode()[:_MOST])
+            os.fsync(descriptor)
+        sync_directory(self.suspect)
+
+    def clear_mark(self, name: str) -> None:
+        """Remove the mark. A power failure may restore it: that costs one comparison."""
+        (self.suspect / name).unlink(missing_ok=True)
+
+    def marked(self) -> set[str]:
+        """Return the names that have a mark."""
+        try:
+            return set(os.listdir(self.suspect))  # noqa: PTH208  # names are wanted
+        except FileNotFoundError:
+            return set()
+
 
 class Stripes:
-    """The locks in `directory`, which must exist, of the replica in `root`: flock files, `COUNT` for all names and one
-    for each record. NOT re-entrant.
+    """The locks of a replica whose housekeeping exists: flock files, `COUNT` for all names and one for each record. NOT
+    re-entrant.
     """
 
-    def __init__(self, directory: Path, root: Path) -> None:
-        self._directory = directory
-        self._root = root
+    def __init__(self, layout: DirectoryLayout) -> None:
+        self._directory, self._root = layout.locks, layout.root
         self._mutex = threading.Lock()
         self._service: LockService | None = None
         self._closed = False
@@ -201,67 +240,6 @@ class Stripes:
             if self._service is None:
                 self._service = connect(f"flock:{self._directory}", create=False)
             return self._service
-
-
-class Suspects:
-    """The suspect marks in `directory`: names of which the replica lost a version. Raises OSError.
-
-    Each mark is a file, which survives the process. It contains the id of the mark and the reason, for people. The id
-    is random for each loss, so a repair that settles one loss does not clear the mark of a later one.
-    """
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._prefix = f"{directory}/"
-
-    def of(self, name: str) -> Suspect | None:
-        """Return the mark of this name; None when it is not suspect."""
-        try:
-            descriptor = os.open(self._prefix + name, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
-        except FileNotFoundError:
-            return None
-        try:
-            data = os.read(descriptor, _MOST)
-            found = _MARK.fullmatch(data)
-            if found is not None:
-                return Suspect(found[2].decode("utf-8", "replace"), found[1].decode())
-            status = os.fstat(descriptor)
-        finally:
-            os.close(descriptor)
-        # On a full disk the mark was written without its id: derive one from the file's inode and time.
-        told = hashlib.sha256(b"%d %d" % (status.st_ino, status.st_ctime_ns) + data).hexdigest()[:16]
-        return Suspect("the version here was damaged or lost", told)
-
-    def mark(self, name: str, reason: str) -> None:
-        """Write a new mark, durably."""
-        descriptor = open_shared(self._prefix + name, os.O_WRONLY | os.O_NOFOLLOW)
-        try:
-            with contextlib.suppress(OSError):  # on a full disk the empty file is the mark
-                os.truncate(descriptor, 0)
-                os.write(descriptor, f"{secrets.token_hex(8)}\n{reason}".encode()[:_MOST])
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
-        sync_directory(self._directory)
-
-    def clear(self, name: str) -> None:
-        """Remove the mark. A power failure may restore it: that costs one comparison."""
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(self._prefix + name)  # noqa: PTH108  # as above: a name that was checked
-
-    def names(self) -> set[str]:
-        try:
-            return set(os.listdir(self._directory))  # noqa: PTH208  # names are wanted
-        except FileNotFoundError:
-            return set()
-
-
-def name_in(file: str) -> str | None:
-    """The artifact name in a file name; None for other files."""
-    if not file.endswith(SUFFIX) or file[0] == ".":
-        return None
-    name = file.removesuffix(SUFFIX)
-    return name if is_name(name) else None
 
 
 def contents(path: str | os.PathLike[str]) -> bytes:

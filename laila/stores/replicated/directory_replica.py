@@ -27,6 +27,7 @@ from ...artifacts import TrustSet
 from ...artifacts.layout import FOOTER
 from ...common.durable_files import (
     AtomicWrite,
+    closing,
     make_directory,
     replace_durably,
     reported,
@@ -37,7 +38,7 @@ from ...common.durable_files import (
 from ...common.mounts import Disk, mount_of, remember, require_mounted
 from ...errors import ArtifactCorrupt, ArtifactError, Corrupt, StorageError, UnsafeVolume, UntrustedSigner
 from ..shared.store_directory import Fingerprint, admit
-from .directory_layout import READING, DirectoryLayout, Stripes, Suspects, contents
+from .directory_layout import READING, DirectoryLayout, Stripes, contents
 from .index import File, Index, IndexEntry
 from .replica import ReplicaIdentity
 from .stored_records import BALLOT, STAMP, VOUCHERS
@@ -72,11 +73,9 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
 
     def _know_nothing(self) -> None:
         super()._know_nothing()
-        layout = self._layout
         self._records: dict[str, tuple[Fingerprint, bytes]] = {}
-        self._suspects = Suspects(layout.suspect)
-        self._stripes = Stripes(layout.locks, layout.root)
-        self._index = Index(layout, self._trust, self._suspects, self._names)
+        self._stripes = Stripes(self._layout)
+        self._index = Index(self._layout, self._trust, self._names)
 
     def prepare(self) -> None:
         with reported(f"make {self._layout.root}"):
@@ -275,11 +274,11 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         return self._locked(name, slot, "keep", change)
 
     def _mark(self, name: str, slot: IndexEntry, reason: str, writing: bool) -> IndexEntry | None:
-        return self._locked(name, slot, "mark", lambda: self._suspects.mark(name, reason))
+        return self._locked(name, slot, "mark", lambda: self._layout.mark(name, reason))
 
     def _aside(self, name: str, slot: IndexEntry, reason: str) -> IndexEntry | None:
         def change() -> None:
-            self._suspects.mark(name, reason)
+            self._layout.mark(name, reason)
             self._quarantine(name, slot, newest=True)
 
         return self._locked(name, slot, "set aside", change)
@@ -287,7 +286,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
     def _clear(self, name: str, slot: IndexEntry) -> IndexEntry | None:
         def change() -> None:
             self._quarantine(name, slot)
-            self._suspects.clear(name)
+            self._layout.clear_mark(name)
 
         return self._locked(name, slot, "clear the mark of", change)
 
@@ -374,9 +373,5 @@ def _remove(path: str) -> None:
 
 def _forget_cached(path: str) -> None:
     """Drop the file from the page cache, where the system can do that, so that it is read from the disk."""
-    descriptor = os.open(path, READING)
-    try:
-        with contextlib.suppress(OSError):
-            os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-    finally:
-        os.close(descriptor)
+    with closing(os.open(path, READING)) as descriptor, contextlib.suppress(OSError):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
 from collections.abc import Container, Iterable, Iterator
@@ -19,9 +20,10 @@ from typing import Self
 from ...artifacts import TrustSet, read_head
 from ...artifacts.layout import unpack_file_header
 from ...common.durable_files import sync_directory, sync_file
+from ...common.name_rules import is_name
 from ...errors import ArtifactError, LailaError, StorageError, UntrustedSigner
 from ..shared.store_directory import Fingerprint
-from .directory_layout import SUFFIX, DirectoryLayout, Suspects, name_in
+from .directory_layout import SUFFIX, DirectoryLayout
 from .known_names import KnownNames, Slot
 from .versions import Suspect, VersionInfo
 
@@ -69,12 +71,11 @@ class Index:
 
     _layout: DirectoryLayout
     _trust: TrustSet
-    _suspects: Suspects
     _known: KnownNames[IndexEntry]
 
     def changed(self) -> list[str]:
         """Return the names whose files or marks may have changed since their state was kept."""
-        fears = self._suspects.names()
+        fears = self._layout.marked()
         entries = self._known.slots()
         live = _listed(self._layout.root, entries)
         gone = _listed(self._layout.gone, entries)
@@ -94,27 +95,18 @@ class Index:
         """Yield each name with its state now."""
         left = iter(names)
         while some := list(islice(left, _BATCH)):
-            entries = []
-            foreign = set[Path]()
-            for name in some:
-                entry, directories = self._look(name)
-                entries.append((name, entry))
-                foreign.update(directories)
-            for directory in foreign:
-                sync_directory(directory)
-            yield from entries
+            before = {name: self._known.get(name) or IndexEntry() for name in some}
+            now = {name: self._look(name, known) for name, known in before.items()}
+            if any(_other(now[name].live, before[name].live) for name in some):
+                sync_directory(self._layout.root)
+            if any(_other(now[name].gone, before[name].gone) for name in some):
+                sync_directory(self._layout.gone)
+            yield from now.items()
 
-    def _look(self, name: str) -> tuple[IndexEntry, list[Path]]:
-        """Return the entry, and the directories that must be synced before it is reported."""
-        known = self._known.get(name) or IndexEntry()
-        fear = self._suspects.of(name)  # it may be cleared, or set, while the files are read
+    def _look(self, name: str, known: IndexEntry) -> IndexEntry:
+        fear = self._layout.mark_of(name)  # it may be cleared, or set, while the files are read
         live, gone = self._both(name, known)
-        foreign = []
-        if _other(live, known.live):
-            foreign.append(self._layout.root)
-        if _other(gone, known.gone):
-            foreign.append(self._layout.gone)
-        return IndexEntry.of(live, gone, self._suspects.of(name) or fear), foreign
+        return IndexEntry.of(live, gone, self._layout.mark_of(name) or fear)
 
     def _both(self, name: str, known: IndexEntry) -> tuple[File | None, File | None]:
         """Return the live file and the tombstone.
@@ -173,19 +165,14 @@ class Index:
 def _listed(directory: Path, known: Container[str]) -> dict[str, os.stat_result]:
     """The versions in a directory, by name. Names in `known` are not checked again."""
     found = {}
-    try:
-        with os.scandir(directory) as entries:
-            for entry in entries:
-                name: str | None = entry.name[: -len(SUFFIX)]
-                if name not in known or not entry.name.endswith(SUFFIX):
-                    name = name_in(entry.name)
-                if name is not None:
-                    try:
-                        found[name] = entry.stat(follow_symlinks=False)
-                    except FileNotFoundError:  # replaced or removed just now: `stat` will notice
-                        continue
-    except FileNotFoundError:
-        pass
+    with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
+        for entry in entries:
+            name = entry.name.removesuffix(SUFFIX)
+            if name != entry.name and (name in known or is_name(name)):
+                try:
+                    found[name] = entry.stat(follow_symlinks=False)
+                except FileNotFoundError:  # replaced or removed just now: `stat` will notice
+                    continue
     return found
 
 
