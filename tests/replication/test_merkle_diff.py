@@ -34,6 +34,7 @@ class Wood(MemoryReplica):
         super().__init__("memory")
         self.tree = NameTree(entries.items())
         self.asked: list[int] = []
+        self.sent = 0
         self.fails_at: int | None = None
         self.open = threading.Event()
         self.open.set()
@@ -43,7 +44,9 @@ class Wood(MemoryReplica):
         if self.fails_at is not None and len(self.asked) > self.fails_at:
             raise StorageError("the disk is gone")
         self.open.wait(60)
-        return [self.tree.branch(prefix) for prefix in prefixes]
+        parts = [self.tree.branch(prefix) for prefix in prefixes]
+        self.sent += sum(len(part.entries) for part in parts)
+        return parts
 
     def close(self) -> None:
         self.open.set()
@@ -73,10 +76,11 @@ def names(count: int) -> dict[str, Found]:
 
 def test_replicas_that_agree_cost_one_exchange_each() -> None:
     entries = names(10_000)
-    found, walk = compared(*(Wood(entries) for _ in range(3)))
+    woods = [Wood(entries) for _ in range(3)]
+    found, walk = compared(*woods)
     assert found == {}
     assert walk.exchanges == {"a": 1, "b": 1, "c": 1}
-    assert (walk.entries, walk.names, walk.share) == (0, 10_000, 1.0)
+    assert (sum(wood.sent for wood in woods), walk.names, walk.share) == (0, 10_000, 1.0)
 
 
 def test_three_of_very_many_names_are_found_by_a_look_at_a_few_hundred() -> None:
@@ -92,7 +96,7 @@ def test_three_of_very_many_names_are_found_by_a_look_at_a_few_hundred() -> None
         "name-14000": {"a": entries["name-14000"], "b": None, "c": entries["name-14000"]},
         "name-17777": {"a": entries["name-17777"], "b": entries["name-17777"], "c": gone},
     }
-    assert walk.entries < 300
+    assert sum(wood.sent for wood in woods) < 300
     assert max(walk.exchanges.values()) <= 4
     assert walk.share == pytest.approx(1.0)
 

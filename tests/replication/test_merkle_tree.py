@@ -73,7 +73,7 @@ def test_a_tree_does_not_show_how_it_came_to_be(
     built = NameTree(expected.items())
     assert [tree.branch(prefix) for prefix in prefixes] == [built.branch(prefix) for prefix in prefixes]
     assert dict(tree.entries()) == expected
-    assert len(tree) == len(expected)
+    assert tree.branch("").count == len(expected)
 
 
 @settings(max_examples=40, deadline=None)

@@ -26,10 +26,11 @@ import bisect
 import hashlib
 import re
 import secrets
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ...errors import BadValue, DeadlineExceeded, ProtocolError
+from ...errors import BadValue
 from .quorum_call import ReplicaGroup
 from .replica import MerkleNode, Replica
 from .versions import Found, Suspect, VersionInfo
@@ -66,9 +67,6 @@ class NameTree:
         self._salt = secrets.token_bytes(DIGEST)
         for name, found in entries:
             self.set(name, found)
-
-    def __len__(self) -> int:
-        return len(self._entries)
 
     def set(self, name: str, found: Found) -> None:
         """Set the state of a name; None removes it."""
@@ -203,7 +201,7 @@ class _Open:
 class TreeWalk:
     """One comparison of the replicas `ids`; iterate over it once, in one thread at a time.
 
-    Results: `unreachable` (reasons, by id), `exchanges` (by id), and how many `entries` were received.
+    Results: `unreachable` (reasons, by id), `exchanges` and `counts` of names (by id).
     `names` is the number of names on the fullest replica, `share` the compared share of all names, and `ended` is
     true when all names were compared, on the replicas that answered.
     """
@@ -214,10 +212,9 @@ class TreeWalk:
     stop: Callable[[], bool] = lambda: False
 
     def __post_init__(self) -> None:
-        self.unreachable: dict[str, Exception] = {}
-        self.exchanges: dict[str, int] = dict.fromkeys(self.ids, 0)
+        self.unreachable: dict[str, str] = {}
+        self.exchanges = Counter[str]()
         self.counts: dict[str, int] = {}
-        self.entries = 0
         self.share = 0.0
         self.ended = False
 
@@ -237,12 +234,12 @@ class TreeWalk:
             answers = self._ask(now)
             for place, part in enumerate(now):
                 sides = {id: answered[place] for id, answered in answers.items()}
+                if not part.prefix:
+                    self.counts = {id: side.count for id, side in sides.items()}
                 different, deeper = _compare(part.prefix, sides)
-                if deeper:
-                    self.share += (_BRANCHES - len(deeper)) * _weight(deeper[0].prefix)
-                    parts.extend(deeper)
-                else:
-                    self.share += _weight(part.prefix)
+                # The part is 16 ** -digits of all names; its branches in `deeper` are counted later.
+                self.share += 16.0 ** -len(part.prefix) * (1 - len(deeper) / _BRANCHES)
+                parts.extend(deeper)
                 yield from different
         if not parts:
             self.share = 1.0
@@ -258,27 +255,20 @@ class TreeWalk:
 
     def _ask(self, parts: Sequence[_Open]) -> dict[str, list[MerkleNode]]:
         """Return the answers for these parts, by id. Parts that are known already are not requested."""
-        ids = [id for id in self.ids if id not in self.unreachable]
-        wanted = {id: [part.prefix for part in parts if id not in part.known] for id in ids}
-        asked = [id for id in ids if wanted[id]]
+        wanted = {id: [part.prefix for part in parts if id not in part.known] for id in self.asked}
+        asked = [id for id in wanted if wanted[id]]
         answers = self.crowd.ask(
             asked, lambda id, replica: replica.branches(wanted[id]), self.timeout, lambda answers: self.stop()
         )
-        for id in asked:
-            self.exchanges[id] += 1
-        self.unreachable.update(answers.failed)
+        self.exchanges.update(asked)
         why = "not waited for" if self.stop() else f"no answer within {self.timeout:g} s"
-        self.unreachable.update(dict.fromkeys(answers.silent, DeadlineExceeded(why)))
+        self.unreachable |= {id: str(error) for id, error in answers.failed.items()}
+        self.unreachable |= dict.fromkeys(answers.silent, why)
         for id, branches in answers.got.items():
             if wrong := wrong_parts(branches, wanted[id]):
-                self.unreachable[id] = ProtocolError(wrong)
-                continue
-            for branch in branches:
-                if not branch.prefix:
-                    self.counts[id] = branch.count
-                self.entries += len(branch.entries)
+                self.unreachable[id] = wrong
         laid: dict[str, list[MerkleNode]] = {}
-        for id in ids:
+        for id in self.ids:
             if id not in self.unreachable:
                 came = iter(answers.got.get(id, ()))
                 laid[id] = [part.known[id] if id in part.known else next(came) for part in parts]
@@ -313,8 +303,3 @@ def _differing(sides: Mapping[str, Mapping[str, Found]]) -> list[TreeDifference]
         if len(tags) > 1 or any(isinstance(one, Suspect) for one in found.values()):
             differing.append(TreeDifference(name, found))
     return differing
-
-
-def _weight(prefix: str) -> float:
-    """The share of all names that is in a part."""
-    return 16.0 ** -len(prefix)

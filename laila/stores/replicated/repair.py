@@ -145,7 +145,7 @@ class _Pass:
         crowd, report = self._register.crowd, self._report
         walk = TreeWalk(crowd, self._reachable(self._view), timeout=self._timeout, stop=self._over)
         self._work(self._differences(walk))
-        self._leave_out({id: str(error) for id, error in walk.unreachable.items()})
+        self._leave_out(walk.unreachable)
         report.looked = round(walk.names * walk.share)
         self._answered = walk.asked
         if not self._over():

@@ -212,7 +212,7 @@ def describe(
         if not is_probe(difference.name):
             behind.update(difference.behind)
             suspect.update(id for id, found in difference.found.items() if isinstance(found, Suspect))
-    errors = answers.reasons({}) | {id: str(error) for id, error in walk.unreachable.items()}
+    errors = answers.reasons({}) | walk.unreachable
     rows = []
     for member in view:
         id = member.id
@@ -271,7 +271,7 @@ def compare_all(members: MemberConnections, label: Callable[[Member], str]) -> C
         for one in walk
         if not is_probe(one.name)
     }
-    unreachable = {labels[id]: str(error) for id, error in walk.unreachable.items()}
+    unreachable = {labels[id]: reason for id, reason in walk.unreachable.items()}
     return Comparison(walk.names, differing, unreachable, max(walk.exchanges.values(), default=0))
 
 
