@@ -24,6 +24,7 @@ from pathlib import Path
 from ...common.durable_files import reported
 from ...common.name_rules import check_name
 from ...errors import StorageError
+from ..shared.store_directory import names_in
 
 MOST = 100_000
 """Maximum hints for one replica; beyond it one hint stands for all names."""
@@ -68,7 +69,8 @@ class Hints:
     def pending(self) -> dict[str, list[str]]:
         """Names by replica, sorted; `[EVERYTHING]` where a whole comparison is due. Raises StorageError."""
         pending = {
-            replica: sorted({name for name, _ in self._files(replica)}) for replica in self._replicas()
+            replica: sorted({name for name, _ in self._files(replica)})
+            for replica in names_in(self.directory)
         }
         pending |= {replica: [EVERYTHING] for replica in list(self._unkept)}
         return {
@@ -135,19 +137,8 @@ class Hints:
                 (directory / file).unlink(missing_ok=True)
         self._counts[replica] = 1 if name == EVERYTHING else count + 1
 
-    def _replicas(self) -> list[str]:
-        with reported(f"read the hints in {self.directory}"):
-            try:
-                return [entry.name for entry in os.scandir(self.directory) if entry.is_dir()]
-            except FileNotFoundError:
-                return []
-
     def _files(self, replica: str) -> list[tuple[str, str]]:
         """Name and file of each hint of a replica."""
-        with reported(f"read the hints in {self.directory}"):
-            try:
-                files = os.listdir(self.directory / replica)  # noqa: PTH208  # names are wanted
-            except FileNotFoundError:
-                return []
+        files = names_in(self.directory / replica, checked=False)
         taken = ((_TAKEN.fullmatch(file), file) for file in files)
         return [(match[2] if match else file, file) for match, file in taken]
