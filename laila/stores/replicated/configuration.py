@@ -20,18 +20,11 @@ from typing import Any, Self
 
 from ...artifacts import Artifact, Signer, TrustSet, create_maif
 from ...artifacts.canonical import load_json
-from ...errors import (
-    ArtifactCorrupt,
-    ArtifactError,
-    BadConfig,
-    BadValue,
-    LailaError,
-    MixedReplicas,
-    UntrustedSigner,
-)
+from ...errors import ArtifactCorrupt, ArtifactError, BadConfig, BadValue, LailaError, MixedReplicas
 from ...locks.callers import plain
 from .field_types import FLAG, exact, list_of, perhaps, record, text
 from .replica import Replica, ReplicaIdentity
+from .version_file import VersionFile
 
 READ = "read"
 WRITE = "write"
@@ -162,13 +155,6 @@ def encode(
 
     Raises: UntrustedSigner when `trust` does not trust `signer`, BadValue, BadConfig for an invalid view.
     """
-    if trust.trusts(signer.public_key, signer.voucher) is None:
-        raise UntrustedSigner(
-            f"this program signs with key {signer.public_key.hex()[:16]}…, which its own trust set does not hold, so "
-            "it cannot sign the list of replicas: add the key to the trust set, or give `identity`",
-            path=NAME,
-            signer=signer.public_key.hex(),
-        )
     words = {
         "store": view.store,
         "number": view.number,
@@ -189,7 +175,8 @@ def encode(
     artifact = create_maif(NAME)
     artifact.add_json(words, title=change or None)
     artifact.name_as(NAME, sequence=view.number, parent=parent)
-    return artifact.to_bytes(key=signer)
+    copy = VersionFile.encode(NAME, artifact, signer, trust)
+    return bytes(copy.read(0, copy.size))
 
 
 def decode(data: bytes, trust: TrustSet) -> Configuration:

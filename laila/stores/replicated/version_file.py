@@ -78,6 +78,7 @@ class VersionFile:
                 f"this program signs with key {signer.public_key.hex()[:16]}…, which its own trust set does not hold, "
                 "so it would not trust its own versions: add the key to the trust set, or give `identity`",
                 path=name,
+                signer=signer.public_key.hex(),
             )
         if artifact.weight <= SMALL:
             data = artifact.to_bytes(key=signer)
