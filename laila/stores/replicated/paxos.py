@@ -49,6 +49,8 @@ PAUSE = 0.02
 LONGEST = 1.0
 
 T = TypeVar("T")
+Groups = Collection[Collection[str]]
+"""The ids of the acceptors in each group."""
 _SCHEME = 1
 _MOST = 1 << 62
 _random = random.SystemRandom()
@@ -140,19 +142,6 @@ class Acceptor:
     accepted: Ballot | None = None
     document: bytes = b""
 
-    def prepare(self, request: Prepare) -> tuple[Self, Answer]:
-        if self.promised is not None and request.ballot < self.promised:
-            return self, Rejected(self.promised)
-        promise = Promise(request.ballot, self.accepted, self.document)
-        return replace(self, promised=request.ballot), promise
-
-    def accept(self, request: Accept) -> tuple[Self, Answer]:
-        if self.promised is not None and request.ballot < self.promised:
-            return self, Rejected(self.promised)
-        ballot = request.ballot
-        after = replace(self, promised=ballot, accepted=ballot, document=request.document)
-        return after, Accepted(ballot)
-
     def encode(self) -> bytes:
         encoded: bytes = msgpack.packb(_STATE.encode(self))
         return encoded
@@ -200,23 +189,23 @@ def respond(state: Acceptor | None, id: str, request: Request) -> tuple[Acceptor
         return state, Abstains("its vote is that of another replica")
     if state.number < number:
         state = Acceptor(number, state.replica)
-    return state.prepare(request) if isinstance(request, Prepare) else state.accept(request)
+    ballot = request.ballot
+    if state.promised is not None and ballot < state.promised:
+        return state, Rejected(state.promised)
+    if isinstance(request, Prepare):
+        return replace(state, promised=ballot), Promise(ballot, state.accepted, state.document)
+    return replace(state, promised=ballot, accepted=ballot, document=request.document), Accepted(ballot)
 
 
-def majority(groups: Collection[Collection[str]], ids: Collection[str]) -> bool:
+def majority(groups: Groups, ids: Collection[str]) -> bool:
     """Return whether these ids are more than half of each group."""
     return all(2 * sum(id in ids for id in group) > len(group) for group in groups)
 
 
-def because(
-    answers: Responses[T], groups: Collection[Collection[str]], where: Mapping[str, str]
-) -> dict[str, str]:
+def because(answers: Responses[T], groups: Groups, where: Mapping[str, str]) -> dict[str, str]:
     """Why there was no majority, by location; without replicas that were still silent when others had failed."""
-    reasons = answers.reasons(where)
-    if not majority(groups, set(answers.got) | answers.silent):
-        for id in answers.silent:
-            reasons.pop(where.get(id, id), None)
-    return reasons
+    possible = majority(groups, set(answers.got) | answers.silent)
+    return (answers if possible else replace(answers, silent=set())).reasons(where)
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,7 +273,7 @@ def _change(replica: Replica, step: Callable[[Acceptor | None], tuple[Acceptor |
 
 def decide(
     crowd: ReplicaGroup,
-    groups: Collection[Collection[str]],
+    groups: Groups,
     number: int,
     document: bytes,
     *,
@@ -344,26 +333,17 @@ def _phase(
     return proposer, event, answers
 
 
-def _lost(
-    answers: Responses[Answer],
-    groups: Collection[Collection[str]],
-    number: int,
-    where: Mapping[str, str],
-) -> QuorumLost:
-    helpful: dict[str, Answer] = {
-        id: answer for id, answer in answers.got.items() if not isinstance(answer, Abstains | Rejected)
-    }
+def _lost(answers: Responses[Answer], groups: Groups, number: int, where: Mapping[str, str]) -> QuorumLost:
+    voiceless = {id: one.reason for id, one in answers.got.items() if isinstance(one, Abstains)}
+    outbid = [id for id, one in answers.got.items() if isinstance(one, Rejected)]
+    refusing = voiceless | dict.fromkeys(outbid, "it takes part in another program's ballot")
+    helpful = {id: one for id, one in answers.got.items() if id not in refusing}
     reasons = because(replace(answers, got=helpful), groups, where)
-    for id, answer in answers.got.items():
-        if isinstance(answer, Abstains):
-            reasons[where.get(id, id)] = answer.reason
-        elif isinstance(answer, Rejected):
-            reasons[where.get(id, id)] = "it takes part in another program's ballot"
+    reasons |= {where.get(id, id): reason for id, reason in refusing.items()}
     needed = max(len(group) // 2 + 1 for group in groups)
-    voiceless = {id for id, answer in answers.got.items() if isinstance(answer, Abstains)}
     everybody = {id for group in groups for id in group}
     advice = "Try again when they answer: it may be found decided then"
-    if not majority(groups, everybody - voiceless):
+    if not majority(groups, everybody - voiceless.keys()):
         advice = (
             "So many lost their votes that trying again does not help: when all members answer, and no program is "
             "changing the members, give them new votes with renew(lost=True)"
