@@ -167,12 +167,11 @@ class ReplicatedStore:
         replicas answer. Raises: BadName, BadValue, AlreadyPublished, QuorumLost, UntrustedSigner, ArtifactCorrupt,
         StorageError.
         """
-        self._name(name)
-        if not isinstance(artifact, Artifact):
-            raise BadValue(
-                f"save takes an artifact, such as create_maif() makes, not {type(artifact).__name__}"
-            )
-        with self._watching():
+        with self._call(name):
+            if not isinstance(artifact, Artifact):
+                raise BadValue(
+                    f"save takes an artifact, such as create_maif() makes, not {type(artifact).__name__}"
+                )
             deadline = time.monotonic() + self._timeout
             newest = self._register.newest(name, deadline)
             try:
@@ -190,8 +189,7 @@ class ReplicatedStore:
         Raises: ArtifactNotFound (a FileNotFoundError) when there never was one or it was forgotten, QuorumLost,
         RolledBack when this program has seen a newer one, BadName.
         """
-        self._name(name)
-        with self._watching():
+        with self._call(name):
             copy = self._register.read(name)
         if copy is None:
             raise ArtifactNotFound(f"Artifact {name} not found in any replica")
@@ -208,7 +206,7 @@ class ReplicatedStore:
         behind the newest, None when unknown), `error` (words; empty when it has the newest). Changes nothing. Errors
         of replicas are not raised but returned.
         """
-        self._name(name)
+        self._check(name)
         number = self.view.number
         self._register.settle_down(name, SETTLED)
         answers = self._members.ask(lambda id, replica: replica.check(name, number))
@@ -221,8 +219,7 @@ class ReplicatedStore:
 
         Raises: ArtifactNotFound, unless `missing_ok`; QuorumLost, as `save`.
         """
-        self._name(name)
-        with self._watching():
+        with self._call(name):
             deadline = time.monotonic() + self._timeout
             newest = self._register.agreed(name, deadline)
             if newest is None or newest.gone:
@@ -236,14 +233,12 @@ class ReplicatedStore:
         """Return the names of all artifacts, sorted. With `settled` false: all names that any replica of a read
         quorum lists, also forgotten ones; then nothing is written to replicas, as a load might do. Raises QuorumLost.
         """
-        self._require_open()
-        with self._watching():
+        with self._call():
             return self._register.names(settled=settled)
 
     def exists(self, name: str) -> bool:
         """Return whether `load` would find an artifact. Raises QuorumLost, BadName."""
-        self._name(name)
-        with self._watching():
+        with self._call(name):
             newest = self._register.agreed(name)
         return newest is not None and not newest.gone
 
@@ -261,7 +256,7 @@ class ReplicatedStore:
         Checks every `interval` seconds; of several new versions only the newest is returned. Waits while there is no
         version, or no quorum answers.
         """
-        self._name(name)
+        self._check(name)
         if not interval > 0:
             raise BadValue(f"interval is a number of seconds above 0, not {interval!r}")
         return self._watch(name, timeout, interval)
@@ -270,7 +265,7 @@ class ReplicatedStore:
         last = None
         end = None if timeout is None else time.monotonic() + timeout
         while True:
-            self._require_open()
+            self._check()
             try:
                 newest = self._register.newest(name)
                 if newest is not None and not newest.gone and (last is None or newest.tag > last):
@@ -294,8 +289,8 @@ class ReplicatedStore:
         """Accept the replicas' versions of these names, or of all, as the newest, after older ones were restored on
         purpose. Other programs remember newer versions until they end or call this too.
         """
-        self._require_open()
-        self._register.forget_seen(*(self._name(name) for name in names))
+        self._check(*names)
+        self._register.forget_seen(*names)
 
     # -- repair and verification -------------------------------------------------------------------------
 
@@ -312,9 +307,9 @@ class ReplicatedStore:
         names are first read byte by byte on each replica. Damaged files are kept in quarantine. The report lists the
         failures.
         """
-        self._verify_identity()
+        self._verify_identity(*names)
         if names:
-            self._distrust_damaged([self._name(name) for name in names])
+            self._distrust_damaged(names)
         return self._repair.run(names or None, rate=RateLimit(rate), progress=progress, cancel=cancel)
 
     def compare(self) -> Comparison:
@@ -327,8 +322,7 @@ class ReplicatedStore:
 
         Never needed while a majority has it. Raises QuorumLost when a majority does not answer.
         """
-        self._name(name)
-        self._verify_identity()
+        self._verify_identity(name)
         stand = self._repair.accept_loss(name)
         self._register.forget_seen(name)
         return None if stand is None or stand.gone else self.version(name)
@@ -376,15 +370,14 @@ class ReplicatedStore:
         Reads no content. Replicas that do not answer within `timeout` seconds (default: the store's) are reported as
         unreachable.
         """
-        self._require_open()
+        self._check()
         return describe(self._members, self._label, timeout)
 
     @property
     def anti_entropy(self) -> AntiEntropyWorker:
         """The anti-entropy worker, which repairs replicas in the background; started at the first use."""
         with self._lock:
-            if self._closed:
-                raise Closed("this store was closed; open it again")
+            self._check()
             if self._anti_entropy is None:
                 self._anti_entropy = AntiEntropyWorker(
                     self._repair, self._hints(), mine=self._maintain, state=self._private()
@@ -493,16 +486,13 @@ class ReplicatedStore:
 
     # -- parts -------------------------------------------------------------------------------------------
 
-    def _name(self, name: str) -> str:
-        self._require_open()
-        check_name("artifact", name)
-        if name == NAME:
-            raise BadName(f"{NAME!r} is the name of the store's own membership document; choose another")
-        return name
-
-    def _require_open(self) -> None:
+    def _check(self, *names: str) -> None:
+        """Raise Closed when the store is closed, and BadName for a name that no artifact can have."""
         if self._closed:
             raise Closed("this replicated store was closed; open it again")
+        for name in names:
+            if check_name("artifact", name) == NAME:
+                raise BadName(f"{NAME!r} is the name of the store's own membership document; choose another")
 
     def _distrust_damaged(self, names: Sequence[str]) -> None:
         """Let the replicas check these names and mark damaged versions as suspect."""
@@ -518,17 +508,18 @@ class ReplicatedStore:
 
         self._members.ask(call)
 
-    def _verify_identity(self) -> None:
-        """Check the identity of all members, which enrols blank ones, before a repair. Raises Closed."""
-        self._require_open()
+    def _verify_identity(self, *names: str) -> None:
+        """Check the identity of all members, which enrols blank ones, before a repair. Raises as `_check`."""
+        self._check(*names)
         self._members.ask(lambda id, replica: None)
 
     def _label(self, member: Member) -> str:
         return self._given.get(member.where, member.where)
 
     @contextlib.contextmanager
-    def _watching(self) -> Iterator[None]:
-        """Count the calls without a quorum."""
+    def _call(self, *names: str) -> Iterator[None]:
+        """Run a read or a write, and count it when it has no quorum. Raises Closed, BadName."""
+        self._check(*names)
         try:
             yield
         except QuorumLost:
@@ -571,7 +562,7 @@ class ReplicatedStore:
         return Hints(self._private() / "owed")
 
     def _changes(self, progress: Steps) -> Reconfiguration:
-        self._require_open()
+        self._check()
         return Reconfiguration(self._members, self._signer, self._catch_up, progress or (lambda step: None))
 
     def _renew(self) -> None:
