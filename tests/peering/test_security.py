@@ -33,6 +33,13 @@ def test_a_wrong_secret_is_refused_and_harms_nobody() -> None:
         assert b.peers[a.global_id].keys("store").data == []
 
 
+def test_nodes_peer_where_python_has_no_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As with conda-forge's Python."""
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    with node("a") as (a, at_a), node("b") as (b, _):
+        assert b.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET) == a.global_id
+
+
 def test_a_listener_with_a_wrong_secret_gets_no_peer() -> None:
     """The dialer verifies too: a fake node learns nothing and is not accepted."""
     with node("fake", OTHER_SECRET) as (_, at_fake), DefaultPolicy(limits=FAST) as policy:

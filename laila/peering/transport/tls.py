@@ -132,10 +132,22 @@ def make_context(
     )
     # The ssl module loads keys only from files. This file is in memory: the key is never on a disk, and no writable
     # file system is needed.
-    with os.fdopen(os.memfd_create("laila", os.MFD_CLOEXEC), "wb", buffering=0) as file:
+    with os.fdopen(_memory_file(), "wb", buffering=0) as file:
         file.write(leaf.public_bytes(serialization.Encoding.PEM) + identity.pem())
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
     return context
+
+
+def _memory_file() -> int:
+    """Return the descriptor of a new file in memory. Raises OSError."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create("laila")
+    import ctypes  # conda-forge's Python lacks the function, though the system's C library has it
+
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"laila", 1)  # MFD_CLOEXEC
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def peer_identity(der: bytes | None) -> str:

@@ -190,8 +190,9 @@ def _value_of(name: str) -> int:
 
 def _kernel_time() -> int:
     """Nanoseconds by the kernel's clock for file times, even when this process sees another wall clock."""
-    with closing(os.memfd_create("laila-clock", os.MFD_CLOEXEC)) as descriptor:
-        return os.fstat(descriptor).st_mtime_ns
+    reading, writing = os.pipe()
+    with closing(reading), closing(writing):
+        return os.fstat(reading).st_mtime_ns
 
 
 class HeartbeatThread:
