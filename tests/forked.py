@@ -132,9 +132,17 @@ def _serve() -> list[Any]:
                     os.close(other)
                 return request
             os.write(report, b"%d" % pid)
-            children[os.pidfd_open(pid)] = pid, report
+            children[_pidfd(pid)] = pid, report
             for given in streams:
                 os.close(given)
+
+
+def _pidfd(pid: int) -> int:
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    import ctypes  # conda-forge's Python lacks the function; the system call has one number on all processors
+
+    return int(ctypes.CDLL(None).syscall(434, pid, 0))
 
 
 def _become(words: list[str], cwd: str, env: dict[str, str]) -> None:

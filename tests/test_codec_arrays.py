@@ -27,7 +27,7 @@ def _arrays() -> list[np.ndarray]:
     made += [np.zeros(3, kind) for kind in (record, aligned, overlapping, titled, np.dtype([]))]
     made += [
         np.zeros(3, record).view(np.dtype((np.record, record))).view(np.ndarray),
-        np.array(["NaT"], "M8"),
+        np.array([-(2**63)]).view("M8"),  # NaT without a unit; numpy 2.5 warns when it parses one
         np.array([b"abc\0def"], "V7"),
         np.array(["a\0b", ""]),
         grid.transpose(1, 0, 2),

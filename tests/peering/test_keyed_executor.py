@@ -24,7 +24,7 @@ def no_threads(patch: pytest.MonkeyPatch) -> None:
     def refuse(*anything: object) -> None:
         raise RuntimeError("can't start new thread")
 
-    patch.setattr(threading, "_start_new_thread", refuse)
+    patch.setattr(threading.Thread, "start", refuse)
 
 
 def test_who_is_there_does_it_all_when_no_more_can_be_started(
