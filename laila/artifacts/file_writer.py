@@ -33,7 +33,7 @@ from . import layout
 from .canonical import MAX_ALL_METADATA, MerkleTree, content_hash
 from .contents import PendingBlock, check_size
 from .input_buffer import READ_UP_TO, InputBuffer, private_map
-from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, NO_HASH, BlockFront, FileHeader
+from .layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader
 from .provenance import Chain, resigned
 from .reading import MAX_PROVENANCE, ParsedFile
 from .signing import SIGNATURE, Signer, did_of, in_parallel
@@ -223,8 +223,8 @@ class FileWriter:
     def _chain(self) -> None:
         """Link each block to the one before it, and compute the Merkle root."""
         kept = [] if self.old is None or self.again else self.old.blocks
-        tree = MerkleTree(block.front.content_hash for block in kept)
-        previous = kept[-1].front.content_hash if kept else NO_HASH
+        tree = MerkleTree(block.content_hash for block in kept)
+        previous = kept[-1].content_hash if kept else NO_HASH
         for block in self.blocks:
             block.previous, previous = previous, block.digest
             tree.add(block.digest)
@@ -246,24 +246,23 @@ class FileWriter:
         with self._trimming(written):
             in_parallel(heads, weight=weight + SIGNATURE * len(heads))
 
-    def _front(self, block: PendingBlock) -> BlockFront:
+    def _unsigned(self, block: PendingBlock) -> Block:
+        """The fields of a block's header, without its signature."""
         flags = layout.BLOCK_IMMUTABLE | (layout.BLOCK_SIGNED if self.signer is not None else 0)
         ids = (block.timestamp, block.block_id, block.previous, block.digest)
-        return BlockFront(block.size, block.kind, flags, 1, *ids)
+        return Block(block.offset, block.size, block.kind, flags, 1, *ids, NO_SIGNATURE, len(block.metadata))
 
     def _head(self, block: PendingBlock, written: InputBuffer | None) -> None:
         """Sign a block and make its header. `written` has the bodies of large blocks."""
-        front, size = self._front(block), len(block.metadata)
-        signature = layout.NO_SIGNATURE
+        fields = self._unsigned(block)
         if self.signer is not None:
-            before = layout.message_front(front, size)
             if written is None or not _large(block):
-                raw = self.signer.sign(b"".join((before, block.data, block.metadata)))
+                raw = self.signer.sign(b"".join((fields.signed_header, block.data, block.metadata)))
             else:
-                with written.message(before, block.data_at, block.size - BLOCK_HEADER) as message:
+                with written.message(fields.signed_header, fields.data_at, fields.body_size) as message:
                     raw = self.signer.sign(message)
-            signature = layout.signature_field(raw)
-        block.header = layout.pack_block(front, signature, size)
+            fields = fields._replace(signature=layout.signature_field(raw))
+        block.header = fields.header
 
     # ---- the rest ----
 
@@ -278,7 +277,7 @@ class FileWriter:
             time.time_ns() // 1000, self.identity.created, *(block.timestamp for block in self.blocks), 0
         )
         before = b"" if self.old is None or self.again else self.old.index
-        index = (layout.pack_index(block.offset, self._front(block)) for block in self.blocks)
+        index = (self._unsigned(block).index_entry for block in self.blocks)
         sections = [_sized(self._provenance(now)), _sized(self._security(now)), before + b"".join(index)]
         pieces = [self._file_header(now, sections), *pieces, *sections]
         digest = hashlib.sha256()
@@ -349,9 +348,7 @@ class FileWriter:
             index_at=at + len(sections[0]) + len(sections[1]),
             root=self.root,
         ).pack()
-        field = (
-            layout.NO_SIGNATURE if self.signer is None else layout.signature_field(self.signer.sign(header))
-        )
+        field = NO_SIGNATURE if self.signer is None else layout.signature_field(self.signer.sign(header))
         return header + field + bytes(4)
 
     def _trimming(self, written: InputBuffer | None = None) -> ExitStack:

@@ -86,12 +86,12 @@ class Head:
             return False
         if not self.meta:
             return True
-        front, field, metadata_size, _ = layout.unpack_block(self.meta[:BLOCK_HEADER])
-        raw = layout.raw_signature(field)
-        message = layout.message_front(front, metadata_size) + self.meta[BLOCK_HEADER:]
-        return raw is not None and holds(key, raw, message) and self._bound(key, front)
+        block = layout.unpack_block(0, self.meta)
+        raw = layout.raw_signature(block.signature)
+        message = block.signed_header + self.meta[BLOCK_HEADER:]
+        return raw is not None and holds(key, raw, message) and self._bound(key, block)
 
-    def _bound(self, key: bytes, front: layout.BlockFront) -> bool:
+    def _bound(self, key: bytes, block: layout.Block) -> bool:
         """Whether the lineage block is the last block of the version that the header describes."""
         try:
             entries = provenance.last_entries(self.end)
@@ -106,8 +106,8 @@ class Head:
             and bool(ends)
             and provenance.finalizes(entries[-1], self.root)
             and (ends[-1]["action"], ends[-1]["block_hash"])
-            == ("add_metadata_block", front.content_hash.hex())
-            and content_hash(_data_of(self.meta), layout.LINEAGE) == front.content_hash
+            == ("add_metadata_block", block.content_hash.hex())
+            and content_hash(_data_of(self.meta), layout.LINEAGE) == block.content_hash
             and provenance.signed_by(entries[-1], key)
         )
 
@@ -154,8 +154,7 @@ def _lineage_block(descriptor: int, entry: bytes, header: layout.FileHeader) -> 
     block = os.pread(descriptor, min(max(size, BLOCK_HEADER), _MOST), min(offset, header.provenance_at))
     if offset + size != header.provenance_at or len(block) < BLOCK_HEADER:
         raise ValueError("its index does not point to its last block")
-    front = layout.unpack_block(block[:BLOCK_HEADER])[0]
-    if layout.pack_index(offset, front) != entry:
+    if layout.unpack_block(offset, block).index_entry != entry:
         raise ValueError("its index does not match its last block")
     return block if kind == b"META" and len(block) == size and block.endswith(layout.LINEAGE) else b""
 

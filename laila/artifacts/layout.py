@@ -49,7 +49,7 @@ DID_PREFIX = "did:maif:"
 MAX_AGENT_ID = 64 - len(DID_PREFIX)
 
 _FILE = struct.Struct(">4sHHIQQ16s16s64sIQQQ32s")
-_FRONT = struct.Struct(">I4sIIQ16s32s32s")
+_SIGNED = struct.Struct(">I4sIIQ16s32s32sI")
 _BLOCK = struct.Struct(">I4sIIQ16s32s32s256sI8s")
 _INDEX = struct.Struct(">QQ4sI")
 _FOOTER = struct.Struct(">4sQ32sI")
@@ -92,9 +92,10 @@ class FileHeader(NamedTuple):
         return _FILE.pack(MAGIC, MAJOR, MINOR, *self)
 
 
-class BlockFront(NamedTuple):
-    """A block's header up to its signature."""
+class Block(NamedTuple):
+    """One block: its offset in the file, and the fields of its header."""
 
+    offset: int
     size: int
     kind: bytes
     flags: int
@@ -103,9 +104,38 @@ class BlockFront(NamedTuple):
     block_id: bytes
     previous: bytes
     content_hash: bytes
+    signature: bytes
+    """The 256-byte field."""
+    metadata_size: int
+    reserved: bytes = bytes(8)
 
-    def pack(self) -> bytes:
-        return _FRONT.pack(*self)
+    @property
+    def data_at(self) -> int:
+        return self.offset + BLOCK_HEADER
+
+    @property
+    def data_size(self) -> int:
+        return self.size - BLOCK_HEADER - self.metadata_size
+
+    @property
+    def body_size(self) -> int:
+        """Data and metadata."""
+        return self.size - BLOCK_HEADER
+
+    @property
+    def header(self) -> bytes:
+        """Its 372 bytes before the data."""
+        return _BLOCK.pack(*self[1:])
+
+    @property
+    def signed_header(self) -> bytes:
+        """The 108 bytes before data and metadata in the message that its signature covers."""
+        rest = (self.version, self.timestamp, self.block_id, self.previous, self.content_hash)
+        return _SIGNED.pack(self.size, self.kind, self.flags & ~UNSIGNED_BITS, *rest, self.metadata_size)
+
+    @property
+    def index_entry(self) -> bytes:
+        return _INDEX.pack(self.offset, self.size, self.kind, self.flags)
 
 
 class Footer(NamedTuple):
@@ -126,19 +156,9 @@ def unpack_file_header(data: bytes) -> tuple[bytes, int, int, FileHeader]:
     return magic, major, minor, FileHeader(*rest)
 
 
-def unpack_block(header: bytes) -> tuple[BlockFront, bytes, int, bytes]:
-    """Front, signature field, metadata size and reserved bytes of a block's 372-byte header."""
-    *front, signature, metadata_size, reserved = _BLOCK.unpack(header)
-    return BlockFront(*front), signature, metadata_size, reserved
-
-
-def pack_block(front: BlockFront, signature: bytes, metadata_size: int) -> bytes:
-    """A block's 372-byte header; `signature` is the 256-byte field."""
-    return front.pack() + signature + struct.pack(">I8x", metadata_size)
-
-
-def pack_index(offset: int, front: BlockFront) -> bytes:
-    return _INDEX.pack(offset, front.size, front.kind, front.flags)
+def unpack_block(offset: int, data: bytes) -> Block:
+    """The block at this offset, from at least its first 372 bytes."""
+    return Block(offset, *_BLOCK.unpack_from(data))
 
 
 def unpack_index(entry: bytes) -> tuple[int, int, bytes, int]:
@@ -148,11 +168,6 @@ def unpack_index(entry: bytes) -> tuple[int, int, bytes, int]:
 
 def unpack_footer(data: bytes) -> Footer:
     return Footer(*_FOOTER.unpack(data))
-
-
-def message_front(front: BlockFront, metadata_size: int) -> bytes:
-    """The 108 bytes before data and metadata in the message that a block's signature covers."""
-    return front._replace(flags=front.flags & ~UNSIGNED_BITS).pack() + struct.pack(">I", metadata_size)
 
 
 def signature_field(signature: bytes) -> bytes:

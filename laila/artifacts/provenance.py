@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any
 
 from .canonical import MerkleTree, canonical, load_json
-from .layout import NO_HASH, FileHeader, word_of
-from .reading import Block, ParsedFile
+from .layout import NO_HASH, Block, FileHeader, word_of
+from .reading import ParsedFile
 from .signing import SIGNATURE, did_of, holds, in_parallel, shares
 
 FORMAT_VERSION = "2.1"
@@ -200,7 +200,7 @@ def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tupl
             yield position, f"{action!r} is about another block than the file's block {added}"
             added += 1
         else:
-            tree.add(blocks[added].front.content_hash)
+            tree.add(blocks[added].content_hash)
             added += 1
     if added != len(blocks):
         yield len(entries), f"it lists {added} blocks; the file has {len(blocks)}"
@@ -210,9 +210,9 @@ def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tupl
 
 def _mismatch(entry: dict[str, Any], block: Block) -> bool:
     return bool(
-        entry["action"] != f"add_{word_of(block.front.kind)}_block"
-        or entry["block_hash"] != block.front.content_hash.hex()
-        or entry["metadata"].get("block_id") != block.front.block_id.hex()
+        entry["action"] != f"add_{word_of(block.kind)}_block"
+        or entry["block_hash"] != block.content_hash.hex()
+        or entry["metadata"].get("block_id") != block.block_id.hex()
         or entry["metadata"].get("size") != block.data_size
     )
 

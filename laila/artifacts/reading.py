@@ -8,47 +8,19 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from ..errors import ArtifactCorrupt, ArtifactError, NotAnArtifact, UnsupportedVersion
 from . import layout
 from .canonical import MAX_ALL_METADATA, MerkleTree, load_object
 from .contents import PendingBlock
 from .input_buffer import InputBuffer
-from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, BlockFront, FileHeader, Footer, Version
+from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, Block, FileHeader, Footer, Version
 
 MAX_SECURITY = 64 << 10
 MAX_PROVENANCE = 64 << 20
 """Bytes; some 90,000 entries. JSON takes ten times its size in memory."""
 _U32 = struct.Struct(">I")
-
-
-class Block(NamedTuple):
-    """One block: its offset and the fields of its header."""
-
-    offset: int
-    front: BlockFront
-    signature: bytes
-    """The 256-byte field."""
-    metadata_size: int
-    reserved: bytes
-
-    @property
-    def data_at(self) -> int:
-        return self.offset + BLOCK_HEADER
-
-    @property
-    def data_size(self) -> int:
-        return self.front.size - BLOCK_HEADER - self.metadata_size
-
-    @property
-    def body_size(self) -> int:
-        """Data and metadata."""
-        return self.front.size - BLOCK_HEADER
-
-    @property
-    def header(self) -> bytes:
-        return self.front.pack() + self.signature + _U32.pack(self.metadata_size) + self.reserved
 
 
 @dataclass(slots=True, weakref_slot=True)
@@ -86,13 +58,13 @@ class ParsedFile:
 
     def content(self, block: Block) -> PendingBlock:
         """The content of a block, to write it again."""
-        front, source = block.front, self.source if self.source.mapped else None
+        source = self.source if self.source.mapped else None
         data, metadata = self.data(block), self.metadata(block)
-        return PendingBlock(front.kind, data, metadata, front.block_id, front.timestamp, source)
+        return PendingBlock(block.kind, data, metadata, block.block_id, block.timestamp, source)
 
     def is_lineage(self, block: Block) -> bool:
         return (
-            block.front.kind == b"META"
+            block.kind == b"META"
             and block.metadata_size == len(layout.LINEAGE)
             and self.metadata(block) == layout.LINEAGE
         )
@@ -107,7 +79,7 @@ class ParsedFile:
         """(block number, version) of each lineage block. Raises ValueError when one cannot be read."""
         tree, found = MerkleTree(), []
         for number, block in enumerate(self.blocks):
-            tree.add(block.front.content_hash)
+            tree.add(block.content_hash)
             if self.is_lineage(block):
                 found.append((number, layout.decode_version(bytes(self.data(block)), tree.root.hex())))
         return found
@@ -143,14 +115,14 @@ def _blocks(source: InputBuffer, header: FileHeader) -> list[Block]:
     for number in range(header.blocks):  # `check_header` compared it with the index
         if end - at < BLOCK_HEADER:
             _fail(source.path, f"block {number}", at, f"begins {end - at} bytes before the provenance")
-        front, signature, metadata_size, reserved = layout.unpack_block(source.read(at, BLOCK_HEADER))
-        if not BLOCK_HEADER + metadata_size <= front.size <= end - at:
-            what = f"says that it has {front.size} bytes; {end - at} are there"
+        block = layout.unpack_block(at, source.read(at, BLOCK_HEADER))
+        if not BLOCK_HEADER + block.metadata_size <= block.size <= end - at:
+            what = f"says that it has {block.size} bytes; {end - at} are there"
             _fail(source.path, f"block {number}", at, what)
-        if (described := described + metadata_size) > MAX_ALL_METADATA:
+        if (described := described + block.metadata_size) > MAX_ALL_METADATA:
             _too_large(source.path, "metadata", MAX_ALL_METADATA)
-        found.append(Block(at, front, signature, metadata_size, reserved))
-        at += front.size
+        found.append(block)
+        at += block.size
     if at != end:
         _fail(source.path, "the provenance", end, f"begins {end - at} bytes after the last block")
     return found

@@ -83,7 +83,7 @@ class Verification:
     def _check_hashes(self) -> None:
         doc = self._doc
         for number, block in enumerate(doc.blocks):
-            if content_hash(doc.data(block), doc.metadata(block)) != block.front.content_hash:
+            if content_hash(doc.data(block), doc.metadata(block)) != block.content_hash:
                 self._find("hash", f"block {number}", "does not match its hash", block.data_at)
 
     def _check_end(self) -> None:
@@ -171,7 +171,7 @@ class Verification:
 
     def _check_index(self) -> None:
         doc = self._doc
-        expected = b"".join(layout.pack_index(block.offset, block.front) for block in doc.blocks)
+        expected = b"".join(block.index_entry for block in doc.blocks)
         if doc.index != expected:
             place = next(i for i in range(len(expected)) if doc.index[i] != expected[i])
             number = place // layout.INDEX_ENTRY
@@ -182,25 +182,25 @@ class Verification:
     def _check_chain(self) -> None:
         previous, tree = NO_HASH, MerkleTree()
         for number, block in enumerate(self._doc.blocks):
-            front, where = block.front, f"block {number}"
-            if front.previous != previous:
+            where = f"block {number}"
+            if block.previous != previous:
                 self._find("chain", where, "does not follow the block before it", block.offset + 40)
-            previous = front.content_hash
+            previous = block.content_hash
             tree.add(previous)
-            if front.kind not in TYPES:
+            if block.kind not in TYPES:
                 self._find(
                     UNUSUAL,
                     where,
-                    f"is of type {front.kind!r}, which the format does not name",
+                    f"is of type {block.kind!r}, which the format does not name",
                     block.offset + 4,
                 )
-            if front.version != 1 or any(block.reserved):
+            if block.version != 1 or any(block.reserved):
                 self._find(
                     "structure", where, "has another version, or bytes where zeros are reserved", block.offset
                 )
             wanted = layout.BLOCK_IMMUTABLE | (layout.BLOCK_SIGNED if self._signed else 0)
-            if front.flags != wanted:
-                what = f"has flags {front.flags:#x} instead of {wanted:#x}"
+            if block.flags != wanted:
+                what = f"has flags {block.flags:#x} instead of {wanted:#x}"
                 self._find("structure", where, what, block.offset + 8)
             if not self._signed and block.signature != layout.NO_SIGNATURE:
                 self._find("signature", where, "is unsigned but holds a signature", block.offset + 104)
@@ -236,7 +236,7 @@ class Verification:
     def _check_contents(self) -> None:
         doc = self._doc
         for number, block in enumerate(doc.blocks):
-            at, words = block.offset + block.front.size - block.metadata_size, set[str]()
+            at, words = block.offset + block.size - block.metadata_size, set[str]()
             try:
                 parse_metadata(doc.metadata(block), constant=words.add)
             except ValueError as error:
@@ -251,8 +251,7 @@ class Verification:
         for number in numbers:
             block = self._doc.blocks[number]
             where, at = f"block {number}", block.offset + layout.BLOCK_FRONT
-            front = layout.message_front(block.front, block.metadata_size)
-            with self._doc.source.message(front, block.data_at, block.body_size) as message:
+            with self._doc.source.message(block.signed_header, block.data_at, block.body_size) as message:
                 self._check_signature(where, block.signature, message, at)
 
     def _check_provenance(self) -> list[dict[str, Any]]:

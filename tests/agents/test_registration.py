@@ -309,12 +309,12 @@ def test_a_forged_text(make: Make, shared: Path, thorough: bool) -> None:
     at = data.index(b"harmless")
     data[at : at + 8] = b"powerful"
     if thorough:
-        front, _, metadata_size, _ = unpack_block(bytes(data[FILE_HEADER : FILE_HEADER + BLOCK_HEADER]))
-        end = FILE_HEADER + front.size
+        block = unpack_block(FILE_HEADER, bytes(data[FILE_HEADER : FILE_HEADER + BLOCK_HEADER]))
+        end, metadata_size = FILE_HEADER + block.size, block.metadata_size
         fresh = content_hash(
             data[FILE_HEADER + BLOCK_HEADER : end - metadata_size], bytes(data[end - metadata_size : end])
         )
-        data = bytearray(bytes(data).replace(front.content_hash, fresh))
+        data = bytearray(bytes(data).replace(block.content_hash, fresh))
     data[-FOOTER + 12 : -4] = hashlib.sha256(data[:-FOOTER]).digest()
     path.write_bytes(data)
     assert statuses(make("reader")) == {"worker-1": "damaged"}

@@ -154,8 +154,8 @@ class Files(ClientBase):
         data = self.path(words).read_bytes()
         header = layout.unpack_file_header(data)[3]
         block = layout.FILE_HEADER
-        front = layout.unpack_block(data[block : block + layout.BLOCK_HEADER])[0]
-        content, end = block + layout.BLOCK_HEADER, block + front.size
+        size = layout.unpack_block(block, data[block : block + layout.BLOCK_HEADER]).size
+        content, end = block + layout.BLOCK_HEADER, block + size
         marks = [
             ("the magic number", 0, len(layout.MAGIC)),
             ("the header", 8, layout.SIGNED_PART),

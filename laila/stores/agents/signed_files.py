@@ -369,7 +369,7 @@ def _texts(document: ParsedFile) -> tuple[Text, ...]:
     """The text blocks, decoded as UTF-8. Invalid bytes become the replacement character."""
     found = []
     for block in document.blocks:
-        if block.front.kind == b"TEXT":
+        if block.kind == b"TEXT":
             try:
                 title = parse_metadata(document.metadata(block)).get("title", "")
             except ValueError:
