@@ -139,7 +139,7 @@ class Artifact:
     @property
     def digest(self) -> str:
         """SHA-256 of all bytes before the footer, as the footer says; hex, empty before it was saved."""
-        return "" if self._document is None else self._document.footer.digest.hex()
+        return "" if self._document is None else layout.footer_digest(self._document.footer).hex()
 
     @property
     def signer(self) -> str | None:

@@ -285,7 +285,7 @@ class FileWriter:
             for piece in pieces:
                 digest.update(piece)
         size = sum(map(len, pieces)) + FOOTER
-        return [*pieces, layout.Footer(layout.END_MAGIC, size, digest.digest(), 0).pack()]
+        return [*pieces, layout.pack_footer(size, digest.digest())]
 
     def _provenance(self, now: int) -> bytes:
         sign = None if self.signer is None else self.signer.sign

@@ -47,7 +47,7 @@ class Head:
     @property
     def digest(self) -> str:
         """SHA-256 of all bytes before the footer, as the footer says; hex."""
-        return layout.unpack_footer(self.footer).digest.hex()
+        return layout.footer_digest(self.footer).hex()
 
     @property
     def name(self) -> str | None:
@@ -69,7 +69,7 @@ class Head:
         """
         key = None if self.signer is None else bytes.fromhex(self.signer)
         found: list[Finding] = []
-        flags = layout.unpack_file_header(self.header)[3].flags
+        flags = layout.unpack_file_header(self.header).flags
         if not flags & layout.FILE_SIGNED:
             found.append(Finding("unsigned", "the file", "is not signed", 8))
         elif key is None or not self._signed(key):

@@ -52,7 +52,7 @@ _FILE = struct.Struct(">4sHHIQQ16s16s64sIQQQ32s")
 _SIGNED = struct.Struct(">I4sIIQ16s32s32sI")
 _BLOCK = struct.Struct(">I4sIIQ16s32s32s256sI8s")
 _INDEX = struct.Struct(">QQ4sI")
-_FOOTER = struct.Struct(">4sQ32sI")
+_FOOTER = struct.Struct(">4sQ32s4x")
 
 TYPES = {
     b"TEXT": "text",
@@ -138,22 +138,9 @@ class Block(NamedTuple):
         return _INDEX.pack(self.offset, self.size, self.kind, self.flags)
 
 
-class Footer(NamedTuple):
-    """The last 48 bytes."""
-
-    magic: bytes
-    size: int
-    digest: bytes
-    reserved: int
-
-    def pack(self) -> bytes:
-        return _FOOTER.pack(*self)
-
-
-def unpack_file_header(data: bytes) -> tuple[bytes, int, int, FileHeader]:
-    """Magic, major and minor version, and the rest, of at least 184 bytes."""
-    magic, major, minor, *rest = _FILE.unpack_from(data)
-    return magic, major, minor, FileHeader(*rest)
+def unpack_file_header(data: bytes) -> FileHeader:
+    """The fields after magic and version, of at least 184 bytes."""
+    return FileHeader(*_FILE.unpack_from(data)[3:])
 
 
 def unpack_block(offset: int, data: bytes) -> Block:
@@ -166,8 +153,13 @@ def unpack_index(entry: bytes) -> tuple[int, int, bytes, int]:
     return _INDEX.unpack(entry)
 
 
-def unpack_footer(data: bytes) -> Footer:
-    return Footer(*_FOOTER.unpack(data))
+def pack_footer(size: int, digest: bytes) -> bytes:
+    """The last 48 bytes of a file of this size; `digest` is SHA-256 of all bytes before them."""
+    return _FOOTER.pack(END_MAGIC, size, digest)
+
+
+def footer_digest(footer: bytes) -> bytes:
+    return footer[12:44]
 
 
 def signature_field(signature: bytes) -> bytes:

@@ -15,7 +15,7 @@ from . import layout
 from .canonical import MAX_ALL_METADATA, MerkleTree, load_object
 from .contents import PendingBlock
 from .input_buffer import InputBuffer
-from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, Block, FileHeader, Footer, Version
+from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, Block, FileHeader, Version
 
 MAX_SECURITY = 64 << 10
 MAX_PROVENANCE = 64 << 20
@@ -34,7 +34,7 @@ class ParsedFile:
     provenance: bytes
     security: dict[str, Any]
     index: bytes
-    footer: Footer
+    footer: bytes
 
     @property
     def path(self) -> str:
@@ -106,7 +106,7 @@ def read(source: InputBuffer) -> ParsedFile:
     except ValueError as error:
         _fail(source.path, "the security section", header.security_at, f"cannot be read: {error}")
     index = source.read(header.index_at, INDEX_ENTRY * header.blocks)
-    footer = layout.unpack_footer(source.read(source.size - FOOTER, FOOTER))
+    footer = source.read(source.size - FOOTER, FOOTER)
     return ParsedFile(source, header, raw, blocks, provenance, security, index, footer)
 
 
@@ -168,7 +168,7 @@ def check_header(raw: bytes, size: int, path: str) -> FileHeader:
         )
     if size < FILE_HEADER + FOOTER + 8:
         _fail(path, "the file", size, f"is cut off: {size} bytes are too few for header and footer")
-    header, end = layout.unpack_file_header(raw)[3], size - FOOTER
+    header, end = layout.unpack_file_header(raw), size - FOOTER
     sections = (header.provenance_at, header.security_at, header.index_at)
     if not FILE_HEADER <= sections[0] < sections[1] < sections[2] <= end:
         _fail(path, "the file header", 128, f"puts sections at {sections} in a file of {size} bytes")

@@ -226,11 +226,11 @@ class Verification:
     # ---- bytes ----
 
     def _check_footer(self) -> None:
-        doc, footer = self._doc, self._doc.footer
+        doc, named = self._doc, layout.footer_digest(self._doc.footer)
         at = doc.source.size - FOOTER
-        if footer.magic != layout.END_MAGIC or footer.size != doc.source.size or footer.reserved:
+        if doc.footer != layout.pack_footer(doc.source.size, named):
             self._find("footer", "the footer", "does not end a file of this size", at)
-        if footer.digest != digest(doc):
+        if named != digest(doc):
             self._find("footer", "the footer", "has another hash than the bytes before it", at + 12)
 
     def _check_contents(self) -> None:

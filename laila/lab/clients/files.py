@@ -152,7 +152,7 @@ class Files(ClientBase):
     def sections(self, words: Words, timeout: float) -> dict[str, Any]:
         """The positions of the parts of an artifact's file, in order: `[name, from, to]`, in bytes."""
         data = self.path(words).read_bytes()
-        header = layout.unpack_file_header(data)[3]
+        header = layout.unpack_file_header(data)
         block = layout.FILE_HEADER
         size = layout.unpack_block(block, data[block : block + layout.BLOCK_HEADER]).size
         content, end = block + layout.BLOCK_HEADER, block + size

@@ -49,7 +49,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 from ...artifacts import Signer, TrustSet
 from ...artifacts.canonical import parse_metadata
 from ...artifacts.input_buffer import InputBuffer
-from ...artifacts.layout import Version
+from ...artifacts.layout import Version, footer_digest
 from ...artifacts.reading import ParsedFile, read
 from ...artifacts.verification import Verification, raise_for, untrusted
 from ...common.durable_files import (
@@ -361,7 +361,7 @@ def _verify(source: InputBuffer) -> SignedFile:
         version = document.newest()
     except ValueError as error:
         raise ArtifactCorrupt(f"{path}: its lineage cannot be read: {error}", path=path) from error
-    digest, created = document.footer.digest.hex(), header.created / 1e6
+    digest, created = footer_digest(document.footer).hex(), header.created / 1e6
     return SignedFile(_texts(document), key.hex(), version, header.root.hex(), digest, created)
 
 

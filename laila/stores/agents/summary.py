@@ -148,7 +148,7 @@ class Summary:
 
     def _due(self) -> bool:
         head = head_of(self._files.summary)
-        count = 0 if head is None else unpack_file_header(head.header)[3].blocks
+        count = 0 if head is None else unpack_file_header(head.header).blocks
         return count <= AT_ONCE or len(self._markers()) * SHARE >= count
 
     def _rewrite(self, turn: FencedHold) -> None:

@@ -145,7 +145,7 @@ class Index:
             return Suspect(f"{path} is no regular file"), None
         try:
             head = read_head(path)
-            stand = VersionInfo.of(head, head.size, unpack_file_header(head.header)[3].modified / 1e6)
+            stand = VersionInfo.of(head, head.size, unpack_file_header(head.header).modified / 1e6)
             if known is not None and known.found == stand:
                 return known.found, None  # read again only because the file is so new
             head.require(self._trust)
