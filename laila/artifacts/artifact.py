@@ -28,7 +28,7 @@ from .canonical import json_bytes
 from .contents import PendingBlock
 from .file_writer import FileIdentity, FileOutput, FileWriter
 from .input_buffer import READ_UP_TO, InputBuffer
-from .layout import Version
+from .layout import Version, Versioned
 from .reading import ParsedFile, read
 from .signing import Signer, ascii_agent_id, check_agent_id, default_identity
 from .trust import TrustSet
@@ -53,7 +53,7 @@ class Saved:
     sequence: int
 
 
-class Artifact:
+class Artifact(Versioned):
     """Content with its provenance. Make one with `create_maif`, or load one with `load_maif`."""
 
     def __init__(self, identity: FileIdentity, document: ParsedFile | None = None) -> None:
@@ -155,25 +155,7 @@ class Artifact:
         return str(self._document.security.get("signer_id"))
 
     @property
-    def name(self) -> str | None:
-        """The name in its lineage."""
-        version = self.version
-        return None if version is None else version.name
-
-    @property
-    def sequence(self) -> int:
-        """The version's number in its lineage; 0 without one."""
-        version = self.version
-        return 0 if version is None else version.sequence
-
-    @property
-    def fence(self) -> int:
-        """The fencing token under which the version was published."""
-        version = self.version
-        return 0 if version is None else version.fence
-
-    @property
-    def version(self) -> Version | None:
+    def version(self) -> Version | None:  # type: ignore[override]  # Versioned only reads it
         """The newest version in its lineage. Raises ArtifactCorrupt when the lineage cannot be read."""
         if self._document is None:
             return None

@@ -17,7 +17,7 @@ from ..errors import ArtifactCorrupt
 from . import layout, provenance
 from .canonical import content_hash, load_object
 from .input_buffer import regular
-from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, SIGNED_PART, Version
+from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, SIGNED_PART, Version, Versioned
 from .reading import MAX_PROVENANCE, MAX_SECURITY, check_header, public_key_of
 from .signing import holds
 from .trust import TrustSet
@@ -29,7 +29,7 @@ _MOST = BLOCK_HEADER + layout.MAX_LINEAGE + len(layout.LINEAGE)
 
 
 @dataclass(frozen=True, slots=True)
-class Head:
+class Head(Versioned):
     """Raw header (444 bytes), footer (48) and last block if it is a lineage block (else empty), and their values."""
 
     header: bytes
@@ -48,19 +48,6 @@ class Head:
     def digest(self) -> str:
         """SHA-256 of all bytes before the footer, as the footer says; hex."""
         return layout.footer_digest(self.footer).hex()
-
-    @property
-    def name(self) -> str | None:
-        return None if self.version is None else self.version.name
-
-    @property
-    def sequence(self) -> int:
-        """The version's number; 0 without a lineage."""
-        return 0 if self.version is None else self.version.sequence
-
-    @property
-    def fence(self) -> int:
-        return 0 if self.version is None else self.version.fence
 
     def require(self, trust: TrustSet | None = None) -> None:
         """Verify the header's and the lineage block's own signatures, and with `trust` the signer.

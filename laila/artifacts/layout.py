@@ -231,6 +231,31 @@ class Version:
         return canonical({**fields, "at": int(self.at * 1e6), "scheme": SCHEME, **forgotten})
 
 
+class Versioned:
+    """The values of a file's newest version, for a class that has `version`."""
+
+    __slots__ = ()
+    version: Version | None
+
+    @property
+    def name(self) -> str | None:
+        """The name in its lineage."""
+        version = self.version
+        return None if version is None else version.name
+
+    @property
+    def sequence(self) -> int:
+        """The version's number in its lineage; 0 without one."""
+        version = self.version
+        return 0 if version is None else version.sequence
+
+    @property
+    def fence(self) -> int:
+        """The fencing token under which the version was published."""
+        version = self.version
+        return 0 if version is None else version.fence
+
+
 @functools.lru_cache(maxsize=256)  # saving and loading decode the same version many times
 def decode_version(data: bytes, root: str = "") -> Version:
     """Parse a lineage block's data. Raises ValueError with the reason."""

@@ -49,7 +49,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 from ...artifacts import Signer, TrustSet
 from ...artifacts.canonical import parse_metadata
 from ...artifacts.input_buffer import InputBuffer
-from ...artifacts.layout import Version, footer_digest
+from ...artifacts.layout import Version, Versioned, footer_digest
 from ...artifacts.reading import ParsedFile, read
 from ...artifacts.verification import Verification, raise_for, untrusted
 from ...common.durable_files import (
@@ -94,7 +94,7 @@ class Text:
 
 
 @dataclass(frozen=True, slots=True)
-class SignedFile:
+class SignedFile(Versioned):
     """A verified file. `digest`: the footer's SHA-256 (hex); `why`: why `signer` (hex) is trusted, or empty."""
 
     texts: tuple[Text, ...]
@@ -114,10 +114,6 @@ class SignedFile:
     def signed_by(self) -> str:
         """For people: the node, and why it is trusted."""
         return f"node {self.node_id}, {self.why or 'not trusted'}"
-
-    @property
-    def sequence(self) -> int:
-        return 0 if self.version is None else self.version.sequence
 
     def record(self, parse: Callable[[str], Record], path: Path) -> Record:
         """The first text, parsed. Raises ArtifactCorrupt when `parse` raises ValueError."""
