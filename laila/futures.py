@@ -217,8 +217,15 @@ class FutureGroup(Sequence[Future]):
 
     def wait(self, timeout: float | None = None) -> list[Any]:
         """Wait for all of them, at most `timeout` seconds in all, and return `data`."""
-        wait_all(self._futures, timeout)
+        self.finish(timeout)
         return self.data
+
+    def finish(self, timeout: float | None) -> None:
+        """Wait until each has ended, with or without an error. Raises DeadlineExceeded."""
+        deadline = None if timeout is None else time.monotonic() + timeout
+        for future in self._futures:
+            if not future.done:
+                future.finish(None if deadline is None else max(0.0, deadline - time.monotonic()))
 
     @property
     def data(self) -> list[Any]:
@@ -257,14 +264,6 @@ class FutureGroup(Sequence[Future]):
         return f"<FutureGroup of {len(self)} {self.status.value}>"
 
 
-def wait_all(futures: Sequence[Future], timeout: float | None = None) -> None:
-    """Wait until each has ended, with or without an error. Raises DeadlineExceeded."""
-    deadline = None if timeout is None else time.monotonic() + timeout
-    for future in futures:
-        if not future.done:
-            future.finish(None if deadline is None else max(0.0, deadline - time.monotonic()))
-
-
 # ---- guarantee ----
 
 
@@ -281,13 +280,13 @@ def collect(future: Future) -> None:
         collector[0].append(future)
 
 
-def _close() -> list[Future]:
+def _close() -> FutureGroup:
     collector = _collector.get()
     if collector is None:
         raise RuntimeError("a guarantee block ended that was not begun in this context")
     futures, around = collector
     _collector.set(around)
-    return futures
+    return FutureGroup(futures)
 
 
 class Guarantee:
@@ -304,10 +303,9 @@ class Guarantee:
     def __exit__(self, kind: object, *error: object) -> None:
         futures = _close()
         if kind is None:
-            wait_all(futures)
-            for future in futures:
-                if future.exception is not None:
-                    raise future.exception
+            futures.finish(None)
+            if futures.exception is not None:
+                raise futures.exception
 
     async def __aenter__(self) -> Self:
         return self.__enter__()
@@ -315,7 +313,7 @@ class Guarantee:
     async def __aexit__(self, kind: object, *error: object) -> None:
         futures = _close()
         if kind is None:
-            await FutureGroup(futures)
+            await futures
 
 
 _PENDING: Any = object()
