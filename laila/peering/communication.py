@@ -12,8 +12,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from typing import Any
 
 from ..codec import Encoded
 from ..common.buffers import ReceiveBudget, private
@@ -43,7 +41,7 @@ from .services import AccessRules, Caller, Services
 from .transport.identity import Identity
 from .transport.link import Link, LinkState
 from .transport.reactor import Reactor
-from .transport.tcp import ContextCache, DefaultTCPIPProtocol, Listener, check_address, resolve
+from .transport.tcp import ContextCache, DefaultTCPIPProtocol, Listener, check_address
 from .wire import frames as wire
 from .wire.messages import Call, Hello, Opcode, pack, pack_call, unpack_call
 
@@ -81,7 +79,7 @@ class Communication:
         self._server = RequestHandler(memory, self.access, limits, self.stats, lanes, self.services, answers)
         self._budget = ReceiveBudget(limits.body_budget)
         self._reactor: Reactor | None = None
-        self._resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
+        self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
         self._starting = threading.Lock()
         self._listeners: dict[DefaultTCPIPProtocol, Listener] = {}
         self._dialers: list[Dialer] = []
@@ -203,7 +201,7 @@ class Communication:
             time.sleep(0.01)
         for link in list(self._links):
             self._part(link)
-        self._resolver.shutdown(wait=False, cancel_futures=True)
+        self.resolver.shutdown(wait=False, cancel_futures=True)
         self._reactor.close()
         self.services.close()
         self.peers.clear()
@@ -289,21 +287,6 @@ class Communication:
         )
         self._links[link] = source
         return link
-
-    def resolve(
-        self, host: str, port: int, done: Callable[[Any], None], failed: Callable[[LailaError], None]
-    ) -> None:
-        """Resolve a name in another thread, and call `done` or `failed` in the I/O thread."""
-
-        def work() -> None:
-            try:
-                addresses = resolve(host, port)
-            except LailaError as error:
-                self.reactor.call_soon(partial(failed, error))
-            else:
-                self.reactor.call_soon(partial(done, addresses))
-
-        self._resolver.submit(work)
 
     def keep(self, future: CallFuture, records: list[Encoded]) -> None:
         """Store remembered entries in this node's default pool, and then complete the future."""

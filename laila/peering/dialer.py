@@ -6,9 +6,10 @@ import contextlib
 import random
 import socket
 import time
-from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
-from typing import Any, Protocol
+from functools import partial
+from typing import Protocol
 
 from ..common.host_port import format_address
 from ..common.limits import Limits
@@ -41,13 +42,11 @@ class DialerOwner(Protocol):
 
     limits: Limits
     events: Events
+    resolver: ThreadPoolExecutor
 
     @property
     def reactor(self) -> Reactor: ...
     def is_connected(self, peer_id: str) -> bool: ...
-    def resolve(
-        self, host: str, port: int, done: Callable[[Any], None], failed: Callable[[LailaError], None]
-    ) -> None: ...
     def add_link(
         self, sock: socket.socket, address: str, context: ContextCache, source: Dialer
     ) -> Link | None: ...
@@ -110,7 +109,15 @@ class Dialer:
         if is_literal(self.host):
             self._resolved(resolve(self.host, self.port))
         else:
-            self._communication.resolve(self.host, self.port, self._resolved, self._failed)
+            self._communication.resolver.submit(self._look_up)
+
+    def _look_up(self) -> None:
+        """Resolve the name in a thread of the resolver, and go on in the I/O thread."""
+        try:
+            then = partial(self._resolved, resolve(self.host, self.port))
+        except LailaError as error:
+            then = partial(self._failed, error)
+        self._communication.reactor.call_soon(then)
 
     def _resolved(self, addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]]) -> None:
         self._addresses = addresses
