@@ -11,8 +11,9 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Self
+from typing import IO, TYPE_CHECKING, Any
 
+from laila.common.closable import Closable
 from laila.errors import BadConfig, BadValue, LailaError
 from laila.node.settings import ListenAddress
 
@@ -123,7 +124,7 @@ def size(count: float | None) -> str:
     return f"{count:.1f} TiB"
 
 
-class ProgressBar:
+class ProgressBar(Closable):
     """Draws the progress of a task on one line of standard error; draws nothing when that is no terminal.
 
     A context manager, which clears the line at the end.
@@ -136,10 +137,7 @@ class ProgressBar:
         self._began = time.monotonic()
         self._drawn = 0.0
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
+    def close(self) -> None:
         if self._live and self._drawn:
             self._stream.write("\r\x1b[K")
             self._stream.flush()

@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from laila.common.closable import Closable
 from laila.lab.checkers.locks import SHARED
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.client_connection import Outcome
@@ -157,7 +158,7 @@ class Told:
         (self.through if one[1].outcome == OK else self.others).add(one)
 
 
-class History(Told):
+class History(Told, Closable):
     """The history of a running run, written to a file. Append-only, thread-safe, a context manager."""
 
     def __init__(self, path: Path) -> None:
@@ -244,12 +245,6 @@ class History(Told):
         with self._lock:
             self._file.close()
         self._flusher.join()
-
-    def __enter__(self) -> History:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
 
 def _line(record: Mapping[str, Any]) -> bytes:

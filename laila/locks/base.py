@@ -22,6 +22,7 @@ from types import EllipsisType
 from typing import Any, ClassVar, Self
 
 from laila.common import forks
+from laila.common.closable import Closable
 from laila.common.name_rules import check_name
 from laila.errors import BadValue, LockError, LockLost, LockReentered, LockTimeout, LockUnavailable
 
@@ -304,7 +305,7 @@ class Holding:
         await self._hold.release_async()
 
 
-class LockService(ABC):
+class LockService(Closable):
     """A set of locks by name. Use it as a context manager or call `close()`, which releases all its holds.
 
     `node` is this node's name in holder records: as given, else LAILA_NAME, else the host's name.
@@ -377,12 +378,6 @@ class LockService(ABC):
             hold._orphan()
         self._holds.clear()
         self._after_fork()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__}{' closed' if self.closed else ''}>"

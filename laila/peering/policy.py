@@ -17,10 +17,11 @@ import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 from ..codec import Encoded
 from ..common.buffers import copy
+from ..common.closable import Closable
 from ..errors import BadValue, Closed
 from .memory_api import CallFuture, MemoryApi, at_exit, left_to_parent, may_block, perform, tell_unread
 from .wire.messages import Opcode
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from .transport.identity import Identity
 
 
-class DefaultPolicy(MemoryApi):
+class DefaultPolicy(MemoryApi, Closable):
     """A node in this process. The first one becomes the active policy.
 
     `name`: the name that peers show in messages. `identity_dir`: the directory of its identity key, which is created at
@@ -157,12 +158,6 @@ class DefaultPolicy(MemoryApi):
     def owns(self, communication: object) -> bool:
         """Whether `communication`, as found on a peer, belongs to this policy."""
         return communication is not None and communication is self._communication
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def __repr__(self) -> str:
         return f"<DefaultPolicy {self.name or '?'} {'closed' if self._closed else self.memory!r}>"

@@ -19,12 +19,13 @@ from __future__ import annotations
 
 import threading
 import uuid
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar
 
 from laila.codec import Encoded
+from laila.common.closable import Closable
 from laila.entries import Entry, constant
 from laila.errors import BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
 
@@ -62,7 +63,7 @@ def check_key(key: str) -> bytes:
     return encoded
 
 
-class Pool(ABC):
+class Pool(Closable):
     """A store of entries by key.
 
     `pool[key] = value` stores a value or an Entry, `pool[key]` returns the payload. `get` and `put` transfer encoded
@@ -212,12 +213,6 @@ class Pool(ABC):
         if not self._closed:
             self._closed = True
             self._close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def _check_open(self) -> None:
         if self._closed:

@@ -19,8 +19,9 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import IO, TYPE_CHECKING, Any, Self, cast
+from typing import IO, TYPE_CHECKING, Any, cast
 
+from ..common.closable import Closable
 from ..common.host_port import split_address
 from ..errors import (
     BadConfig,
@@ -62,7 +63,7 @@ def failure(kind: str, message: str, reason: str = "") -> LailaError:
     return known[kind](message) if kind in known else RemoteError(f"{kind}: {message}", kind=kind)
 
 
-class NodeLink(abc.ABC):
+class NodeLink(Closable):
     """A node that carries out steps. `path`: the volume's path on that node, None: the same path as on the others."""
 
     name: str
@@ -76,14 +77,8 @@ class NodeLink(abc.ABC):
         StorageError, BadValue, Denied, RemoteError.
         """
 
-    def close(self) -> None:  # noqa: B027  some links need no closing
+    def close(self) -> None:  # some links need no closing
         """Close the link. The node then ends its part of a check by itself."""
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *failure: object) -> None:
-        self.close()
 
 
 class AgentNode(NodeLink):

@@ -31,6 +31,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ...artifacts import Signer, TrustSet, default_identity
 from ...artifacts.trust import further_secrets, known_secret
 from ...common.clock import SYSTEM, Clock
+from ...common.closable import Closable
 from ...common.durable_files import reported
 from ...common.name_rules import check_name
 from ...errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
@@ -187,7 +188,7 @@ class AgentDirectory:
         return self.get_result(task_id)
 
 
-class DistributedAgent(AgentDirectory):
+class DistributedAgent(AgentDirectory, Closable):
     """One agent in the shared directory `shared_path`. Safe under threads.
 
     `identity` signs this agent's files (default: this node's or user's). `secret` is the cluster's: agents with the
@@ -360,12 +361,6 @@ class DistributedAgent(AgentDirectory):
         self.stop_heartbeat()
         self._closed = True
         self._files.locking.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def __repr__(self) -> str:
         heart = self._heart

@@ -44,7 +44,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from ...artifacts import Signer, TrustSet
 from ...artifacts.canonical import parse_metadata
@@ -52,6 +52,7 @@ from ...artifacts.input_buffer import InputBuffer
 from ...artifacts.layout import Version, Versioned, footer_digest
 from ...artifacts.reading import ParsedFile, read
 from ...artifacts.verification import Verification, raise_for, untrusted
+from ...common.closable import Closable
 from ...common.durable_files import (
     AtomicWrite,
     add_name,
@@ -301,17 +302,14 @@ class AgentFiles(StoreDirectory):
 
 
 @dataclass(eq=False)
-class FencedHold:
+class FencedHold(Closable):
     """One hold of the lock, and its fencing token. Leaving the context releases it."""
 
     _files: AgentFiles
     _hold: Hold
     fence: int
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
+    def close(self) -> None:
         self._hold.release()
 
     def guard(self, path: Path) -> None:

@@ -17,11 +17,12 @@ from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iter
 from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from ...artifacts import Artifact, Signer, TrustSet, Version, default_identity
 from ...artifacts.trust import known_secret
 from ...common.clock import RateLimit
+from ...common.closable import Closable
 from ...common.durable_files import cache_home, private_directory
 from ...common.name_rules import check_name
 from ...errors import (
@@ -77,7 +78,7 @@ def _for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T
     return call
 
 
-class ReplicatedStore:
+class ReplicatedStore(Closable):
     """Artifacts by name on `replicas`: each a directory, `laila://NODE/STORE`, a Pool or `pool:NICKNAME`, mixed.
 
     While a majority of them answers, every name behaves like one register in one place: `load` returns the version
@@ -472,12 +473,6 @@ class ReplicatedStore:
             worker.close()
         self._members.close()
         self._locations.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def __repr__(self) -> str:
         view = self.view

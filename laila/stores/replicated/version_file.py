@@ -16,6 +16,7 @@ from typing import Self
 from ...artifacts import Artifact, Signer, TrustSet
 from ...artifacts.input_buffer import READ_UP_TO
 from ...codec import Buffer
+from ...common.closable import Closable
 from ...common.name_rules import check_name
 from ...errors import ArtifactCorrupt, RolledBack, Unsigned, UntrustedSigner
 from .versions import VersionInfo
@@ -26,7 +27,7 @@ SMALL = 4 << 20
 """Maximum bytes of a copy that is kept in memory."""
 
 
-class VersionFile:
+class VersionFile(Closable):
     """The bytes of one version. Its file is closed when nothing refers to it any more, or by `close`.
 
     So calls to replicas that continue in the background still have it.
@@ -146,12 +147,6 @@ class VersionFile:
             os.close(descriptor)
 
     def __del__(self) -> None:
-        self.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
         self.close()
 
     def __repr__(self) -> str:

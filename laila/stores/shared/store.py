@@ -11,10 +11,11 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 from ...artifacts import Artifact, Signer, TrustSet, create_maif, default_identity
 from ...artifacts.trust import known_secret
+from ...common.closable import Closable
 from ...common.durable_files import cache_home, directory_name, make_directory, private_directory, told
 from ...common.limits import GIB
 from ...errors import AlreadyPublished, ArtifactNotFound, BadValue
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 CACHE_BYTES = 4 * GIB
 
 
-class SharedArtifactStore(Publisher):
+class SharedArtifactStore(Publisher, Closable):
     """Artifacts by name in the directory `shared_path`, for any number of threads, processes and nodes.
 
     `local_cache`: the directory of private copies and of the record of versions seen (a sub-directory for each store);
@@ -214,12 +215,6 @@ class SharedArtifactStore(Publisher):
         if not self._closed:
             self._closed = True
             self._locking.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     def __repr__(self) -> str:
         return f"<SharedArtifactStore {self.shared_path!r}{' closed' if self._closed else ''}>"

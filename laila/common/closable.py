@@ -1,0 +1,17 @@
+"""The base class of objects that a `with` block closes."""
+
+from abc import ABC, abstractmethod
+from typing import Self
+
+
+class Closable(ABC):
+    """As a context manager it gives itself, and calls `close` when the block ends."""
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
