@@ -469,7 +469,7 @@ def test_a_file_that_changed_just_now_is_read_again(tmp_path) -> None:
     file.touch()
     status = file.lstat()
     for age, same in ((0.001, False), (60.0, True)):
-        known = File(Fingerprint.of_status(status, now=status.st_ctime + age), Suspect("whatever it was"))
+        known = File(Fingerprint.of(status, now=status.st_ctime + age), Suspect("whatever it was"))
         assert unchanged(known, status) is same
     assert unchanged(None, None)
     assert not unchanged(None, status)

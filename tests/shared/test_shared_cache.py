@@ -179,10 +179,12 @@ def test_a_fingerprint_taken_soon_after_a_change_proves_nothing(tmp_path: Path) 
     path = tmp_path / "file"
     path.write_text("x")
     changed = path.stat().st_ctime
-    soon, later = (Fingerprint.of(path, now=changed + after) for after in (SETTLED * 0.9, SETTLED * 1.1))
+    soon, later = (
+        Fingerprint.of(path.lstat(), now=changed + after) for after in (SETTLED * 0.9, SETTLED * 1.1)
+    )
     assert soon == later
-    assert not soon.proves(soon)
-    assert later.proves(soon)
+    assert not soon.proves(path.lstat())
+    assert later.proves(path.lstat())
 
 
 def test_coarse_times_take_longer_to_settle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -198,8 +200,8 @@ def test_coarse_times_take_longer_to_settle(tmp_path: Path, monkeypatch: pytest.
 
     monkeypatch.setattr(Path, "lstat", whole_seconds)
     changed = path.lstat().st_ctime
-    assert Fingerprint.of(path, now=changed + SETTLED_COARSE * 0.9).unsettled
-    assert not Fingerprint.of(path, now=changed + SETTLED_COARSE * 1.1).unsettled
+    assert Fingerprint.of(path.lstat(), now=changed + SETTLED_COARSE * 0.9).unsettled
+    assert not Fingerprint.of(path.lstat(), now=changed + SETTLED_COARSE * 1.1).unsettled
 
 
 @pytest.mark.parametrize(
@@ -209,19 +211,20 @@ def test_whatever_is_done_to_a_file_shows(tmp_path: Path, touch: Callable[[Path]
     path = tmp_path / "file"
     path.write_text("x")
     deadline = time.monotonic() + 60
-    while (before := Fingerprint.of(path)).unsettled:
+    while (before := Fingerprint.of(path.lstat())).unsettled:
         assert time.monotonic() < deadline
         time.sleep(before.unsettled)
-    assert before.proves(Fingerprint.of(path))
+    assert before.proves(path.lstat())
+    modified = path.stat().st_mtime_ns
     touch(path)
-    os.utime(path, ns=(before.modified_ns, before.modified_ns))
-    assert not before.proves(Fingerprint.of(path))
+    os.utime(path, ns=(modified, modified))
+    assert not before.proves(path.lstat())
 
 
 def test_a_clock_that_went_back_only_costs_time(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("x")
-    assert 0 < Fingerprint.of(path, now=path.stat().st_ctime - 10_000).unsettled <= SETTLED_COARSE
+    assert 0 < Fingerprint.of(path.lstat(), now=path.stat().st_ctime - 10_000).unsettled <= SETTLED_COARSE
 
 
 # -- room ----------------------------------------------------------------------------------------------

@@ -189,9 +189,10 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         path, known = getattr(self._layout, record), self._records.get(record)
         try:
             with reported(f"read {path}"):
-                fingerprint = Fingerprint.of_status(os.lstat(path))
-                if known is not None and known[0].proves(fingerprint):
+                status = os.lstat(path)
+                if known is not None and known[0].proves(status):
                     return known[1]
+                fingerprint = Fingerprint.of(status)
                 data = contents(path)
         except StorageError as error:
             if (
@@ -266,7 +267,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             _remove(live if stand.gone else gone)
             # It counts as unchanged at once, although it is too young for its fingerprint to prove that. A change by
             # another program in the same clock tick is found when the bytes are read.
-            file = File(replace(Fingerprint.of_status(status), unsettled=0.0), stand)
+            file = File(replace(Fingerprint.of(status), unsettled=0.0), stand)
             return (
                 IndexEntry.of(None, file, slot.fear) if stand.gone else IndexEntry.of(file, None, slot.fear)
             )

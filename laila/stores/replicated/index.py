@@ -128,9 +128,9 @@ class Index:
                 status = os.lstat(path)
                 if unchanged(known, status):
                     return known
-                fingerprint = Fingerprint.of_status(status)
+                fingerprint = Fingerprint.of(status)
                 file = File(fingerprint, *self._judged(path, name, status, known))
-                if Fingerprint.of_status(os.lstat(path)) == fingerprint:
+                if Fingerprint.of(os.lstat(path)) == fingerprint:
                     return file
             except FileNotFoundError:
                 if not os.path.lexists(path):  # else it was replaced just now
@@ -182,16 +182,7 @@ def unchanged(file: File | None, status: os.stat_result | None) -> bool:
         return file is None and status is None
     if file.ours is UntrustedSigner:  # the trust set may change while the file does not
         return False
-    known = file.fingerprint
-    return (
-        not known.unsettled
-        and status.st_ino == known.inode
-        and status.st_ctime_ns == known.changed_ns
-        and status.st_size == known.size
-        and status.st_mtime_ns == known.modified_ns
-        and status.st_mode == known.mode
-        and status.st_dev == known.device
-    )
+    return file.fingerprint.proves(status)
 
 
 def _other(file: File | None, known: File | None) -> bool:

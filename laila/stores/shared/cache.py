@@ -155,7 +155,7 @@ class Cache:
                     copy.replace(path)
                     if head.size >= _WORTH_WAITING:
                         # A settled fingerprint saves the next call from hashing the copy again.
-                        time.sleep(min(Fingerprint.of(path).unsettled, SETTLED) * 1.1)
+                        time.sleep(min(Fingerprint.of(path.lstat()).unsettled, SETTLED) * 1.1)
                 artifact = self._checked(path, head, trust)  # the lock keeps other processes from evicting it
             except FileNotFoundError:
                 return None
@@ -173,23 +173,23 @@ class Cache:
 
     def _unchanged(self, path: Path, known: Fingerprint) -> Artifact | None:
         """The copy, if its fingerprint is unchanged both before and after it is opened; else None."""
-        if not known.proves(Fingerprint.of(path)):
+        if not known.proves(path.lstat()):
             return None
         artifact = Artifact.load(path, read_up_to=_READ)
-        return artifact if known.proves(Fingerprint.of(path)) else None
+        return artifact if known.proves(path.lstat()) else None
 
     def _checked(self, path: Path, head: Head, trust: TrustSet) -> Artifact | None:
         """The copy, verified in full; None when it is valid, but has another head than `head`.
 
         Raises ArtifactError when its content does not match its name.
         """
-        before = Fingerprint.of(path)
+        before = Fingerprint.of(path.lstat())
         artifact = Artifact.load(path, trust=trust)
         if artifact.digest != head.digest:
             raise ArtifactCorrupt(f"{path} is another artifact than its name says", path=str(path))
         if read_head(path) != head:
             return None
-        if before.proves(Fingerprint.of(path)):
+        if before.proves(path.lstat()):
             with self._mutex:
                 self._verified[head.digest] = head, before
                 self._verified.move_to_end(head.digest)

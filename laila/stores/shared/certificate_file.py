@@ -31,9 +31,10 @@ class CertificateFile:
         """The certificates, unverified; an empty list when the file cannot be read. Cheap while it is unchanged."""
         pairs, known = self._read
         try:
-            fingerprint = Fingerprint.of_status(os.lstat(self._path))
-            if known is not None and known.proves(fingerprint):
+            status = os.lstat(self._path)
+            if known is not None and known.proves(status):
                 return pairs
+            fingerprint = Fingerprint.of(status)
             with self._path.open("rb") as file:
                 pairs = unpacked(file.read(MOST * RECORD))
         except OSError:

@@ -198,7 +198,7 @@ class Publisher(VersionReader):
         except FileNotFoundError:
             return None
         except ArtifactError:
-            return Fingerprint.of(path)
+            return Fingerprint.of(path.lstat())
 
     def _left(self, name: str, there: Head | Fingerprint | None) -> Base:
         """The base when there is no valid current file: from the versions seen and the version that a removal left."""
@@ -265,7 +265,7 @@ def _require_descent(artifact: Artifact, base: Base) -> None:
 def _fingerprint(path: Path) -> Fingerprint | None:
     try:
         with told(f"look at {path}"):
-            return Fingerprint.of(path)
+            return Fingerprint.of(path.lstat())
     except FileNotFoundError:
         return None
 

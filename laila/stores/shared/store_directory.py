@@ -22,6 +22,7 @@ import threading
 import time
 import warnings
 from dataclasses import dataclass, field
+from operator import attrgetter
 from pathlib import Path
 
 from ...common.durable_files import identity, make_directory, refuse_links, told
@@ -132,43 +133,27 @@ SETTLED = 0.05
 """Seconds: several steps of the clock that file times come from."""
 SETTLED_COARSE = 2.5
 """The same where file times are whole seconds, or pairs of them."""
+_facts = attrgetter("st_dev", "st_ino", "st_size", "st_mode", "st_ctime_ns", "st_mtime_ns")
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
     """Identity, size and times of a file. `unsettled`: seconds until a change would show, 0 when it would now."""
 
-    device: int
-    inode: int
-    size: int
-    mode: int
-    changed_ns: int
-    modified_ns: int
+    facts: tuple[int, ...]
     unsettled: float = field(default=0.0, compare=False)
 
     @classmethod
-    def of(cls, path: str | os.PathLike[str], *, now: float | None = None) -> Fingerprint:
-        """Raises OSError. `now`: seconds since the epoch, by the clock that file times come from."""
-        return cls.of_status(Path(path).lstat(), now=now)
-
-    @classmethod
-    def of_status(cls, status: os.stat_result, *, now: float | None = None) -> Fingerprint:
-        """The fingerprint from a new `lstat` result."""
+    def of(cls, status: os.stat_result, *, now: float | None = None) -> Fingerprint:
+        """From a new `lstat` result. `now`: seconds since the epoch, by the clock that file times come from."""
         age = (time.time() if now is None else now) - status.st_ctime
         coarse = status.st_ctime_ns % 1_000_000_000 == 0
-        return cls(
-            status.st_dev,
-            status.st_ino,
-            status.st_size,
-            status.st_mode,
-            status.st_ctime_ns,
-            status.st_mtime_ns,
-            min(max(0.0, (SETTLED_COARSE if coarse else SETTLED) - age), SETTLED_COARSE),
-        )
+        unsettled = min(max(0.0, (SETTLED_COARSE if coarse else SETTLED) - age), SETTLED_COARSE)
+        return cls(_facts(status), unsettled)
 
-    def proves(self, later: Fingerprint) -> bool:
-        """Whether nothing changed from this one to a later one."""
-        return not self.unsettled and self == later
+    def proves(self, later: os.stat_result) -> bool:
+        """Whether nothing changed from this fingerprint to a later `lstat` result."""
+        return not self.unsettled and self.facts == _facts(later)
 
 
 _warned: set[tuple[str, ...]] = set()
