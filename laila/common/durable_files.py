@@ -229,14 +229,11 @@ def sweep(directory: Path, older: float = OLD, *, suffix: str = TEMPORARY) -> in
     """Remove the files that dead writers left. Return how many. Raises OSError."""
     removed = 0
     with os.scandir(directory) as entries:
-        old = [
-            entry.path
-            for entry in entries
-            if entry.name.endswith(suffix) and time.time() - _modified(entry) > older
-        ]
-    for path in old:
+        files = [entry for entry in entries if entry.name.endswith(suffix)]
+    for file in files:
         with contextlib.suppress(FileNotFoundError):
-            removed += remove_unlocked(path)
+            if time.time() - file.stat(follow_symlinks=False).st_mtime > older:
+                removed += remove_unlocked(file.path)
     return removed
 
 
@@ -249,13 +246,6 @@ def remove_unlocked(path: str | Path, access: int = os.O_RDWR) -> bool:
         except BlockingIOError:
             return False
     return True
-
-
-def _modified(entry: os.DirEntry[str]) -> float:
-    try:
-        return entry.stat(follow_symlinks=False).st_mtime
-    except FileNotFoundError:
-        return time.time()
 
 
 def add_name(path: Path, new: Path) -> bool:

@@ -15,7 +15,6 @@ disk that was mounted there. The second is recorded in a file for each directory
 from __future__ import annotations
 
 import contextlib
-import errno
 import hashlib
 import os
 import re
@@ -24,7 +23,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ..errors import LailaError, StorageError
-from .durable_files import cache_home, closing, private_directory, replace_durably
+from .durable_files import cache_home, closing, private_directory, replace_durably, reported
 
 ONE_KERNEL = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "f2fs"})
 """File systems that only one kernel uses at a time: all locks on them go through that kernel."""
@@ -274,11 +273,9 @@ def _record(root: Path, home: Path | None) -> Path:
 
 
 def _read(record: Path) -> str:
-    try:
+    with (
+        reported(f"read {record}"),
+        contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError),
+    ):
         return record.read_text(encoding="utf-8", errors="surrogateescape")
-    except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.EACCES):
-            return ""
-        raise StorageError(
-            f"cannot read {record}: {error.strerror}", reason=errno.errorcode.get(error.errno or 0, "")
-        ) from error
+    return ""

@@ -119,16 +119,12 @@ class DirectoryLayout:
     def require_real(self) -> None:
         """Raise StorageError when a part of the housekeeping is not a real directory."""
         for directory in (self.housekeeping, *(self.housekeeping / part for part in PARTS)):
-            with reported(f"look at {directory}"):
-                try:
-                    status = directory.lstat()
-                except FileNotFoundError:
-                    continue
-            if not stat.S_ISDIR(status.st_mode):
-                raise StorageError(
-                    f"{directory} is no directory; remove it: the replica keeps its records there",
-                    reason="ENOTDIR",
-                )
+            with reported(f"look at {directory}"), contextlib.suppress(FileNotFoundError):
+                if not stat.S_ISDIR(directory.lstat().st_mode):
+                    raise StorageError(
+                        f"{directory} is no directory; remove it: the replica keeps its records there",
+                        reason="ENOTDIR",
+                    )
 
     def make_housekeeping(self) -> None:
         """Create the housekeeping directories, durably. Raises StorageError."""

@@ -86,12 +86,10 @@ class Publisher(VersionReader):
 
     def _base(self, name: str) -> Base:
         self._place.require()
-        try:
-            with told(f"read {self._place.artifact(name)}"):
-                head = self._head_once(name)
-        except FileNotFoundError:
-            return self._left(name, None)
-        return Base(head, head.sequence, head.root, head.fence)
+        with contextlib.suppress(FileNotFoundError), told(f"read {self._place.artifact(name)}"):
+            head = self._head_once(name)
+            return Base(head, head.sequence, head.root, head.fence)
+        return self._left(name, None)
 
     def _current(self, name: str, base: Base) -> Artifact:
         """The artifact at the base, verified. Raises as `turn`, and LockLost when it has been replaced since."""
@@ -263,11 +261,9 @@ def _require_descent(artifact: Artifact, base: Base) -> None:
 
 
 def _fingerprint(path: Path) -> Fingerprint | None:
-    try:
-        with told(f"look at {path}"):
-            return Fingerprint.of(path.lstat())
-    except FileNotFoundError:
-        return None
+    with contextlib.suppress(FileNotFoundError), told(f"look at {path}"):
+        return Fingerprint.of(path.lstat())
+    return None
 
 
 def agent_id_of(name: str) -> str:

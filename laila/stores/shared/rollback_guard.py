@@ -19,7 +19,7 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...common.durable_files import reported
+from ...common.durable_files import reported, storage_error
 from ...errors import RolledBack, StorageError
 
 log = logging.getLogger("laila.stores.shared")
@@ -106,9 +106,8 @@ class RollbackGuard:
             files = os.listdir(self.directory / name)  # noqa: PTH208  # names are wanted, and often
         except FileNotFoundError:
             return []
-        except OSError:
-            with reported(f"read the versions seen of {name!r} in {self.directory}"):
-                raise
+        except OSError as error:
+            raise storage_error(f"read the versions seen of {name!r} in {self.directory}", error) from error
         found = [_MARK.fullmatch(file) for file in files]
         return [HighWaterMark(int(match[1]), match[2]) for match in found if match]
 
