@@ -76,29 +76,33 @@ class FilesystemPool(StoredPool):
     def __init__(self, path: str | os.PathLike[str]) -> None:
         super().__init__()
         self.path = Path(path).absolute()
+        self._opening = threading.Lock()
+        self._alive: BinaryIO | None = None
+        """The empty file of this writer, made at the first write."""
+        self._process = 0
+        """The process that made it. A forked one makes its own."""
         with reported(f"open the pool directory {self.path}"):
             if not self.path.is_dir() or not any(self.path.iterdir()):
                 require_mounted(self.path)
-            make_directory(self.path)
+            self._begin()
             remember(self.path)
-            self._identity = identity(self.path)
-            self._disk = Disk(self.path)
-            self._opening = threading.Lock()
             refuse_links(
                 self.path / TEMPORARY,
                 self.path / _SWAP,
                 *(self.path / f"{number:02x}" for number in range(256)),
             )
-            self._alive: BinaryIO | None = None
-            """The empty file of this writer, made at the first write."""
-            self._process = 0
-            """The process that made it. A forked one makes its own."""
             self._sweep()
+
+    def _begin(self) -> None:
+        """Use the disk that is mounted at the pool's path now, and forget what was known of another one."""
+        make_directory(self.path)
+        self._close()
         self._known_shards: set[Path] = set()
         self._synced: dict[str, int] = {}
         """Time of the last fsync of each directory, by its name, in nanoseconds since the epoch."""
         self._written: dict[str, int] = {}
         """ctime of the files that this process wrote last, by name; it has made them durable itself."""
+        self._identity, self._disk = identity(self.path), Disk(self.path)
 
     def empty(self) -> None:
         self._unlink([Path(entry.path) for entry in self._files()])
@@ -195,7 +199,7 @@ class FilesystemPool(StoredPool):
                 return
             with self._opening:
                 if not self._is_here() and self._disk.exchanged():  # and no other thread has done it
-                    self._begin_again()
+                    self._begin()
             if identity(self.path) != self._identity:
                 raise StorageError(
                     f"{self.path} is not the directory that was opened; was its volume unmounted?",
@@ -204,13 +208,6 @@ class FilesystemPool(StoredPool):
 
     def _is_here(self) -> bool:
         return self.path.is_dir() and identity(self.path) == self._identity
-
-    def _begin_again(self) -> None:
-        """Use the disk that was mounted where the one of this pool was."""
-        make_directory(self.path)
-        self._close()
-        self._known_shards, self._synced, self._written = set(), {}, {}
-        self._identity, self._disk = identity(self.path), Disk(self.path)
 
     # -- writing -----------------------------------------------------------------------------------------
 

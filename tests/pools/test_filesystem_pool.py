@@ -245,9 +245,9 @@ def test_where_nothing_can_be_locked_a_swap_is_refused_and_writers_go_on(
 def test_threads_begin_once_on_an_exchanged_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A second time would remove the unfinished files of the first thread."""
     with FilesystemPool(tmp_path / "pool") as pool:
-        begin, times = pool._begin_again, []
+        begin, times = pool._begin, []
         monkeypatch.setattr(pool._disk, "exchanged", lambda: True)
-        monkeypatch.setattr(pool, "_begin_again", lambda: (times.append(1), time.sleep(0.2), begin()))
+        monkeypatch.setattr(pool, "_begin", lambda: (times.append(1), time.sleep(0.2), begin()))
         pool._identity = (0, 0)
         with ThreadPoolExecutor(4) as threads:
             list(threads.map(lambda number: pool.put(str(number), record()), range(4)))

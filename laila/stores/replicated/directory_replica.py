@@ -67,9 +67,8 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         self._opening = threading.Lock()
         self._known: tuple[int, int] | None = None
         """Device and inode of the directory."""
-        self._point = ""
-        """The mount point of the disk that the directory was on when it had a stamp."""
         self._disk: Disk | None = None
+        """The disk that the directory was on when it had a stamp."""
 
     def _know_nothing(self) -> None:
         super()._know_nothing()
@@ -167,10 +166,10 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
 
     def _exchanged(self) -> bool:
         """Return whether an empty directory is on a disk that is mounted where the old one was."""
-        return not self._layout.stamp.exists() and mount_of(self._layout.root).point == self._point
+        disk, layout = self._disk, self._layout
+        return disk is not None and not layout.stamp.exists() and mount_of(layout.root).point == disk.point
 
     def _remember_mount(self) -> None:
-        self._point = mount_of(self._layout.root).point
         self._disk = Disk(self._layout.root)
         remember(self._layout.root)
 
