@@ -8,15 +8,17 @@ import shutil
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from laila.common.clock import Clock
+from laila.common.mounts import mount_of
 from laila.errors import ArtifactNotFound
 from laila.stores.agents import DistributedAgent
-from laila.stores.agents.liveness import Heartbeat
-from laila.stores.agents.signed_files import AgentFiles
+from laila.stores.agents.liveness import Heartbeat, note
+from laila.stores.shared import store_directory
 from tests.agents.support import ids, until
 from tests.shared.child import Child, run
 
@@ -158,7 +160,7 @@ DistributedAgent(sys.argv[2], sys.argv[1], expiry=3600).register()
 @pytest.mark.real
 def test_where_file_times_prove_nothing(shared: Path, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where file times come from many clocks, hours off, the living are found by watching, and the dead too."""
-    monkeypatch.setattr(AgentFiles, "one_kernel", lambda self: False)
+    monkeypatch.setattr(store_directory, "mount_of", lambda path: replace(mount_of(path), fstype="nfs"))
     with Child(ROUND_THE_CLOCK, "alive", shared, 0, 1) as child:
         assert child.hear() == "up"
         make("dead", expiry=0.2).register()
@@ -224,11 +226,11 @@ def test_beats_are_small_and_checked(tmp_path: Path) -> None:
     """A line per agent, rewritten in place; a torn or foreign one counts as none."""
     path = tmp_path / "a.beat"
     beat = Heartbeat("0" * 31 + "a", 7, 123_456)
-    beat.write(path)
+    note(path, beat.encode())
     assert Heartbeat.read(path) == beat
     inode = path.stat().st_ino
     for count in range(5):
-        Heartbeat(beat.instance, count, 10**14).write(path)
+        note(path, Heartbeat(beat.instance, count, 10**14).encode())
     assert (path.stat().st_ino, path.stat().st_size) == (inode, 87)
     line = path.read_bytes()
     for torn in (line[:-1], line[:70] + beat.encode()[70:], line + b"x", b"", b"x" * 87, line.replace(b"1 ", b"2 ", 1),

@@ -16,7 +16,7 @@ from tests.clock import ManualClock
 
 
 def clock(directory: Path, by: ManualClock, *, one_clock: bool = True) -> VolumeClock:
-    return VolumeClock(directory, by, one_clock=lambda: one_clock)
+    return VolumeClock(directory, by, one_clock=one_clock)
 
 
 def values(directory: Path) -> list[int]:

@@ -38,7 +38,7 @@ from ...errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Deni
 from ...peering.transport.identity import Identity
 from ..shared.publisher import agent_id_of
 from ..shared.store_directory import admit
-from .liveness import Heartbeat, HeartbeatThread, VolumeClock
+from .liveness import Heartbeat, HeartbeatThread, VolumeClock, note
 from .records import (
     ACTIVE,
     MAX_METADATA,
@@ -90,7 +90,7 @@ class AgentDirectory:
     ) -> None:
         self.trust = trust
         self._files = files = AgentFiles(shared_path, trust, make=make)
-        self._clock = VolumeClock(files.clock, clock, one_clock=files.one_kernel)
+        self._clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel)
         self._registry = AgentRegistry(files, self._clock)
         self._summary = Summary(files, self._registry, self._clock)
         self._results = Results(files, self._registry)
@@ -405,7 +405,7 @@ class DistributedAgent(AgentDirectory, Closable):
 
     def _write_beat(self, at: int) -> None:
         self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, at)
-        self._beat.write(self._files.beat(self.agent_id))
+        note(self._files.beat(self.agent_id), self._beat.encode())
 
     def _beat_if_registered(self) -> None:
         with self._mutex:

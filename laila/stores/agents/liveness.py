@@ -51,7 +51,7 @@ MOST = 10**14
 class VolumeClock:
     """The clock in `directory`. Safe under threads. `clock` is this process's own, with a monotonic `now`."""
 
-    def __init__(self, directory: Path, clock: Clock, *, one_clock: Callable[[], bool]) -> None:
+    def __init__(self, directory: Path, clock: Clock, *, one_clock: bool) -> None:
         self._directory = directory
         self._clock = clock
         self.wall = clock.wall
@@ -148,7 +148,7 @@ class VolumeClock:
             made = (self._directory / f"{top:015d}").stat().st_mtime_ns
         except FileNotFoundError:
             return  # swept meanwhile, so the clock runs
-        if self._one_clock():
+        if self._one_clock:
             self._ahead = max(0, (_kernel_time() - made) // 1_000_000)
             return
         self._unconfirmed = -1
@@ -262,10 +262,6 @@ class Heartbeat:
     def encode(self) -> bytes:
         words = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}".encode("ascii")
         return words + b" %08x\n" % zlib.crc32(words)
-
-    def write(self, path: Path) -> None:
-        """Write the line in place. Raises StorageError."""
-        note(path, self.encode())
 
     @classmethod
     def read(cls, path: Path) -> Heartbeat | None:

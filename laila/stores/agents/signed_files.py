@@ -179,10 +179,6 @@ class AgentFiles(StoreDirectory):
         """The public key that signs the files that this program writes, hex."""
         return self.signer.public_key.hex()
 
-    def one_kernel(self) -> bool:
-        """Whether only one kernel uses this volume, and so makes all its file times."""
-        return self.mount.one_kernel
-
     def make(self, directory: Path) -> None:
         """Make a directory, durably. Raises StorageError."""
         self.require()
@@ -223,7 +219,7 @@ class AgentFiles(StoreDirectory):
         attempt = partial(InputBuffer.open, path, read_up_to=most, most=most)
         try:
             with told(f"read {path}"):
-                source = settled(attempt, one_kernel=self.one_kernel(), missing=expected)
+                source = settled(attempt, one_kernel=self.mount.one_kernel, missing=expected)
         except FileNotFoundError:
             return None
         known = self._verified(source)
