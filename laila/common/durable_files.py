@@ -9,7 +9,6 @@ import errno
 import fcntl
 import itertools
 import os
-import re
 import secrets
 import stat
 import time
@@ -333,12 +332,6 @@ def private_directory(base: Path, name: str) -> Path:
         )
     _refuse_foreign(directory, status, sticky_will_do=False)
     return directory
-
-
-def directory_name(described: Path, digest: str) -> str:
-    """A readable and unique name: the last part of a path, and the first 24 characters of a digest."""
-    word = re.sub(r"[^A-Za-z0-9_]+", "-", described.name).strip("-")[:40]
-    return f"{word or 'store'}-{digest[:24]}"
 
 
 def _refuse_foreign(path: Path, status: os.stat_result, *, sticky_will_do: bool) -> None:

@@ -41,11 +41,9 @@ from ...common.durable_files import (
 from ...common.name_rules import is_name
 from ...errors import LockTimeout, LockUnavailable, StorageError
 from ...locks import LockService, connect
-from ..shared.store_directory import names_in
+from ..shared.store_directory import HOUSEKEEPING, SUFFIX, names_in
 from .versions import Suspect
 
-SUFFIX = ".maif"
-HOUSEKEEPING = ".laila"
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 """Flags to open a file that any program may have put there."""
 COUNT = 64

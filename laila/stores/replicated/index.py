@@ -22,8 +22,8 @@ from ...artifacts.layout import unpack_file_header
 from ...common.durable_files import sync_directory, sync_file
 from ...common.name_rules import is_name
 from ...errors import ArtifactError, LailaError, StorageError, UntrustedSigner
-from ..shared.store_directory import Fingerprint
-from .directory_layout import SUFFIX, DirectoryLayout
+from ..shared.store_directory import SUFFIX, Fingerprint
+from .directory_layout import DirectoryLayout
 from .known_names import KnownNames, Slot
 from .versions import Suspect, VersionInfo
 

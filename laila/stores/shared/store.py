@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from ...artifacts import Artifact, Signer, TrustSet, create_maif, default_identity
 from ...artifacts.trust import known_secret
 from ...common.closable import Closable
-from ...common.durable_files import cache_home, directory_name, make_directory, private_directory, told
+from ...common.durable_files import cache_home, make_directory, private_directory, told
 from ...common.limits import GIB
 from ...errors import AlreadyPublished, ArtifactNotFound, BadValue
 from .cache import Cache
@@ -71,7 +71,7 @@ class SharedArtifactStore(Publisher, Closable):
         self._place = place = StoreDirectory(shared_path, home)
         self.shared_path = str(place.root)
         admit(place.root, serviced=locks is not None)
-        private = private_directory(home, directory_name(place.root, place.key))
+        private = private_directory(home, place.cache_name)
         self.local_cache = str(private)
         self._cache = Cache(private, cache_bytes)
         self._seen = RollbackGuard(private_directory(private, "seen"))

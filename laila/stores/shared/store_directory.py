@@ -32,7 +32,7 @@ from ...errors import StorageError, UnsafeVolume
 
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
-_HOUSEKEEPING = ".laila"
+HOUSEKEEPING = ".laila"
 _REMOVED = "removed"
 _VOLATILE = ("tmpfs", "ramfs")
 
@@ -48,11 +48,13 @@ class StoreDirectory:
                 require_mounted(self.root, home)
                 make_directory(self.root)
             self._opened = identity(self.root)
-            self.restored = self.root / _HOUSEKEEPING / "restored.maif"
-            refuse_links(self.root / _HOUSEKEEPING, self.root / _HOUSEKEEPING / _REMOVED)
+            self.restored = self.root / HOUSEKEEPING / "restored.maif"
+            refuse_links(self.root / HOUSEKEEPING, self.root / HOUSEKEEPING / _REMOVED)
         remember(self.root, home)
         self.mount = mount_of(self.root)
         self.key = _key(self.root, self.mount)
+        word = re.sub(r"[^A-Za-z0-9_]+", "-", self.root.name).strip("-")[:40]
+        self.cache_name = f"{word or 'store'}-{self.key[:24]}"  # readable and unique
 
     def artifact(self, name: str) -> Path:
         """The path of an artifact. Raises BadName."""
@@ -60,7 +62,7 @@ class StoreDirectory:
 
     def removed(self, name: str) -> Path:
         """The path of the version that records the removal of an artifact."""
-        return self.root / _HOUSEKEEPING / _REMOVED / f"{check_name('artifact', name)}{SUFFIX}"
+        return self.root / HOUSEKEEPING / _REMOVED / f"{check_name('artifact', name)}{SUFFIX}"
 
     def unfinished(self) -> dict[str, list[Path]]:
         """The temporary files by artifact: of versions that are being written, and of writers that were killed."""
@@ -74,7 +76,7 @@ class StoreDirectory:
 
     def make_housekeeping(self) -> None:
         """Make the directory of `removed` durably. Symbolic links in its path are refused."""
-        removed = self.root / _HOUSEKEEPING / _REMOVED
+        removed = self.root / HOUSEKEEPING / _REMOVED
         refuse_links(removed.parent, removed)
         make_directory(removed)
 
@@ -188,18 +190,13 @@ def admit(
             f'elsewhere: {example}, or "etcd://HOST:2379", "postgresql://HOST/DB", "kubernetes://NAMESPACE"',
             reason="UNSAFE",
         )
-    if verdict.answer == UNKNOWN and _first(verdict.mount.identity):
-        warnings.warn(
-            f"it is not known whether {'' if serviced else 'locks exclude other nodes and '}files of other nodes "
-            f"appear at once on {path} ({verdict.mount}): run `laila volume check {path} --with NODE`",
-            UnprobedVolume,
-            stacklevel=3,
-        )
-
-
-def _first(identity: tuple[str, ...]) -> bool:
     with _mutex:
-        if identity in _warned:
-            return False
-        _warned.add(identity)
-        return True
+        if verdict.answer != UNKNOWN or verdict.mount.identity in _warned:
+            return
+        _warned.add(verdict.mount.identity)
+    warnings.warn(
+        f"it is not known whether {'' if serviced else 'locks exclude other nodes and '}files of other nodes "
+        f"appear at once on {path} ({verdict.mount}): run `laila volume check {path} --with NODE`",
+        UnprobedVolume,
+        stacklevel=3,
+    )
