@@ -49,7 +49,7 @@ _ADVICE = {
 
 def identity(path: Path) -> tuple[int, int]:
     """Device and inode number. They differ from those of a file that gets the same name later."""
-    status = path.stat()
+    status = os.stat(path)  # noqa: PTH116  # at each call of a replica, and Path takes twice as long
     return status.st_dev, status.st_ino
 
 

@@ -31,6 +31,7 @@ from pathlib import Path
 
 from ...common.durable_files import (
     closing,
+    identity,
     make_directory,
     move_durably,
     open_shared,
@@ -102,10 +103,9 @@ class DirectoryLayout:
     def identity(self) -> tuple[int, int]:
         """Device and inode, which differ from those of another directory at the same path. Raises StorageError."""
         try:
-            status = os.stat(self.root)  # noqa: PTH116  # at each call, and Path takes twice as long
+            return identity(self.root)
         except OSError as error:
             raise self.out_of_reach() from error
-        return status.st_dev, status.st_ino
 
     def out_of_reach(self) -> StorageError:
         return StorageError(
@@ -238,12 +238,5 @@ class Stripes:
 
 def contents(path: str | os.PathLike[str]) -> bytes:
     """Read a file, up to the size that it had at the start; a symbolic link is not followed. Raises OSError."""
-    descriptor = os.open(path, READING)
-    try:
-        size = os.fstat(descriptor).st_size
-        data = os.pread(descriptor, size, 0)
-        while len(data) < size and (piece := os.pread(descriptor, size - len(data), len(data))):
-            data += piece
-        return data
-    finally:
-        os.close(descriptor)
+    with open(path, "rb", opener=lambda name, _: os.open(name, READING)) as file:
+        return file.read(os.fstat(file.fileno()).st_size)
