@@ -62,12 +62,14 @@ class FileOutput:
         self.signs_in_place = False
 
     def __enter__(self) -> FileOutput:
-        with reported(f"write {self.path}"):
+        with reported(f"write {self.path}"), ExitStack() as undo:
             self._descriptor = os.open(
                 self._temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666
             )
+            undo.callback(self.__exit__)
             with contextlib.suppress(FileNotFoundError):  # there is no old version
                 os.fchmod(self._descriptor, stat.S_IMODE(self.path.stat().st_mode))
+            undo.pop_all()
         return self
 
     def may_map(self) -> None:

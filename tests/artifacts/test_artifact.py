@@ -408,3 +408,12 @@ assert artifact.verify()
 def test_a_saved_artifact_outlives_its_file(tmp_path: Path) -> None:
     """It was mapped, and the next access ended the process (SIGBUS)."""
     subprocess.run([sys.executable, "-c", CUT, str(tmp_path / "doc.maif")], check=True, timeout=60)
+
+
+def test_a_save_that_cannot_keep_the_old_mode_leaves_no_file(tmp_path: Path, me: Identity) -> None:
+    path = tmp_path / "place" / "loop.maif"
+    path.parent.mkdir()
+    path.symlink_to(path)
+    with pytest.raises(StorageError, match="ELOOP"):
+        create_maif("agent").save(path, key=me)
+    assert list(path.parent.iterdir()) == [path]
