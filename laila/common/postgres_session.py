@@ -36,7 +36,6 @@ _BEGIN_AGAIN = ("40001", "40P01")
 """The server ended a transaction because of another one."""
 
 Result = TypeVar("Result")
-Server = TypeVar("Server", bound=ServerAddress)
 
 
 class Failed(Exception):
@@ -98,14 +97,14 @@ class PostgresAddress:
             raise BadConfig(f"this is no address of PostgreSQL; write it as {EXAMPLE}") from None
         return cls({**defaults, **given, "client_encoding": "utf8"}, timeout)
 
-    def server(self, kind: type[Server]) -> Server:
-        """Return the server for messages, as an object of this class."""
+    def server(self) -> ServerAddress:
+        """Return the server for messages."""
         given = self.parameters
         hosts = str(given.get("host") or given.get("hostaddr") or "localhost").split(",")
         ports = str(given.get("port") or 5432).split(",")
         ports = ports * len(hosts) if len(ports) == 1 else ports
         where = ",".join(f"{host}:{port}" for host, port in zip(hosts, ports, strict=False))
-        return kind("PostgreSQL", where, str(given.get("password") or ""))
+        return ServerAddress("PostgreSQL", where, str(given.get("password") or ""))
 
 
 def keepalives(silence: float) -> tuple[int, int]:

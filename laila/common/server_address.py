@@ -14,14 +14,13 @@ from types import ModuleType
 from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import quote, unquote_plus, unquote_to_bytes
 
-from ..errors import BadConfig, LailaError
+from ..errors import BadConfig, LailaError, LockUnavailable
 
 if TYPE_CHECKING:
     import redis
 
 _HIDDEN = "***"
 Raised = TypeVar("Raised", bound=LailaError)
-Server = TypeVar("Server", bound="ServerAddress")
 _HOST = r"(?:\[[^]@/?#]*\]|[^]:@/?#,[]*)(?::\d*)?"
 _PLACE = re.compile(rf"({_HOST}(?:,{_HOST})*)((?:/[^?#]*)?)(?:\?(?:\w+=.*)?)?", re.DOTALL)
 """Hosts, path and options: what follows a login."""
@@ -107,9 +106,9 @@ class ServerAddress:
             text = text.replace(secret, _HIDDEN)
         return text
 
-    def said(self, error: BaseException) -> str:
+    def said(self, error: BaseException | str) -> str:
         """The error of the client library in one line, without a full stop."""
-        return self.hide(" ".join((str(error) or type(error).__name__).split())).rstrip(".")
+        return self.hide(one_line(error)).rstrip(".")
 
     def caused(self, found: Raised, error: BaseException) -> Raised:
         """`found`, with the client library's error as its cause if that shows no secret."""
@@ -117,6 +116,16 @@ class ServerAddress:
         found.__cause__ = error if self.hide(shown) == shown else None
         found.__suppress_context__ = True
         return found
+
+    def cannot_lock(self, error: BaseException, reason: str = "") -> LockUnavailable:
+        """Return the error to raise for a failed request of a lock service. `reason` replaces the error's own text."""
+        text = f"{self} cannot lock now: {self.said(reason or error)}; see that it runs and lets this user in"
+        return self.caused(LockUnavailable(text), error)
+
+
+def one_line(error: BaseException | str) -> str:
+    """Return the message in one line; the name of the error's class when it has none."""
+    return " ".join(str(error).split()) or type(error).__name__
 
 
 def client_library(needed_by: str, module: str, extra: str) -> ModuleType:
@@ -158,8 +167,8 @@ def redis_client(url: str, timeout: float, *, text: bool, retries: int = 1) -> r
     return found
 
 
-def redis_server(client: redis.Redis, kind: type[Server]) -> Server:
-    """Return the server of a client for messages, as an object of this class."""
+def redis_server(client: redis.Redis) -> ServerAddress:
+    """Return the server of a client for messages."""
     kept = client.connection_pool.connection_kwargs
     where = kept.get("path") or f"{kept.get('host', 'localhost')}:{kept.get('port', 6379)}"
-    return kind("Redis", where, kept.get("password") or "")
+    return ServerAddress("Redis", where, kept.get("password") or "")

@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from laila.common.host_port import format_address, split_address
+from laila.common.server_address import ServerAddress
 from laila.errors import BadConfig
 
-from .served import LockServer, first_cause, now
+from .served import first_cause, now
 
 if TYPE_CHECKING:
     from etcd3gw.client import Etcd3Client
@@ -74,9 +75,9 @@ class EtcdAddress:
             files.get("ca", ""), files.get("cert", ""), files.get("key", ""),
         )  # fmt: skip
 
-    def server(self) -> LockServer:
+    def server(self) -> ServerAddress:
         where = ",".join(format_address(host, port) for host, port in self.hosts)
-        return LockServer("etcd", where, self.password)
+        return ServerAddress("etcd", where, self.password)
 
 
 def _host(text: str) -> tuple[str, int]:
@@ -187,7 +188,7 @@ class EtcdGateway:
             try:
                 found = self._logged_in(client, work)
             except self._failures as error:
-                failure = self.server.failed(error, _reason(error))
+                failure = self.server.cannot_lock(error, _reason(error))
                 if _refused(error) or turn == members or now() >= until:
                     break
             else:

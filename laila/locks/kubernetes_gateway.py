@@ -22,8 +22,9 @@ from urllib.parse import parse_qsl, urlsplit
 
 from laila.errors import BadConfig, LockUnavailable
 
-from ..common.server_address import client_library
-from .served import LockServer, first_cause, now
+from ..common.host_port import format_address
+from ..common.server_address import ServerAddress, client_library, one_line
+from .served import first_cause, now
 
 Object = dict[str, Any]
 EXAMPLE = "kubernetes://NAMESPACE?context=NAME"
@@ -90,7 +91,7 @@ class KubernetesGateway:
         self._client = self._library.client.ApiClient(configuration)
         self._api = self._library.client.CustomObjectsApi(self._client)
         token = (configuration.api_key or {}).get("authorization", "")
-        self.server = LockServer(
+        self.server = ServerAddress(
             "Kubernetes API", _where(configuration.host), token.partition(" ")[2] or token
         )
         exceptions = self._library.client.exceptions
@@ -140,7 +141,7 @@ class KubernetesGateway:
                     if event["type"] != "BOOKMARK":
                         yield event["type"] != "DELETED", event["object"]
         except self._failures as error:
-            failure = self.server.failed(error, self._reason(error))
+            failure = self.server.cannot_lock(error, self._reason(error))
         else:
             return
         finally:
@@ -155,7 +156,7 @@ class KubernetesGateway:
 
     def failed(self, reason: str) -> LockUnavailable:
         """Return the error to raise for an answer that cannot be used."""
-        return self.server.failed(ValueError(reason), reason)
+        return self.server.cannot_lock(ValueError(reason), reason)
 
     def close(self) -> None:
         manager = self._client.rest_client.pool_manager
@@ -177,7 +178,7 @@ class KubernetesGateway:
                 status = getattr(error, "status", 0)
                 if status in lost and not _is_namespace(_details(error)):
                     return None
-                failure = self.server.failed(error, self._reason(error))
+                failure = self.server.cannot_lock(error, self._reason(error))
                 pause = _pause(error) if status in _BUSY else rest
                 if again and not status:  # an idle connection may have been closed: try a new one, once
                     again, pause = False, 0.0
@@ -224,14 +225,13 @@ def _configured(config: ModuleType, configuration: Any, address: KubernetesAddre
         where = f"the kubeconfig {file}" if file else "the service account of this pod"
         more = "" if file else ": does the pod have automountServiceAccountToken: true?"
         raise BadConfig(
-            f"{where} leads to no cluster ({_line(error)}){more}; set KUBECONFIG, or give {EXAMPLE}"
+            f"{where} leads to no cluster ({one_line(error)}){more}; set KUBECONFIG, or give {EXAMPLE}"
         ) from None
 
 
 def _where(host: str) -> str:
     parts = urlsplit(host)
-    name = f"[{parts.hostname}]" if ":" in (parts.hostname or "") else parts.hostname
-    return f"{name}:{parts.port or (80 if parts.scheme == 'http' else 443)}"
+    return format_address(str(parts.hostname), parts.port or (80 if parts.scheme == "http" else 443))
 
 
 def _details(error: Any) -> dict[str, Any]:
@@ -251,7 +251,3 @@ def _pause(error: Any) -> float:
     """Return the seconds to wait for a busy server: its Retry-After, else 0.1 to 0.3."""
     said = str((error.headers or {}).get("Retry-After", ""))
     return float(said) if said.isdecimal() and 0 < int(said) < 60 else random.uniform(0.1, 0.3)  # noqa: S311
-
-
-def _line(error: BaseException) -> str:
-    return " ".join(str(error).split()) or type(error).__name__

@@ -38,7 +38,7 @@ from ..common.postgres_session import (
 from ..common.server_address import client_library
 from .base import Deadline, Hold, Holder, Lock, LockCapabilities
 from .callers import told
-from .served import LockServer, ServedLockService
+from .served import ServedLockService
 
 IDLE = 4
 """Maximum number of idle connections that are kept for the next hold."""
@@ -96,7 +96,7 @@ class PostgresService(ServedLockService):
         client_library("the postgresql lock service", "psycopg", "postgres")
         ttl = self.settings.ttl
         server = PostgresAddress.of(address, self.settings.timeout, silence=ttl)
-        self.server = server.server(LockServer)
+        self.server = server.server()
         milliseconds = str(int(ttl * 1000))
         first = (_SETTINGS, milliseconds, milliseconds, *map(str, keepalives(ttl)))
         self.sessions = PostgresSessions(server, first, IDLE)
@@ -114,7 +114,7 @@ class PostgresService(ServedLockService):
         raise failure
 
     def unavailable(self, failed: Failed) -> LockUnavailable:
-        return self.server.failed(failed.error, str(failed))
+        return self.server.cannot_lock(failed.error, str(failed))
 
     def _shut(self) -> None:
         super()._shut()

@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..common.server_address import client_library, redis_client, redis_server
 from .base import Deadline, Holder, Lock
 from .callers import told
-from .served import BEATS, LeasedHold, LeasedLockService, LockServer, now
+from .served import BEATS, LeasedHold, LeasedLockService, now
 
 if TYPE_CHECKING:
     import redis
@@ -231,7 +231,7 @@ class RedisService(LeasedLockService):
         with self._mutex:
             if timeout not in self._clients:
                 self._clients[timeout] = client = redis_client(self._url, timeout, text=True)
-                self.server = redis_server(client, LockServer)
+                self.server = redis_server(client)
             return self._clients[timeout]
 
     def ask(self, work: Callable[[redis.Redis], T], timeout: float | None = None) -> T:
@@ -241,7 +241,7 @@ class RedisService(LeasedLockService):
         try:
             return work(self._client(timeout or self._longest))
         except (RedisError, OSError) as error:
-            failure = self.server.failed(error)
+            failure = self.server.cannot_lock(error)
         raise failure
 
     def run(

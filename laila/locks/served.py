@@ -23,7 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Self
 
-from laila.common.server_address import ServerAddress, split
+from laila.common.server_address import ServerAddress, one_line, split
 from laila.errors import BadConfig, LockUnavailable
 
 from .base import Deadline, Hold, Lock, LockCapabilities, LockService
@@ -35,20 +35,7 @@ def first_cause(error: BaseException) -> str:
     """Return the message of the error from which this one came, in one line."""
     while error.__cause__ or error.__context__:
         error = error.__cause__ or error.__context__ or error
-    return " ".join(str(error).split()) or type(error).__name__
-
-
-class LockServer(ServerAddress):
-    """The server behind a lock service."""
-
-    __slots__ = ()
-
-    def failed(self, error: BaseException, reason: str = "") -> LockUnavailable:
-        """Return the error to raise for a failed request."""
-        text = self.hide(" ".join(reason.split())).rstrip(".") if reason else self.said(error)
-        return self.caused(
-            LockUnavailable(f"{self} cannot lock now: {text}; see that it runs and lets this user in"), error
-        )
+    return one_line(error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +86,7 @@ class ServedLockService(LockService):
 
     slice: ClassVar[float]
     """Seconds after which a waiter checks whether its caller went away or the service was closed."""
-    server: LockServer
+    server: ServerAddress
 
     def __init__(self, url: str, *, node: str = "", **settings: float | str | None) -> None:
         self.settings, address = LeaseSettings.of(url, **settings)

@@ -22,10 +22,11 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 from laila.codec import Encoded
 from laila.common import buffers
 from laila.common.postgres_session import Failed, PostgresAddress, PostgresSession, PostgresSessions
+from laila.common.server_address import ServerAddress
 from laila.errors import Corrupt
 from laila.pools.base import PoolCapabilities
 from laila.pools.record_format import pack, unpack
-from laila.pools.server import PoolServer, ServerPool, system_reason
+from laila.pools.server import SEE_LOGIN, ServerPool, system_reason
 
 CHUNK = 16 << 20
 """Bytes of an entry in one row."""
@@ -100,12 +101,12 @@ class PostgresPool(ServerPool):
     kind: ClassVar[str] = "postgres"
     client: ClassVar[str] = "psycopg"
 
-    def _connect(self, url: str, said: dict[str, str]) -> PoolServer:
+    def _connect(self, url: str, said: dict[str, str]) -> ServerAddress:
         address = PostgresAddress.of(url, self.timeout, silence=self.timeout)
         self._sessions = PostgresSessions(address, (_ALWAYS_SYNC,))
         self._preparing = threading.Lock()
         self._prepared = False
-        return address.server(PoolServer)
+        return address.server()
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         rows = sorted((_Row.of(key, record) for key, record in batch.items()), key=lambda row: row.id)
@@ -279,13 +280,9 @@ class PostgresPool(ServerPool):
             return self._sessions.use(operation, repeatable=repeatable)
         except Failed as failed:
             reason = _reason(failed)
-            if failed.sqlstate and not failed.lost and reason != "EACCES":
-                advice = "see its log"
-            else:
-                advice = "see that it runs and lets this user in"
-            if failed.unknown:
-                advice += "; the change may have been made: check before trying again"
-            failure = self.server.failed(doing, failed.error, reason, advice)
+            refused = failed.sqlstate and not failed.lost and reason != "EACCES"
+            advice = "see its log" if refused else SEE_LOGIN
+            failure = self._failed(doing, failed.error, reason, advice, unknown=failed.unknown)
         raise failure
 
     def _close(self) -> None:

@@ -12,18 +12,15 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, ClassVar, cast
+from typing import ClassVar, cast
 
 from laila.codec import Buffer, Encoded
 from laila.common import buffers
-from laila.common.server_address import redis_client, redis_server
-from laila.errors import LimitExceeded, StorageError
+from laila.common.server_address import ServerAddress, redis_client, redis_server
+from laila.errors import LimitExceeded
 from laila.pools.base import PoolCapabilities
 from laila.pools.record_format import pack, unpack
-from laila.pools.server import PoolServer, ServerPool, system_reason
-
-if TYPE_CHECKING:
-    import redis
+from laila.pools.server import ServerPool, system_reason
 
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""
@@ -38,6 +35,8 @@ return 1
 _REASONS = {
     "OOM": "ENOSPC", "READONLY": "EROFS", "MISCONF": "EIO", "LOADING": "EBUSY", "BUSY": "EBUSY", "NOPERM": "EACCES",
     "NOAUTH": "EACCES", "WRONGPASS": "EACCES", "MASTERDOWN": "EROFS", "NOREPLICAS": "EROFS", "WRONGTYPE": "EEXIST",
+    # redis-py has classes for these errors, and removes the server's error code from their text
+    "OutOfMemoryError": "ENOSPC", "ReadOnlyError": "EROFS", "BusyLoadingError": "EBUSY", "NoPermissionError": "EACCES",
 }  # fmt: skip
 
 
@@ -59,12 +58,12 @@ class RedisPool(ServerPool):
     kind: ClassVar[str] = "redis"
     client: ClassVar[str] = "redis"
 
-    def _connect(self, url: str, said: dict[str, str]) -> PoolServer:
+    def _connect(self, url: str, said: dict[str, str]) -> ServerAddress:
         self._hash = f"laila/pool/{self.name}"
         self._again = redis_client(url, self.timeout, text=False)
         self._once = redis_client(url, self.timeout, text=False, retries=0)
         self._exchange = self._once.register_script(_SWAP)
-        return redis_server(self._again, PoolServer)
+        return redis_server(self._again)
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         if replace:
@@ -79,7 +78,7 @@ class RedisPool(ServerPool):
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         expected = b"" if before is None else _packed(key, before)
-        with self._asking("swap", "; the change may have been made: check before trying again"):
+        with self._asking("swap", once=True):
             return bool(self._exchange(keys=[self._hash], args=[key, expected, _packed(key, after)]))
 
     def _remove(self, keys: list[bytes]) -> int:
@@ -151,14 +150,23 @@ class RedisPool(ServerPool):
     # -- the server --------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _asking(self, doing: str, unless: str = "") -> Iterator[None]:
+    def _asking(self, doing: str, *, once: bool = False) -> Iterator[None]:
+        """Translate the errors of redis-py. `once`: the request makes a change that must not be made twice."""
         import redis
 
         self._check_open()
         try:
             yield
+        except redis.AuthenticationError as error:
+            failure = self._failed(doing, error, "EACCES")
+        except redis.TimeoutError as error:
+            failure = self._failed(doing, error, "ETIMEDOUT", "see that it runs", unknown=once)
+        except (redis.ResponseError, redis.BusyLoadingError) as error:
+            word = str(error).partition(" ")[0]
+            reason = _REASONS.get(word) or _REASONS.get(type(error).__name__) or word or "EIO"
+            failure = self._failed(doing, error, reason, "see its log")
         except redis.RedisError as error:
-            failure = self._failure(doing, error, unless)
+            failure = self._failed(doing, error, system_reason(error), unknown=once)
         else:
             return
         finally:
@@ -166,31 +174,9 @@ class RedisPool(ServerPool):
                 self._close()
         raise failure
 
-    def _failure(self, doing: str, error: redis.RedisError, unless: str) -> StorageError:
-        import redis
-
-        doing = f"{doing} pool {self.name!r}"
-        if isinstance(error, redis.AuthenticationError):
-            return self.server.failed(doing, error, "EACCES")
-        if isinstance(error, redis.TimeoutError):
-            return self.server.failed(doing, error, "ETIMEDOUT", f"see that it runs{unless}")
-        if isinstance(error, redis.ResponseError | redis.BusyLoadingError | redis.ReadOnlyError):
-            word = str(error).partition(" ")[0]
-            reason = _REASONS.get(word) or next(
-                (reason for kind, reason in _CLASSES.items() if kind in type(error).__name__), word or "EIO"
-            )
-            return self.server.failed(doing, error, reason, "see its log")
-        return self.server.failed(
-            doing, error, system_reason(error), f"see that it runs and lets this user in{unless}"
-        )
-
     def _close(self) -> None:
         for connected in (self._again, self._once):
             connected.connection_pool.disconnect(inuse_connections=False)
-
-
-_CLASSES = {"OutOfMemory": "ENOSPC", "ReadOnly": "EROFS", "BusyLoading": "EBUSY", "NoPermission": "EACCES"}
-"""Errors for which redis-py has classes; it removes the server's error code from their text."""
 
 
 def _packed(key: bytes, record: Encoded) -> bytes:

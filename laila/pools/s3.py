@@ -25,6 +25,7 @@ from urllib.parse import unquote, urlsplit
 
 from laila.codec import Encoded
 from laila.common import buffers, forks
+from laila.common.server_address import ServerAddress
 from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities
 from laila.pools.record_format import (
@@ -37,7 +38,7 @@ from laila.pools.record_format import (
     spelled_key,
     unpack,
 )
-from laila.pools.server import PoolServer, ServerPool, system_reason
+from laila.pools.server import ServerPool, system_reason
 
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""
@@ -96,7 +97,7 @@ class S3Pool(ServerPool):
     client: ClassVar[str] = "boto3"
     options: ClassVar[tuple[str, ...]] = ("pool", "timeout", "endpoint", "region", "profile")
 
-    def _connect(self, url: str, said: dict[str, str]) -> PoolServer:
+    def _connect(self, url: str, said: dict[str, str]) -> ServerAddress:
         self._options = said
         self._login, self.bucket, prefix = _parts_of(url)
         self._prefix = f"{prefix}{self.name}/"
@@ -112,7 +113,7 @@ class S3Pool(ServerPool):
             )
         forks.connected.add(self)
         where = f"{host.rstrip('/')}, bucket {self.bucket}"
-        return PoolServer("S3", where, self._login[1] if self._login else "")
+        return ServerAddress("S3", where, self._login[1] if self._login else "")
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         def put(item: tuple[bytes, Encoded]) -> None:
@@ -238,8 +239,7 @@ class S3Pool(ServerPool):
         self, raw: bytes, pieces: list[bytes | memoryview], condition: dict[str, str], *, once: bool = False
     ) -> bool:
         """Store an object; return whether the condition was true."""
-        unless = "; the change may have been made: check before trying again" if once else ""
-        with self._asking("write", unless, changed_is_none=bool(condition)):
+        with self._asking("write", once=once, changed_is_none=bool(condition)):
             self._upload(self._name(raw), pieces, condition, once=once, large=_size(pieces) > PART)
             return True
         return False
@@ -375,32 +375,29 @@ class S3Pool(ServerPool):
                 ),
             )
         except (BotoCoreError, ValueError) as error:
-            raise self.server.failed(f"use pool {self.name!r}", error, "EINVAL", f"write {EXAMPLE}") from None
+            raise self._failed("use", error, "EINVAL", f"write {EXAMPLE}") from None
 
     @contextlib.contextmanager
     def _asking(
-        self, doing: str, unless: str = "", *, absent_is_none: bool = False, changed_is_none: bool = False
+        self, doing: str, *, once: bool = False, absent_is_none: bool = False, changed_is_none: bool = False
     ) -> Iterator[None]:
         """Translate boto's errors. With `absent_is_none` or `changed_is_none`, that error only ends the block."""
         from botocore.exceptions import BotoCoreError, ClientError, HTTPClientError
 
-        what = f"{doing} pool {self.name!r}"
         try:
             yield
         except ClientError as error:
             code = str(error.response.get("Error", {}).get("Code", ""))
             if (absent_is_none and code in _ABSENT) or (changed_is_none and code in _CHANGED + _ABSENT):
                 return
-            reason = _REASONS.get(code) or code or "EIO"
-            failure = self.server.failed(
-                what, error, reason, f"see that bucket, key and rights are right{unless}"
-            )
+            reason, advice = _REASONS.get(code) or code or "EIO", "see that bucket, key and rights are right"
+            failure = self._failed(doing, error, reason, advice, unknown=once)
         except (BotoCoreError, HTTPClientError, OSError) as error:
             if isinstance(error, StorageError):
                 raise
             timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
             reason = "ETIMEDOUT" if timed_out else system_reason(error)
-            failure = self.server.failed(what, error, reason, f"see that it runs and can be reached{unless}")
+            failure = self._failed(doing, error, reason, "see that it runs and can be reached", unknown=once)
         else:
             return
         raise failure

@@ -18,21 +18,7 @@ from laila.pools.base import StoredPool
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0
-
-
-class PoolServer(ServerAddress):
-    """The server behind a pool."""
-
-    __slots__ = ()
-
-    def failed(self, doing: str, error: BaseException, reason: str, advice: str = "") -> StorageError:
-        """Return the error to raise for a failed request."""
-        found = StorageError(
-            f"cannot {doing} in {self}: {self.said(error)} ({reason}); "
-            f"{advice or 'see that it runs and lets this user in'}",
-            reason=reason,
-        )
-        return self.caused(found, error)
+SEE_LOGIN = "see that it runs and lets this user in"
 
 
 class ServerPool(StoredPool):
@@ -76,8 +62,17 @@ class ServerPool(StoredPool):
         self.server = self._connect(url, said)
 
     @abstractmethod
-    def _connect(self, url: str, said: dict[str, str]) -> PoolServer:
+    def _connect(self, url: str, said: dict[str, str]) -> ServerAddress:
         """Prepare the client, which connects when first used, and return the server. `said`: the pool's options."""
+
+    def _failed(
+        self, doing: str, error: BaseException, reason: str, advice: str = SEE_LOGIN, *, unknown: bool = False
+    ) -> StorageError:
+        """Return the error to raise for a failed request. `unknown`: the server may have carried it out."""
+        if unknown:
+            advice += "; the change may have been made: check before trying again"
+        text = f"cannot {doing} pool {self.name!r} in {self.server}: {self.server.said(error)} ({reason}); {advice}"
+        return self.server.caused(StorageError(text, reason=reason), error)
 
     def _place(self, key: bytes) -> str:
         return f"entry {key[:80].decode(errors='replace')!r} of pool {self.name!r} in {self.server}"

@@ -17,7 +17,6 @@ from laila.common.postgres_session import PostgresAddress
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect, postgres_lock
 from laila.locks.postgres_lock import PostgresService
-from laila.locks.served import LockServer
 
 pytestmark = pytest.mark.real
 
@@ -162,7 +161,7 @@ class TestPostgresLock(ServedLock):
     def test_addresses(self):
         """Several hosts, ports and whatever libpq takes; what is given beats what we would set."""
         found = PostgresAddress.of("postgresql://me:p%40ss@one:1,two:2/db?application_name=x", 5, silence=10)
-        server = found.server(LockServer)
+        server = found.server()
         assert server.secret == "p@ss"  # noqa: S105  # of nobody
         assert found.parameters["application_name"] == "x"
         assert found.parameters["tcp_user_timeout"] == 10000

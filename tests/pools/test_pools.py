@@ -10,7 +10,6 @@ import pytest
 from laila import pools
 from laila.errors import BadValue, UnknownPool
 from laila.pools.pool_registry import PoolRegistry
-from laila.pools.server import PoolServer
 
 
 def test_the_public_names_are_these() -> None:
@@ -54,17 +53,20 @@ def test_stores_on_a_disk_are_imported_when_used() -> None:
 
 def test_a_password_that_a_server_repeats_is_hidden() -> None:
     """In the message, also as it stands in an address; a foreign error that shows it is no cause."""
-    server = PoolServer("Redis", "host:1", "pass word/1")
+    pool = pools.RedisPool("redis://host:1", login=("me", "pass word/1"))
     for text in ("no user with pass word/1", "bad address ://:pass%20word%2F1@host"):
-        failure = server.failed("read", RuntimeError(text), "EACCES")
+        failure = pool._failed("read", RuntimeError(text), "EACCES")
         assert "***" in str(failure)
         assert "pass" not in str(failure)
         assert failure.__cause__ is None
     harmless = RuntimeError("it is asleep.")
-    failure = server.failed("read", harmless, "EBUSY", "wake it")
-    assert str(failure) == "cannot read in the Redis server at host:1: it is asleep (EBUSY); wake it"
+    failure = pool._failed("read", harmless, "EBUSY", "wake it")
+    assert (
+        str(failure)
+        == "cannot read pool 'laila' in the Redis server at host:1: it is asleep (EBUSY); wake it"
+    )
     assert failure.__cause__ is harmless
-    assert "pass" not in repr(server)
+    assert "pass" not in repr(pool.server)
 
 
 def test_a_registry_closes_the_pools_that_it_owns() -> None:
