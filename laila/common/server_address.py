@@ -6,12 +6,14 @@ No message, representation or cause of an error shows a password.
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import re
 import traceback
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote, unquote_plus, unquote_to_bytes
 
 from ..errors import BadConfig, LailaError, LockUnavailable
@@ -24,6 +26,7 @@ Raised = TypeVar("Raised", bound=LailaError)
 _HOST = r"(?:\[[^]@/?#]*\]|[^]:@/?#,[]*)(?::\d*)?"
 _PLACE = re.compile(rf"({_HOST}(?:,{_HOST})*)((?:/[^?#]*)?)(?:\?(?:\w+=.*)?)?", re.DOTALL)
 """Hosts, path and options: what follows a login."""
+_LEAST_SECONDS = {"ttl": 0.5, "timeout": 0.05}
 
 
 def quoted(url: str) -> str:
@@ -64,10 +67,16 @@ def _login_end(rest: str) -> int:
 
 
 def split(
-    url: str, names: tuple[str, ...], login: tuple[str, str] | None = None
-) -> tuple[dict[str, str], str]:
-    """Split an address into the options with these names, and the address without them. `login`: user and password for
-    an address without them.
+    owner: str,
+    url: str,
+    names: tuple[str, ...],
+    arguments: Mapping[str, Any],
+    login: tuple[str, str] | None = None,
+) -> tuple[dict[str, Any], str]:
+    """Split an address into the options with these names, and the address without them. Raises BadConfig.
+
+    `arguments` other than None take precedence over the address. `ttl` and `timeout` become seconds. `owner`, such as
+    "a pool", is for messages. `login`: user and password for an address without them.
     """
     if not isinstance(url, str):
         raise BadConfig(f"the address of a server is text, not {type(url).__name__}")
@@ -78,15 +87,23 @@ def split(
             raise BadConfig("the address of a server has a user already; give user and password once")
         url = f"{scheme}://{':'.join(quote(word, safe='') for word in login)}@{rest}"
     before, mark, query = url.partition("?")
-    said: dict[str, str] = {}
+    options: dict[str, Any] = {}
     kept = []
     for part in query.split("&") if mark else ():
         name, _, value = part.partition("=")
         if name in names:
-            said[name] = unquote_plus(value)
+            options[name] = unquote_plus(value)
+            if name in _LEAST_SECONDS:
+                with contextlib.suppress(ValueError):  # the text is refused below
+                    options[name] = float(options[name])
         else:
             kept.append(part)
-    return said, before + (mark + "&".join(kept) if any(kept) else "")
+    options.update({name: value for name, value in arguments.items() if value is not None})
+    for name, least in _LEAST_SECONDS.items():
+        seconds = options.get(name, least)
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least <= seconds <= 86400:
+            raise BadConfig(f"{name} of {owner} is {least:g} to 86400 seconds, not {seconds!r}")
+    return options, before + (mark + "&".join(kept) if any(kept) else "")
 
 
 @dataclass(frozen=True, slots=True)

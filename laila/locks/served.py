@@ -21,7 +21,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar
 
 from laila.common.server_address import ServerAddress, one_line, split
 from laila.errors import BadConfig, LockUnavailable
@@ -50,32 +50,8 @@ class LeaseSettings:
     """Text before every name; services with different prefixes do not see each other's locks."""
 
     def __post_init__(self) -> None:
-        for name, least in (("ttl", 0.5), ("timeout", 0.05)):
-            value = getattr(self, name)
-            if isinstance(value, bool) or not isinstance(value, int | float) or not least <= value <= 86400:
-                raise BadConfig(f"{name} of a lock service is {least:g} to 86400 seconds, not {value!r}")
         if not isinstance(self.prefix, str) or not self.prefix.isprintable() or len(self.prefix) > MAX_PREFIX:
             raise BadConfig(f"prefix of a lock service is printable text of at most {MAX_PREFIX} characters")
-
-    @classmethod
-    def of(cls, url: str, **given: float | str | None) -> tuple[Self, str]:
-        """Return the settings, and the address without them.
-
-        Arguments come before the address, which comes before defaults.
-        """
-        said, address = split(url, ("ttl", "timeout", "prefix"))
-        options: dict[str, Any] = {
-            name: text if name == "prefix" else _number(name, text) for name, text in said.items()
-        }
-        options.update({name: value for name, value in given.items() if value is not None})
-        return cls(**options), address
-
-
-def _number(name: str, text: str) -> float:
-    try:
-        return float(text)
-    except ValueError:
-        raise BadConfig(f"{name} in a lock service's address is a number of seconds, not {text!r}") from None
 
 
 class ServedLockService(LockService):
@@ -89,7 +65,8 @@ class ServedLockService(LockService):
     server: ServerAddress
 
     def __init__(self, url: str, *, node: str = "", **settings: float | str | None) -> None:
-        self.settings, address = LeaseSettings.of(url, **settings)
+        options, address = split("a lock service", url, ("ttl", "timeout", "prefix"), settings)
+        self.settings = LeaseSettings(**options)
         super().__init__(node)
         self._configure(address)
         self._after_fork()

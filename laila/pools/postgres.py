@@ -101,7 +101,7 @@ class PostgresPool(ServerPool):
     kind: ClassVar[str] = "postgres"
     client: ClassVar[str] = "psycopg"
 
-    def _connect(self, url: str, said: dict[str, str]) -> ServerAddress:
+    def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
         address = PostgresAddress.of(url, self.timeout, silence=self.timeout)
         self._sessions = PostgresSessions(address, (_ALWAYS_SYNC,))
         self._preparing = threading.Lock()

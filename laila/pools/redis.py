@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import ClassVar, cast
+from typing import Any, ClassVar, cast
 
 from laila.codec import Buffer, Encoded
 from laila.common import buffers
@@ -58,7 +58,7 @@ class RedisPool(ServerPool):
     kind: ClassVar[str] = "redis"
     client: ClassVar[str] = "redis"
 
-    def _connect(self, url: str, said: dict[str, str]) -> ServerAddress:
+    def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
         self._hash = f"laila/pool/{self.name}"
         self._again = redis_client(url, self.timeout, text=False)
         self._once = redis_client(url, self.timeout, text=False, retries=0)

@@ -97,7 +97,7 @@ class S3Pool(ServerPool):
     client: ClassVar[str] = "boto3"
     options: ClassVar[tuple[str, ...]] = ("pool", "timeout", "endpoint", "region", "profile")
 
-    def _connect(self, url: str, said: dict[str, str]) -> ServerAddress:
+    def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
         self._options = said
         self._login, self.bucket, prefix = _parts_of(url)
         self._prefix = f"{prefix}{self.name}/"

@@ -6,10 +6,9 @@ Connections are opened when they are needed. So a node also starts while its ser
 from __future__ import annotations
 
 import errno
-import math
 import re
 from abc import abstractmethod
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from laila.common.server_address import ServerAddress, client_library, split
 from laila.errors import BadConfig, StorageError
@@ -45,16 +44,9 @@ class ServerPool(StoredPool):
     ) -> None:
         super().__init__()
         client_library(f"a {self.kind} pool", self.client, self.kind)
-        said, url = split(url, self.options, login)
-        if timeout is None:
-            try:
-                timeout = float(said.get("timeout", DEFAULT_TIMEOUT))
-            except ValueError:
-                timeout = math.nan
-        if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0.05 <= timeout <= 86400:
-            raise BadConfig(f"timeout of a pool is 0.05 to 86400 seconds, not {timeout!r}")
-        self.timeout = timeout
-        self.name = said.get("pool", DEFAULT_POOL) if pool is None else pool
+        said, url = split("a pool", url, self.options, {"pool": pool, "timeout": timeout}, login)
+        self.timeout: float = said.get("timeout", DEFAULT_TIMEOUT)
+        self.name: str = said.get("pool", DEFAULT_POOL)
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
             raise BadConfig(
                 f"{self.name!r} is no name of a pool in a server; use up to 63 letters, digits, '.', '_' and '-'"
@@ -62,7 +54,7 @@ class ServerPool(StoredPool):
         self.server = self._connect(url, said)
 
     @abstractmethod
-    def _connect(self, url: str, said: dict[str, str]) -> ServerAddress:
+    def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
         """Prepare the client, which connects when first used, and return the server. `said`: the pool's options."""
 
     def _failed(
