@@ -16,7 +16,6 @@ import os
 import select
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from ..errors import BadConfig
@@ -25,7 +24,7 @@ from .server_address import ServerAddress
 
 if TYPE_CHECKING:
     from psycopg.abc import Transformer
-    from psycopg.pq.abc import PGconn, PGresult
+    from psycopg.pq.abc import PGresult
 
 SLICE = 0.25
 """Seconds after which a waiter checks whether to continue."""
@@ -63,48 +62,36 @@ class QueryResult(NamedTuple):
     changed: int
 
 
-@dataclass(frozen=True, slots=True)
-class PostgresAddress:
-    """The parameters for libpq, and the seconds that a statement may take without progress."""
+def _parameters(url: str, timeout: float, silence: float) -> dict[str, Any]:
+    """Return the parameters for libpq. Raises BadConfig, whose message contains no password."""
+    import psycopg
+    from psycopg.conninfo import conninfo_to_dict
 
-    parameters: dict[str, Any] = field(repr=False)
-    timeout: float
+    idle, interval = keepalives(silence)
+    defaults = {
+        "connect_timeout": max(2, math.ceil(timeout)),
+        "keepalives_idle": idle,
+        "keepalives_interval": interval,
+        "keepalives_count": 2,
+        "tcp_user_timeout": int(silence * 1000),
+        "application_name": "laila",
+        "target_session_attrs": "read-write",
+    }
+    try:
+        given = conninfo_to_dict(url)
+        if not url.strip():
+            raise psycopg.ProgrammingError("it is empty")
+    except psycopg.Error:
+        raise BadConfig(f"this is no address of PostgreSQL; write it as {EXAMPLE}") from None
+    return {**defaults, **given, "client_encoding": "utf8"}
 
-    @classmethod
-    def of(cls, url: str, timeout: float, silence: float) -> PostgresAddress:
-        """Parse an address; keep-alives detect a server that is dead for about `silence` seconds.
 
-        Raises BadConfig, whose message contains no password.
-        """
-        import psycopg
-        from psycopg.conninfo import conninfo_to_dict
-
-        idle, interval = keepalives(silence)
-        defaults = {
-            "connect_timeout": max(2, math.ceil(timeout)),
-            "keepalives_idle": idle,
-            "keepalives_interval": interval,
-            "keepalives_count": 2,
-            "tcp_user_timeout": int(silence * 1000),
-            "application_name": "laila",
-            "target_session_attrs": "read-write",
-        }
-        try:
-            given = conninfo_to_dict(url)
-            if not url.strip():
-                raise psycopg.ProgrammingError("it is empty")
-        except psycopg.Error:
-            raise BadConfig(f"this is no address of PostgreSQL; write it as {EXAMPLE}") from None
-        return cls({**defaults, **given, "client_encoding": "utf8"}, timeout)
-
-    def server(self) -> ServerAddress:
-        """Return the server for messages."""
-        given = self.parameters
-        hosts = str(given.get("host") or given.get("hostaddr") or "localhost").split(",")
-        ports = str(given.get("port") or 5432).split(",")
-        ports = ports * len(hosts) if len(ports) == 1 else ports
-        where = ",".join(f"{host}:{port}" for host, port in zip(hosts, ports, strict=False))
-        return ServerAddress("PostgreSQL", where, str(given.get("password") or ""))
+def _server(parameters: dict[str, Any]) -> ServerAddress:
+    hosts = str(parameters.get("host") or parameters.get("hostaddr") or "localhost").split(",")
+    ports = str(parameters.get("port") or 5432).split(",")
+    ports = ports * len(hosts) if len(ports) == 1 else ports
+    where = ",".join(f"{host}:{port}" for host, port in zip(hosts, ports, strict=False))
+    return ServerAddress("PostgreSQL", where, str(parameters.get("password") or ""))
 
 
 def keepalives(silence: float) -> tuple[int, int]:
@@ -118,29 +105,26 @@ class PostgresSession:
     Raises Failed.
     """
 
-    def __init__(self, address: PostgresAddress, first: tuple[str, ...]) -> None:
+    def __init__(self, parameters: dict[str, Any], timeout: float, first: tuple[str, ...]) -> None:
         import psycopg
 
         self.broken = False
         """Whether the connection must be closed, not used again."""
         self.held = False
         """Whether a lock of the session outlives the operation that took it."""
-        self._timeout = address.timeout
+        self._timeout = timeout
         self._failures = (psycopg.Error, OSError)
         try:
-            self._connection = psycopg.connect(**address.parameters, autocommit=True)
+            self._connection = psycopg.connect(**parameters, autocommit=True)
         except self._failures as error:
             raise Failed(error, getattr(error, "sqlstate", "") or "") from error
+        self._pg = self._connection.pgconn
         forks.connected.add(self)
         try:
             self.ask(*first)
         except BaseException:
             self.close()
             raise
-
-    @property
-    def _pg(self) -> PGconn:
-        return self._connection.pgconn
 
     @property
     def backend(self) -> int:
@@ -217,13 +201,13 @@ class PostgresSession:
     def close(self) -> None:
         """Close the connection; the server ends its transaction and releases its locks."""
         self.broken = True
-        if self not in _parents:
+        if self not in forks.inherited:
             self._connection.close()
 
     def leave_to_parent(self) -> None:
         """Close the copy of the parent's socket in a forked child, without sending anything through it."""
         self.broken = True
-        _parents.add(self)
+        forks.inherited.append(self)
         forks.connected.discard(self)  # after another fork, the number may belong to another file
         with contextlib.suppress(*self._failures):
             os.close(self._pg.socket)
@@ -247,10 +231,18 @@ def _answer(adapter: Transformer, results: list[PGresult], allowed: tuple[str, .
 
 
 class PostgresSessions:
-    """The sessions of a lock service or a pool, opened as needed; at most `most` idle ones are kept. Thread-safe."""
+    """The sessions of a lock service or a pool, opened as needed; at most `most` idle ones are kept. Thread-safe.
 
-    def __init__(self, address: PostgresAddress, first: tuple[str, ...], most: float = math.inf) -> None:
-        self._address = address
+    A statement may take `timeout` seconds without progress. Keep-alives detect a server that is dead for about
+    `silence` seconds. Raises BadConfig.
+    """
+
+    def __init__(
+        self, url: str, first: tuple[str, ...], *, timeout: float, silence: float, most: float = math.inf
+    ) -> None:
+        self._parameters = _parameters(url, timeout, silence)
+        self.server = _server(self._parameters)
+        self._timeout = timeout
         self._first = first
         self._most = most
         self._idle: list[PostgresSession] = []
@@ -290,7 +282,7 @@ class PostgresSessions:
                 if session.alive():
                     return session
                 session.close()
-        return PostgresSession(self._address, self._first)
+        return PostgresSession(self._parameters, self._timeout, self._first)
 
     def back(self, session: PostgresSession) -> None:
         """Take back a session: keep it for the next operation if it is usable, else close it."""
@@ -310,7 +302,3 @@ class PostgresSessions:
         """Close all sessions; those in use are closed when they come back."""
         self._most = 0
         self._trim()
-
-
-_parents: set[PostgresSession] = set()
-"""Sessions of the parent process: kept, so that they are never closed or used in this one."""

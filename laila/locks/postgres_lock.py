@@ -27,14 +27,7 @@ from typing import Any, TypeVar
 
 from laila.errors import LockUnavailable
 
-from ..common.postgres_session import (
-    SLICE,
-    Failed,
-    PostgresAddress,
-    PostgresSession,
-    PostgresSessions,
-    keepalives,
-)
+from ..common.postgres_session import SLICE, Failed, PostgresSession, PostgresSessions, keepalives
 from ..common.server_address import client_library
 from .base import Deadline, Hold, Holder, Lock, LockCapabilities
 from .callers import told
@@ -94,12 +87,11 @@ class PostgresService(ServedLockService):
 
     def _configure(self, address: str) -> None:
         client_library("the postgresql lock service", "psycopg", "postgres")
-        ttl = self.settings.ttl
-        server = PostgresAddress.of(address, self.settings.timeout, silence=ttl)
-        self.server = server.server()
+        ttl, timeout = self.settings.ttl, self.settings.timeout
         milliseconds = str(int(ttl * 1000))
         first = (_SETTINGS, milliseconds, milliseconds, *map(str, keepalives(ttl)))
-        self.sessions = PostgresSessions(server, first, IDLE)
+        self.sessions = PostgresSessions(address, first, timeout=timeout, silence=ttl, most=IDLE)
+        self.server = self.sessions.server
 
     def _place(self, name: str) -> str:
         """Return the name's row in the table."""

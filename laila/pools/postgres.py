@@ -21,7 +21,7 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Encoded
 from laila.common import buffers
-from laila.common.postgres_session import Failed, PostgresAddress, PostgresSession, PostgresSessions
+from laila.common.postgres_session import Failed, PostgresSession, PostgresSessions
 from laila.common.server_address import ServerAddress
 from laila.errors import Corrupt
 from laila.pools.base import PoolCapabilities
@@ -102,11 +102,10 @@ class PostgresPool(ServerPool):
     client: ClassVar[str] = "psycopg"
 
     def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
-        address = PostgresAddress.of(url, self.timeout, silence=self.timeout)
-        self._sessions = PostgresSessions(address, (_ALWAYS_SYNC,))
+        self._sessions = PostgresSessions(url, (_ALWAYS_SYNC,), timeout=self.timeout, silence=self.timeout)
         self._preparing = threading.Lock()
         self._prepared = False
-        return address.server()
+        return self._sessions.server
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         rows = sorted((_Row.of(key, record) for key, record in batch.items()), key=lambda row: row.id)

@@ -13,7 +13,7 @@ from lock_conformance import SOON
 from served import ServedLock, _until
 from servers import PASSWORD, PostgresServer, running, started
 
-from laila.common.postgres_session import PostgresAddress
+from laila.common.postgres_session import PostgresSessions
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect, postgres_lock
 from laila.locks.postgres_lock import PostgresService
@@ -160,11 +160,13 @@ class TestPostgresLock(ServedLock):
 
     def test_addresses(self):
         """Several hosts, ports and whatever libpq takes; what is given beats what we would set."""
-        found = PostgresAddress.of("postgresql://me:p%40ss@one:1,two:2/db?application_name=x", 5, silence=10)
-        server = found.server()
+        found = PostgresSessions(
+            "postgresql://me:p%40ss@one:1,two:2/db?application_name=x", (), timeout=5, silence=10
+        )
+        server = found.server
         assert server.secret == "p@ss"  # noqa: S105  # of nobody
-        assert found.parameters["application_name"] == "x"
-        assert found.parameters["tcp_user_timeout"] == 10000
+        assert found._parameters["application_name"] == "x"
+        assert found._parameters["tcp_user_timeout"] == 10000
         assert "p@ss" not in f"{found!r} {server!r}"
         assert str(server) == "the PostgreSQL server at one:1,two:2"
 
