@@ -117,10 +117,6 @@ class EtcdGateway:
         request = {"compare": compare, "success": success, "failure": failure or []}
         return self._call(timeout, lambda client: dict(client.transaction(request)))
 
-    def delete(self, timeout: float, key: str) -> None:
-        """Delete a key; a missing key is no error."""
-        self.transact(timeout, [], [{"request_delete_range": {"key": text64(key)}}])
-
     def grant(self, timeout: float, seconds: int) -> tuple[int, float]:
         """Create a lease; return its id, and its duration in seconds as the server set it."""
 

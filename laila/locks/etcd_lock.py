@@ -142,7 +142,7 @@ class EtcdHold(LeasedHold):
 
     def remove(self, timeout: float) -> None:
         if self.term is self.service.lease:  # else the end of the lease deletes the key
-            self.service.gateway.delete(timeout, self.key)
+            self.service.gateway.transact(timeout, [], [{"request_delete_range": {"key": text64(self.key)}}])
 
     def _transact(self, compare: list[Any], success: list[Any], failure: list[Any] | None = None) -> Any:
         return self.service.gateway.transact(self.service.settings.timeout, compare, success, failure)

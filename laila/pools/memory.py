@@ -145,9 +145,6 @@ class MemoryPool(Pool):
         self._check_open()
         return self._nbytes
 
-    def probe(self) -> None:
-        self._check_open()
-
     def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
         self._check_open()
         found = list(map(self._records.get, keys))
