@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Encoded
-from laila.common import buffers
+from laila.common import buffers, forks
 from laila.common.postgres_session import Failed, PostgresSession, PostgresSessions
 from laila.common.server_address import ServerAddress
 from laila.errors import Corrupt
@@ -105,6 +105,7 @@ class PostgresPool(ServerPool):
         self._sessions = PostgresSessions(url, (_ALWAYS_SYNC,), timeout=self.timeout, silence=self.timeout)
         self._preparing = threading.Lock()
         self._prepared = False
+        forks.connected.add(self)
         return self._sessions.server
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
@@ -286,6 +287,10 @@ class PostgresPool(ServerPool):
 
     def _close(self) -> None:
         self._sessions.close()
+
+    def leave_to_parent(self) -> None:
+        """Make a new lock in a forked child: a thread of the parent may have held it."""
+        self._preparing = threading.Lock()
 
 
 def _reason(failed: Failed) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -52,6 +53,14 @@ class TestPostgresPool(ServedPoolConformance):
                 "UPDATE laila_records SET content = set_byte(content, 500, 7) WHERE pool = %s",
                 [pool.name],
             )
+
+
+def test_a_child_forked_while_another_thread_creates_the_tables_can_do_so_itself() -> None:
+    with PostgresPool("postgresql://127.0.0.1:9/db") as pool, pool._preparing:
+        pid = os.fork()
+        if not pid:
+            os._exit(not pool._preparing.acquire(timeout=1))
+        assert os.waitpid(pid, 0)[1] == 0
 
 
 def test_every_commit_waits_for_the_disk(server: PostgresServer, raw: psycopg.Connection) -> None:
