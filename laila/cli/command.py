@@ -88,11 +88,13 @@ def command(
     return declare
 
 
-def group(name: str, description: str, epilog: str | None, actions: Sequence[Command]) -> Command:
-    """A command that consists of these actions."""
+def group(
+    name: str, description: str, epilog: str | None, actions: Sequence[Command], summary: str = ""
+) -> Command:
+    """A command that consists of these actions. `summary`: its line in the help of another group."""
 
     def add(commands: argparse._SubParsersAction[Parser]) -> None:
-        parser = commands.add_parser(name, description=description, epilog=epilog)
+        parser = commands.add_parser(name, help=summary, description=description, epilog=epilog)
         own = parser.add_subparsers(metavar="ACTION", required=True, title="actions")
         for add_action in actions:
             add_action(own)

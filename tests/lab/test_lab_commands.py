@@ -605,7 +605,7 @@ def parsers(parser: argparse.ArgumentParser, words: str) -> Iterator[tuple[str, 
 
 def every_command() -> dict[str, argparse.ArgumentParser]:
     top = Parser(prog="laila")
-    cli.add_parser(top.add_subparsers())
+    cli.GROUP(top.add_subparsers())
     return {words: parser for words, parser in parsers(top, "") if words}
 
 

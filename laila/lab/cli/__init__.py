@@ -11,11 +11,10 @@ import io
 import json
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping, Sequence
 from importlib import import_module
-from typing import Any
 
-from laila.cli.command import option
+from laila.cli.command import Command, Option, Run, command, group, option
 from laila.errors import BadConfig, LailaError
 from laila.lab import clients
 from laila.lab.clients.base import run as run_client
@@ -45,10 +44,10 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
         "take the operations of workloads beside a node: JSON lines in, JSON lines out (see docs/lab-clients.md)",
     ),
 }
-"""Each command's function, in a module of this package or in this one, and its help."""
+"""Each command's function, in a module of this package or in this one, and its help. A group has no function."""
 
 EXAMPLES: Mapping[str, str] = {
-    "": """\
+    "lab": """\
   laila lab check replicated                      three nodes under faults: they peer, and their replicas agree
   laila lab check replicated --driver process     the same with plain processes
   laila lab check shared-volume                   three nodes on one volume: locks, artifacts, agents, damage
@@ -99,115 +98,102 @@ exit codes: 0 a driver can have these nodes here, 2 none can
     "laila lab subject locks --set service=/mnt/shared/locks",
 }
 
-_WHICH = "which lab (default: the only one)"
-_TOPOLOGY = {
-    "[TOPOLOGY]=replicated": "replicated, shared-volume, or a .toml file",
-    "--driver DRIVER=auto": "auto (default), docker, process, compose, ssh, kubernetes",
-    "--context NAME": "which cluster of the kubeconfig (default: the present one)",
-    "--storage-class NAME": "the cluster's storage class for the nodes' state (default: the cluster's default class)",
-    "--shared-class NAME": "the cluster's storage class with ReadWriteMany, for shared volumes",
-    "--volume KIND": "the volume of shared-volume: docker (default, one file system of this machine), glusterfs, "
-    "glusterfs-default, sshfs, s3fs",
-    "--nodes N": "how many (default: 3)",
-    "--image NAME": "the node image for containers (default: laila-node:dev)",
-}
-OPTIONS: Mapping[str, Mapping[str, str]] = {
-    "check": {
-        **_TOPOLOGY,
-        "--faults FAULTS": "a trial with these faults alone: KIND[:OPTION=VALUE][@NODE], `,` one after another, `+` at "
-        "once; `all` that can be done here, or `none` (laila lab fault list shows them)",
-        "--time SECONDS": "a trial for at least that long; the faults begin again",
-        "--workloads NAMES": "a trial with these, by commas (default: all that the topology offers)",
-        "--clients N": "of each workload beside each node (default: 1)",
-        "--out DIR=lab-runs": "where the run's folder goes (default: lab-runs)",
-        "--keep": "leave the nodes running afterwards; end them with `lab down`",
-        "--fail-fast": "skip the remaining steps after the first one that failed",
-        "--seed N": "repeat the choices of an earlier run",
-    },
-    "up": _TOPOLOGY,
-    "status": {"[RUN]": _WHICH},
-    "down": {"[RUN]": _WHICH},
-    "logs": {"NODE": "", "--run RUN": _WHICH},
-    "exec": {"--run RUN": _WHICH, "--timeout SECONDS=60": "", "NODE": ""},
-    "gc": {"--all": "also labs that were meant to stay"},
-    "fault inject": {
-        "FAULT": "KIND[:OPTION=VALUE][@NODE]",
-        "--for SECONDS": "heal it by itself after that time",
-        "--seed N": "for nodes that are not named",
-        "--run RUN": _WHICH,
-    },
-    "fault heal": {
-        "[ID...]": "which (default: all)",
-        "--after SECONDS=0": "wait so long first",
-        "--run RUN": _WHICH,
-    },
-    "fault list": {"--run RUN": _WHICH},
-    "recheck": {
-        "FOLDER": "the folder of a run",
-        "--write": "write the new verdicts into report and junit.xml",
-    },
-    "report": {
-        "FOLDER": "the folder of a run",
-        "--out FILE": "where to (default: report.html in the folder)",
-    },
-    "doctor": {"[TOPOLOGY]": "a .toml file, or a shipped topology"},
-    "subject": {"SUBJECT": ", ".join(clients.names())},
-}
-"""The options of each command as the usage shows them, with defaults."""
-
-_NAMES = {"--run": "run_id", "[RUN]": "run_id", "--for": "seconds", "--all": "everything", "[ID...]": "ids"}
-"""The attributes of options whose own names are taken or are Python's."""
-
-
-def add_parser(commands: Any) -> None:
-    """Add `lab` and its subcommands."""
-    text = "start real nodes, run operations and faults on them, and judge the results"
-    groups = {
-        "": _parser(commands, "lab", text, EXAMPLES[""]).add_subparsers(metavar="COMMAND", required=True)
-    }
-    parsers: dict[str, Any] = {}
-    for words, (run, text) in COMMANDS.items():
-        group, _, name = words.rpartition(" ")
-        parser = parsers[words] = _parser(groups[group], name, text, EXAMPLES.get(words) or EXAMPLES[group])
-        if not run:
-            groups[words] = parser.add_subparsers(metavar="COMMAND", required=True)
-            continue
-        parser.set_defaults(run=guarded(run))
-        for usage, what in OPTIONS.get(words, {}).items():
-            _option(parser, usage, what)
-        if "." in run:  # programs beside nodes speak JSON anyway
-            parser.add_argument("--json", action="store_true", help="one JSON object on stdout")
-    what = "for example: -- laila peers"
-    parsers["exec"].add_argument("argv", nargs=argparse.REMAINDER, metavar="-- COMMAND", help=what)
-    what = "the volume, as this node sees it"
-    parsers["worker"].add_argument("--volume", required=True, metavar="DIR", help=what)
-    what = "an option of the subject"
-    parsers["subject"].add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help=what)
-    own, status = _near("LAILA_LISTEN", "127.0.0.1:7400"), _near("LAILA_STATUS", "127.0.0.1:7480")
-    secret = os.environ.get("LAILA_SECRET_FILE", "/run/secrets/laila_secret")
-    _option(parsers["client"], f"--connect HOST:PORT={own}", f"the node (default: {own})")
-    _option(parsers["client"], f"--status HOST:PORT={status}", f"its status port (default: {status})")
-    _option(parsers["client"], f"--secret-file FILE={secret}", f"its secret (default: {secret})")
-    _option(parsers["client"], "--wait SECONDS=0", "for a node that is starting")
-
-
-def _parser(subs: Any, name: str, text: str, examples: str) -> Any:
-    """A subcommand whose help ends with examples."""
-    description = text[0].upper() + text[1:] + "."
-    return subs.add_parser(name, help=text, description=description, epilog="examples:\n" + examples)
-
-
-def _option(parser: Any, usage: str, text: str) -> None:
-    name = _NAMES.get(usage.partition(" ")[0])
-    option(usage, text, **({"dest": name} if name else {}))(parser)
-
 
 def _near(variable: str, otherwise: str) -> str:
     """An address of the node beside this program, from the node's own configuration. 0.0.0.0 becomes loopback."""
     return os.environ.get(variable, otherwise).replace("0.0.0.0", "127.0.0.1")  # noqa: S104  no bind
 
 
-def guarded(run: str) -> Callable[[argparse.Namespace], int]:
+_OWN, _STATUS = _near("LAILA_LISTEN", "127.0.0.1:7400"), _near("LAILA_STATUS", "127.0.0.1:7480")
+_SECRET = os.environ.get("LAILA_SECRET_FILE", "/run/secrets/laila_secret")
+_RUN = option("--run RUN", "which lab (default: the only one)", dest="run_id")
+_WHICH = option("[RUN]", "which lab (default: the only one)", dest="run_id")
+_FOLDER = option("FOLDER", "the folder of a run")
+_TOPOLOGY = (
+    option("[TOPOLOGY]=replicated", "replicated, shared-volume, or a .toml file"),
+    option("--driver DRIVER=auto", "auto (default), docker, process, compose, ssh, kubernetes"),
+    option("--context NAME", "which cluster of the kubeconfig (default: the present one)"),
+    option("--storage-class NAME", "the storage class for the nodes' state (default: the cluster's default)"),
+    option("--shared-class NAME", "the cluster's storage class with ReadWriteMany, for shared volumes"),
+    option(
+        "--volume KIND",
+        "the volume of shared-volume: docker (default, one file system of this machine), glusterfs, "
+        "glusterfs-default, sshfs, s3fs",
+    ),
+    option("--nodes N", "how many (default: 3)"),
+    option("--image NAME", "the node image for containers (default: laila-node:dev)"),
+)
+OPTIONS: Mapping[str, Sequence[Option]] = {
+    "check": [
+        *_TOPOLOGY,
+        option(
+            "--faults FAULTS",
+            "a trial with these faults alone: KIND[:OPTION=VALUE][@NODE], `,` one after another, `+` at "
+            "once; `all` that can be done here, or `none` (laila lab fault list shows them)",
+        ),
+        option("--time SECONDS", "a trial for at least that long; the faults begin again"),
+        option("--workloads NAMES", "a trial with these, by commas (default: all that the topology offers)"),
+        option("--clients N", "of each workload beside each node (default: 1)"),
+        option("--out DIR=lab-runs", "where the run's folder goes (default: lab-runs)"),
+        option("--keep", "leave the nodes running afterwards; end them with `lab down`"),
+        option("--fail-fast", "skip the remaining steps after the first one that failed"),
+        option("--seed N", "repeat the choices of an earlier run"),
+    ],
+    "up": _TOPOLOGY,
+    "status": [_WHICH],
+    "down": [_WHICH],
+    "logs": [option("NODE", ""), _RUN],
+    "exec": [
+        _RUN,
+        option("--timeout SECONDS=60", ""),
+        option("NODE", ""),
+        option("ARGV", "for example: -- laila peers", nargs=argparse.REMAINDER, metavar="-- COMMAND"),
+    ],
+    "gc": [option("--all", "also labs that were meant to stay", dest="everything")],
+    "fault inject": [
+        option("FAULT", "KIND[:OPTION=VALUE][@NODE]"),
+        option("--for SECONDS", "heal it by itself after that time", dest="seconds"),
+        option("--seed N", "for nodes that are not named"),
+        _RUN,
+    ],
+    "fault heal": [
+        option("[ID...]", "which (default: all)", dest="ids"),
+        option("--after SECONDS=0", "wait so long first"),
+        _RUN,
+    ],
+    "fault list": [_RUN],
+    "recheck": [_FOLDER, option("--write", "write the new verdicts into report and junit.xml")],
+    "report": [_FOLDER, option("--out FILE", "where to (default: report.html in the folder)")],
+    "doctor": [option("[TOPOLOGY]", "a .toml file, or a shipped topology")],
+    "client": [
+        option(f"--connect HOST:PORT={_OWN}", "the node (default: %(default)s)"),
+        option(f"--status HOST:PORT={_STATUS}", "its status port (default: %(default)s)"),
+        option(f"--secret-file FILE={_SECRET}", "its secret (default: %(default)s)"),
+        option("--wait SECONDS=0", "for a node that is starting"),
+    ],
+    "worker": [option("--volume DIR", "the volume, as this node sees it", required=True)],
+    "subject": [
+        option("SUBJECT", ", ".join(clients.names())),
+        option("--set", "an option of the subject", action="append", default=[], metavar="NAME=VALUE"),
+    ],
+}
+
+
+def _command(words: str) -> Command:
+    """The command `laila lab WORDS`, from the tables above."""
+    run, summary = COMMANDS[words]
+    within, _, name = words.rpartition(" ")
+    description = summary[0].upper() + summary[1:] + "."
+    examples = "examples:\n" + (EXAMPLES.get(words) or EXAMPLES[within])
+    if not run:
+        actions = [_command(one) for one in COMMANDS if one.startswith(f"{words} ")]
+        return group(name, description, examples, actions, summary)
+    as_json = "one JSON object on stdout" if "." in run else ""  # programs beside nodes speak JSON anyway
+    declare = command(description, examples, *OPTIONS[words], name=name, summary=summary, json=as_json)
+    return declare(guarded(run))
+
+
+def guarded(run: str) -> Run:
     """The function `module.function`. Errors of the lab exit with 2. Exit code 1 means that a check failed."""
 
     def guarded(options: argparse.Namespace) -> int:
@@ -215,7 +201,7 @@ def guarded(run: str) -> Callable[[argparse.Namespace], int]:
             sys.stdout.reconfigure(errors="backslashreplace")  # a client's texts may have lone surrogates
         module, _, function = run.rpartition(".")
         try:
-            return int(getattr(import_module(f"{__name__}.{module}".strip(".")), function)(options))
+            return int(getattr(import_module(f"{__name__}.{module}".strip(".")), function)(options) or 0)
         except LailaError as error:
             if getattr(options, "json", False):
                 said = {"kind": type(error).__name__, "message": str(error)}
@@ -226,6 +212,14 @@ def guarded(run: str) -> Callable[[argparse.Namespace], int]:
         return 2
 
     return guarded
+
+
+GROUP = group(
+    "lab",
+    "Start real nodes, run operations and faults on them, and judge the results.",
+    "examples:\n" + EXAMPLES["lab"],
+    [_command(words) for words in COMMANDS if " " not in words],
+)
 
 
 # -- programs that run beside nodes and speak JSON lines; each imports only its own packages --------------------

@@ -19,7 +19,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from laila.cli.output import table, tell
+from laila.cli.output import show, table, tell
 from laila.errors import BadConfig, LabError
 from laila.lab import (
     drivers,
@@ -141,14 +141,13 @@ def recheck(options: argparse.Namespace) -> int:
     return found.verdict.exit_code
 
 
-def report(options: argparse.Namespace) -> int:
+def report(options: argparse.Namespace) -> None:
     out = Path(options.out) if options.out else Path(options.folder, run_folder.REPORT)
     try:
         out.write_text(page.from_folder(options.folder), encoding="utf-8")
     except OSError as error:
         raise BadConfig(f"cannot write {out}: {error.strerror}; choose another with --out") from error
     tell(options, {"report": str(out)}, f"report: {out}")
-    return 0
 
 
 # -- labs that stay ----------------------------------------------------------------------------------------
@@ -157,17 +156,16 @@ LONGEST = 86_400.0
 """Maximum seconds of a fault that is not healed."""
 
 
-def up(options: argparse.Namespace) -> int:
+def up(options: argparse.Namespace) -> None:
     shape = topology(options)
     choice = driver(options, shape)
     with closing(display(options, "up", shape, choice)) as shown:
         run = runner.up(shape, choice, shown)
     text = f"\nup: {run.run_id}\nsee it with `laila lab status`, end it with `laila lab down`"
     tell(options, {"run_id": run.run_id, "driver": run.driver, "nodes": list(shape.names)}, text)
-    return 0
 
 
-def status(options: argparse.Namespace) -> int:
+def status(options: argparse.Namespace) -> None:
     run = persistent_labs.find(options.run_id)
     with persistent_labs.attached(run) as driver:
         nodes = persistent_labs.view(driver)
@@ -177,17 +175,15 @@ def status(options: argparse.Namespace) -> int:
     ]
     text = f"{run.run_id} ({run.driver} driver)\n{table(['node', 'state', 'address', 'sees', 'page'], rows)}"
     tell(options, {"run_id": run.run_id, "driver": run.driver, "nodes": nodes}, text)
-    return 0
 
 
-def logs(options: argparse.Namespace) -> int:
+def logs(options: argparse.Namespace) -> None:
     with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver:
         text = driver.logs(options.node)
     if options.json:
-        tell(options, {"node": options.node, "text": text.decode(errors="replace")}, "")
+        show({"node": options.node, "text": text.decode(errors="replace")})
     else:
         sys.stdout.buffer.write(text)
-    return 0
 
 
 def execute(options: argparse.Namespace) -> int:
@@ -198,18 +194,17 @@ def execute(options: argparse.Namespace) -> int:
         output = driver.exec(options.node, argv, timeout=options.timeout)
     if options.json:
         texts = {name: getattr(output, name).decode(errors="replace") for name in ("stdout", "stderr")}
-        tell(options, {"code": output.code, **texts}, "")
+        show({"code": output.code, **texts})
         return output.code
     sys.stdout.buffer.write(output.stdout)
     sys.stderr.buffer.write(output.stderr)
     return output.code if output.code >= 0 else 128 - output.code
 
 
-def down(options: argparse.Namespace) -> int:
+def down(options: argparse.Namespace) -> None:
     run = persistent_labs.find(options.run_id)
     persistent_labs.down(run)
     tell(options, {"run_id": run.run_id, "removed": True}, f"down: {run.run_id}")
-    return 0
 
 
 def gc(options: argparse.Namespace) -> int:
@@ -226,7 +221,7 @@ def gc(options: argparse.Namespace) -> int:
 # -- faults ---------------------------------------------------------------------------------------------------
 
 
-def inject(options: argparse.Namespace) -> int:
+def inject(options: argparse.Namespace) -> None:
     spec = FaultSpec.parse(options.fault)
     if options.seconds is not None and not options.seconds > 0:
         raise BadConfig(f"--for takes seconds above 0, not {options.seconds:g}")
@@ -237,7 +232,6 @@ def inject(options: argparse.Namespace) -> int:
     until = f" for {options.seconds:g} s" if options.seconds else "; heal it with `laila lab fault heal`"
     told = {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "proof": proof}
     tell(options, told, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
-    return 0
 
 
 def _inject_to_stay(
@@ -282,7 +276,7 @@ def _heal_later(context: FaultContext, entry: JournalEntry, seconds: float) -> N
     ).returncode = 0  # the program outlives this command: no ResourceWarning
 
 
-def heal(options: argparse.Namespace) -> int:
+def heal(options: argparse.Namespace) -> None:
     if not 0 <= options.after <= LONGEST:
         raise BadConfig(f"--after takes seconds from 0 to {LONGEST:g}, not {options.after:g}")
     time.sleep(options.after)
@@ -296,10 +290,9 @@ def heal(options: argparse.Namespace) -> int:
         raise LabError(f"could not undo {'; '.join(left)}")
     healed = [known[one].spec for one in options.ids or known]
     tell(options, {"healed": healed}, "\n".join(f"healed: {one}" for one in healed) or "nothing is broken")
-    return 0
 
 
-def list_faults(options: argparse.Namespace) -> int:
+def list_faults(options: argparse.Namespace) -> None:
     """List the kinds of faults; with a lab, also whether it can have them, and those in effect."""
     run = None
     if options.run_id or sum(one.state == "standing" for one in run_registry.runs()) == 1:
@@ -331,4 +324,3 @@ def list_faults(options: argparse.Namespace) -> int:
             "\nNo lab stands here (laila lab up); laila lab doctor says what this machine can do.",
             file=sys.stderr,
         )
-    return 0
