@@ -9,7 +9,6 @@ import argparse
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
-from laila.cli.output import fail
 from laila.errors import BadConfig, LailaError
 
 Run = Callable[[argparse.Namespace], int | None]
@@ -81,7 +80,7 @@ def command(
                 add_option(parser)
             if json:
                 parser.add_argument("--json", action="store_true", help=json)
-            parser.set_defaults(run=run if failures is None else _guarded(run, failures))
+            parser.set_defaults(run=run, failures=failures)
 
         return add
 
@@ -100,16 +99,6 @@ def group(
             add_action(own)
 
     return add
-
-
-def _guarded(run: Run, failures: tuple[type[LailaError], ...]) -> Run:
-    def guarded(arguments: argparse.Namespace) -> int | None:
-        try:
-            return run(arguments)
-        except LailaError as error:
-            return fail(error, code=1 if isinstance(error, failures) else 2, as_json=arguments.json)
-
-    return guarded
 
 
 class _Timeout(argparse.Action):

@@ -7,6 +7,7 @@ container. Exit codes: 0 success; 1 failure (not found, refused, unreachable); 2
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import sys
 from collections.abc import Sequence
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from laila.cli.command import Command, Parser, UsageError, command, group, option
-from laila.cli.output import fail, tell
+from laila.cli.output import tell
 from laila.common import startup
 from laila.errors import BadConfig, LailaError, WeakSecret
 
@@ -67,13 +68,20 @@ def main(argv: Sequence[str] | None = None) -> int:
     words = list(sys.argv[1:] if argv is None else argv)
     if words == ["--version"]:
         words = ["version"]
+    arguments = argparse.Namespace(failures=None)
     try:
-        return _run(words)
+        return _run(words, arguments)
     except LailaError as error:
         # Arguments after `--` belong to another program.
         ours = words[: words.index("--")] if "--" in words else words
-        code = 2 if isinstance(error, BadConfig | WeakSecret) else 1
-        return fail(error, code=code, as_json="--json" in ours)
+        if "--json" in ours:
+            line = json.dumps({"error": {"kind": type(error).__name__, "message": str(error)}})
+        else:
+            line = "laila: " + " ".join(str(error).split())
+        print(line, file=sys.stderr)
+        if arguments.failures is not None:
+            return 1 if isinstance(error, arguments.failures) else 2
+        return 2 if isinstance(error, BadConfig | WeakSecret) else 1
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:  # the reader of the output has closed it, as in `laila ls | head`
@@ -81,7 +89,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 1
 
 
-def _run(words: list[str]) -> int:
+def _run(words: list[str], arguments: argparse.Namespace) -> int:
+    """Parse the words into `arguments`, and run their command."""
     parser = Parser(prog="laila", description="Python processes as peers.", epilog=EPILOG)
     # Without `prog` argparse would format a usage line, and import shutil for that.
     commands = parser.add_subparsers(metavar="COMMAND", dest="command", title="commands", prog="laila")
@@ -96,7 +105,7 @@ def _run(words: list[str]) -> int:
     else:
         for name, (_, help_line) in COMMANDS.items():
             commands.add_parser(name, help=help_line, add_help=False)
-    arguments, unknown = parser.parse_known_args(words)
+    _, unknown = parser.parse_known_args(words, arguments)
     if unknown:
         prog = f"laila {arguments.command}" if arguments.command else "laila"
         raise UsageError(f"{unknown[0]!r} is not understood; see `{prog} --help`")

@@ -1,5 +1,5 @@
-"""Shared by the commands: tables, sentences and a progress bar for people, JSON with `--json` for programs, exit codes,
-and the values of the options that name addresses and trusted signers.
+"""Shared by the commands: tables, sentences and a progress bar for people, JSON with `--json` for programs, and the
+values of the options that name addresses and trusted signers.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from laila.common.closable import Closable
-from laila.errors import BadConfig, BadValue, LailaError
+from laila.errors import BadConfig, BadValue
 from laila.node.settings import ListenAddress
 
 if TYPE_CHECKING:
@@ -24,16 +24,6 @@ BAR = 24
 """Width of a progress bar in characters."""
 EVERY = 0.1
 """Seconds between two updates of a progress bar, at least."""
-
-
-def fail(error: LailaError, *, code: int, as_json: bool) -> int:
-    """Print the error (one sentence, or one JSON object) on stderr and return `code`."""
-    if as_json:
-        line = json.dumps({"error": {"kind": type(error).__name__, "message": str(error)}})
-    else:
-        line = "laila: " + " ".join(str(error).split())
-    print(line, file=sys.stderr)
-    return code
 
 
 def show(value: Any) -> None:
