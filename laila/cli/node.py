@@ -63,15 +63,15 @@ def _flag(key: Key) -> Option:
     option("--check", "check the configuration, print it as JSON, exit"),
     json="print a configuration error as JSON",
 )
-def node(arguments: argparse.Namespace) -> int:
+def node(arguments: argparse.Namespace) -> None:
     config = load(vars(arguments), os.environ, config_file=arguments.config)
     if arguments.check:
         show(config.summary())
-        return 0
+        return
     with _stop_signals() as asked:
         from laila.node.daemon import run
 
-        return run(config, asked)
+        run(config, asked)
 
 
 @contextmanager

@@ -14,7 +14,6 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
@@ -49,21 +48,12 @@ WATCH_EVERY = 0.5
 """Seconds between two checks of the links, for the log."""
 
 
-@dataclass(frozen=True, slots=True, repr=False)
-class Secrets:
-    """The secret that this node proves to its peers, and the other secrets that it accepts."""
-
-    own: str
-    others: tuple[str, ...]
-
-    @classmethod
-    def read(cls, config: NodeConfig) -> Secrets:
-        """Read the secrets from the configured files. Raises BadConfig."""
-        with _blamed(config, "secret_file"):
-            own = read_secret(config.secret_file)
-        with _blamed(config, "also_accept"):
-            further = [read_further(path) for path in config.also_accept]
-        return cls(own, tuple(secret for secret in further if secret is not None))
+def _read_secrets(config: NodeConfig) -> tuple[str, ...]:
+    """The secret that this node proves to its peers, then the other secrets that it accepts. Raises BadConfig."""
+    with _blamed(config, "secret_file"):
+        own = read_secret(config.secret_file)
+    with _blamed(config, "also_accept"):
+        return own, *filter(None, map(read_further, config.also_accept))
 
 
 @contextlib.contextmanager
@@ -79,21 +69,19 @@ def _blamed(config: NodeConfig, key: str, what: str = "") -> Iterator[None]:
 
 
 class Daemon:
-    """A node with its configuration. Call `start`, then `run`, which returns when the node is to stop, then `close`."""
+    """A node with its configuration. Call `start`, and `close` when it is to stop."""
 
-    def __init__(self, config: NodeConfig, secrets: Secrets) -> None:
+    def __init__(self, config: NodeConfig, secrets: tuple[str, ...]) -> None:
         self.config = config
         self.state = NodeStatus(config.name, VERSION)
         self._secrets = secrets
-        self._watch: LinkLog | None = None
         self._trust: TrustSet | None = None
-        self._replicas: list[ServedReplica] = []
         self._undo = contextlib.ExitStack()
         """Stops the parts that were started, the last one first; also those after one that fails to stop."""
 
-    def start(self) -> None:
-        """Start everything. Raises BadConfig if the node cannot run here; then `close` stops the parts that were
-        started.
+    def start(self) -> LinkLog:
+        """Start everything, and return the log of links. Raises BadConfig if the node cannot run here; then `close`
+        stops the parts that were started.
         """
         config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
         with _blamed(config, "status"):
@@ -101,13 +89,13 @@ class Daemon:
         undo.callback(server.close)
         state.status = str(ListenAddress(*server.address))
         policy = self._open_policy()
-        self._watch = LinkLog(policy.communication.events)
-        undo.callback(self._watch.turn)
+        link_log = LinkLog(policy.communication.events)
+        undo.callback(link_log.turn)
         replicas = undo.enter_context(contextlib.ExitStack())  # they serve until the policy is closed
         undo.callback(policy.close, grace=config.grace)
         maintenance = undo.enter_context(contextlib.ExitStack())
         self._open_pools(policy)
-        self._serve_replicas(policy, replicas)
+        state.replicas = tuple(self._serve_replicas(policy, replicas))
         with _blamed(config, "access"):
             policy.communication.access.add(*config.access)
         self._offer_volumes(policy)
@@ -116,24 +104,19 @@ class Daemon:
         state.directories = tuple(_written(config))
         state.listen = str(ListenAddress(config.listen.host, connection.port))
         state.advertise = connection.advertise if config.advertise or not config.listen.wildcard else None
-        dial = partial(policy.communication.maintain, secret=secrets.own, also_accept=secrets.others)
+        dial = partial(policy.communication.maintain, secret=secrets[0], also_accept=secrets[1:])
         discovery = Discovery(
             config.peers, dial, policy.communication.forget_dialer, every=config.resolve_every
         )
         undo.callback(discovery.close)
         discovery.start()
         state.discovery, state.await_names = discovery, config.await_names == "yes"
-        for replica, served in zip(config.replicas, self._replicas, strict=True):
+        for replica, served in zip(config.replicas, state.replicas, strict=True):
             maintenance.callback(served.end)
             served.maintain(partial(self._open_store, policy, replica), self._renewal())
         state.phase = "ready"
         log.info("ready", extra=self._facts(policy))
-
-    def run(self, asked: threading.Event) -> None:
-        """Log link events until `asked` is set."""
-        assert self._watch is not None  # start() came before
-        while not asked.wait(WATCH_EVERY):
-            self._watch.turn()
+        return link_log
 
     def close(self) -> None:
         """Finish running requests and stop everything in order. Parts that were not started are skipped."""
@@ -159,25 +142,25 @@ class Daemon:
                 else:
                     policy.memory.extend(opened, pool_nickname=pool.name)
 
-    def _serve_replicas(self, policy: DefaultPolicy, undo: contextlib.ExitStack) -> None:
+    def _serve_replicas(self, policy: DefaultPolicy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
         if not self.config.replicas:
             return
         from laila.stores.replicated.replica_service import ReplicaService  # few nodes need it
 
-        self._trust = trust = trust_of(policy.identity, (self._secrets.own, *self._secrets.others))
+        self._trust = trust = trust_of(policy.identity, self._secrets)
         for replica in self.config.replicas:
             with _blamed(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
                 opened = open_replica(replica, trust, policy)
                 service = ReplicaService(opened, trust, alive=policy.communication.is_connected)
-                self._replicas.append(ServedReplica(replica.name, service))
-                undo.callback(self._replicas[-1].close)
+                served = ServedReplica(replica.name, service)
+                undo.callback(served.close)
                 opened.stamp()  # an unusable replica must fail here, not at the first request of a peer
                 policy.services.offer(f"{SERVICE}{replica.name}", service)
-        self.state.replicas = tuple(self._replicas)
+            yield served
 
     def _renewal(self) -> Callable[[Replica, int], int] | None:
         """The function that certifies signers under every secret, while the cluster changes its secret; else None."""
-        trust, secrets = self._trust, tuple(dict.fromkeys((self._secrets.own, *self._secrets.others)))
+        trust, secrets = self._trust, tuple(dict.fromkeys(self._secrets))
         if trust is None or len(secrets) == 1:
             return None
         from laila.stores.replicated.member_connections import renew
@@ -195,7 +178,7 @@ class Daemon:
             [open_replica(config, trust, policy)],
             identity=policy.identity,
             trust=trust,
-            secret=self._secrets.own,
+            secret=self._secrets[0],
             policy=policy,
             state=state,
             maintain=(own,),
@@ -220,8 +203,8 @@ class Daemon:
             connection = DefaultTCPIPProtocol(
                 host=listen.host,
                 port=listen.port,
-                peer_secret_key=self._secrets.own,
-                also_accept=self._secrets.others,
+                peer_secret_key=self._secrets[0],
+                also_accept=self._secrets[1:],
                 allow=self.config.allow_nodes or None,
                 advertise=str(advertise) if advertise is not None else None,
             )
@@ -235,22 +218,22 @@ class Daemon:
         return {"id": policy.global_id, **state, **given}
 
 
-def run(config: NodeConfig, asked: threading.Event) -> int:
-    """Run a node until `asked` is set; return the exit code. Raises BadConfig if the node cannot run."""
-    secrets = Secrets.read(config)
-    logs.configure(config.log_level, config.log_format, config.name, (secrets.own, *secrets.others))
+def run(config: NodeConfig, asked: threading.Event) -> None:
+    """Run a node until `asked` is set. Raises BadConfig if the node cannot run."""
+    secrets = _read_secrets(config)
+    logs.configure(config.log_level, config.log_format, config.name, secrets)
     for warning in _warnings(config):
         log.warning(warning)
     node = Daemon(config, secrets)
     try:
-        node.start()
+        link_log = node.start()
         startup.end()
-        node.run(asked)
+        while not asked.wait(WATCH_EVERY):
+            link_log.turn()
         log.info("draining", extra={"grace": config.grace})
     finally:
         node.close()
     log.info("stopped")
-    return 0
 
 
 def _warnings(config: NodeConfig) -> Iterator[str]:
