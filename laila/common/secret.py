@@ -84,22 +84,17 @@ def command_secret(flag: str | None) -> str:
     """The secret for a command: from `--secret-file`, else from LAILA_SECRET_FILE, else from the path where container
     engines put it. Raises BadConfig that names the source.
     """
-    source, path = _place(flag)
+    named = flag or os.environ.get("LAILA_SECRET_FILE")
     try:
-        return read_secret(path)
+        return read_secret(Path(named or CONTAINER_SECRET))
     except BadConfig as error:
+        source = "--secret-file" if flag else "LAILA_SECRET_FILE" if named else "default"
         raise BadConfig(f"secret_file ({source}): {error}") from error
 
 
 def is_known(flag: str | None) -> bool:
     """Whether a secret file was given to a command, or exists where container engines put it."""
-    source, path = _place(flag)
-    return source != "default" or path.exists()
-
-
-def _place(flag: str | None) -> tuple[str, Path]:
-    given = (("--secret-file", flag), ("LAILA_SECRET_FILE", os.environ.get("LAILA_SECRET_FILE")))
-    return next(((source, Path(text)) for source, text in given if text), ("default", CONTAINER_SECRET))
+    return bool(flag or os.environ.get("LAILA_SECRET_FILE")) or CONTAINER_SECRET.exists()
 
 
 def read_further(path: Path) -> str | None:
