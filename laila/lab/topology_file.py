@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from laila.errors import BadConfig, BadValue
 from laila.lab.drivers import compose_file
 from laila.lab.drivers.compose_project import services_running
 from laila.lab.topology import SHIPPED, Topology
+from laila.node.config import parse_toml
 
 
 def load(name_or_file: str, nodes: int | None = None) -> Topology:
@@ -38,10 +38,7 @@ def from_toml(text: str, *, source: str = "topology") -> Topology:
     `[[nodes]]` is optional too: the nodes are the services that run laila, or all services if none does. Raises
     BadConfig that names the table and key.
     """
-    try:
-        return from_dict(tomllib.loads(text), source=source)
-    except tomllib.TOMLDecodeError as error:
-        raise BadConfig(f"{source} is not TOML: {error}") from error
+    return from_dict(parse_toml(text, source), source=source)
 
 
 def from_dict(table: Mapping[str, Any], *, source: str = "topology") -> Topology:

@@ -75,19 +75,27 @@ def key_lines(text: str) -> dict[tuple[str, ...], int]:
     return lines
 
 
+def parse_toml(text: str, source: str) -> dict[str, Any]:
+    """The table in a TOML text. Raises BadConfig with `source` and the line of the mistake."""
+    try:
+        return tomllib.loads(text)
+    except RecursionError as error:
+        raise BadConfig(f"{source}: nested too deeply to be a laila config; write flat tables") from error
+    except tomllib.TOMLDecodeError as error:
+        reason = str(error).lower().removesuffix(" (at end of document)")
+        said = f"{source}: not valid TOML at its end: {reason}; correct the last lines"
+        if found := re.search(r"^(.*) \(at line (\d+), column (\d+)\)$", reason):
+            said = f"{source}:{found[2]}: not valid TOML at column {found[3]}: {found[1]}; correct that line"
+        raise BadConfig(said) from error
+
+
 def _read_file(path: Path) -> dict[str, RawSetting]:
     """The settings in a TOML file. Raises BadConfig with the system's or the parser's reason."""
     try:
         text = read_text(path, "check --config or LAILA_CONFIG", MAX_FILE_BYTES)
     except BadConfig as error:
         raise BadConfig(f"the config file {error}") from error
-    try:
-        values = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise BadConfig(_toml_sentence(path, str(error))) from error
-    except RecursionError as error:
-        raise BadConfig(f"{path}: nested too deeply to be a laila config; write flat tables") from error
-    lines = key_lines(text)
+    values, lines = parse_toml(text, str(path)), key_lines(text)
     return {name: RawSetting(value, str(path), path.parent, lines) for name, value in values.items()}
 
 
@@ -337,13 +345,3 @@ def _plain(value: Any) -> Any:
     if isinstance(value, Limits):
         return dataclasses.asdict(value)
     return value if value is None or isinstance(value, str | int | float) else str(value)
-
-
-def _toml_sentence(path: Path, message: str) -> str:
-    found = re.search(r"^(.*) \(at line (\d+), column (\d+)\)$", message)
-    if found:
-        return (
-            f"{path}:{found[2]}: not valid TOML at column {found[3]}: {found[1].lower()}; correct that line"
-        )
-    reason = message.lower().removesuffix(" (at end of document)")
-    return f"{path}: not valid TOML at its end: {reason}; correct the last lines"

@@ -138,7 +138,7 @@ def test_a_file_can_say_everything() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("name = ", "is not TOML"),
+        ("name = ", "topology: not valid TOML at its end: invalid value"),
         ("", r"needs \[\[nodes\]\]"),
         ('nodes = "a"', r"needs \[\[nodes\]\]"),
         ('[[nodes]]\nname = "a"', "2 to 32 nodes"),
