@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from laila.common.secret import read_text
 from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
 from laila.lab.drivers import compose_file
 from laila.lab.drivers.compose_project import services_running
 from laila.lab.topology import SHIPPED, Topology
-from laila.node.config import parse_toml
+from laila.node.config import MAX_FILE_BYTES, parse_toml
 
 
 def load(name_or_file: str, nodes: int | None = None) -> Topology:
@@ -23,7 +24,7 @@ def load(name_or_file: str, nodes: int | None = None) -> Topology:
     if path.suffix == ".toml" and path.is_file():
         if nodes is not None:
             raise BadConfig(f"--nodes goes with a shipped topology; {path} lists its own nodes")
-        return from_toml(path.read_text(encoding="utf-8"), source=str(path))
+        return from_toml(read_text(path, "give a topology in TOML", MAX_FILE_BYTES), source=str(path))
     raise BadConfig(
         f"unknown topology {name_or_file!r}; there are {', '.join(SHIPPED)}, or give a .toml file"
     )

@@ -199,6 +199,12 @@ def test_a_bad_file_is_refused_with_what_is_wrong(text: str, message: str) -> No
         topology_file.from_toml(text)
 
 
+def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "mine.toml").write_bytes('name = "mine"'.encode("utf-16"))
+    with pytest.raises(BadConfig, match="mine.toml is no text; give a topology in TOML"):
+        topology_file.load(str(tmp_path / "mine.toml"))
+
+
 def test_a_pool_on_a_volume_that_is_not_there_is_refused() -> None:
     pool = PoolSpec("common", "filesystem", "{shared}/pool")
     assert pool.text({"shared": "/mnt/shared"}) == "common=filesystem:/mnt/shared/pool"
