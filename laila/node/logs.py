@@ -13,7 +13,7 @@ import time
 import traceback
 from collections import Counter, deque
 from datetime import UTC, datetime
-from typing import IO, Any
+from typing import Any
 
 from laila.peering.peer import Events
 
@@ -138,11 +138,9 @@ class LineFormatter(logging.Formatter):
         return line
 
 
-def configure(
-    level: str, style: str, node: str, secrets: tuple[str, ...], stream: IO[str] | None = None
-) -> None:
-    """Send the logs of "laila", and the warnings of other libraries, to `stream` (default: stderr)."""
-    handler = logging.StreamHandler(stream)
+def configure(level: str, style: str, node: str, secrets: tuple[str, ...]) -> None:
+    """Send the logs of "laila", and the warnings of other libraries, to stderr."""
+    handler = logging.StreamHandler()
     handler.setFormatter(LineFormatter(style, node, secrets))
     root = logging.getLogger()
     root.handlers[:] = [handler]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import logging
@@ -22,8 +23,8 @@ def stream() -> Iterator[io.StringIO]:
     """What was logged; the logging of pytest itself comes back afterwards."""
     root, laila = logging.getLogger(), logging.getLogger("laila")
     before = (root.handlers[:], root.level, laila.level, logging.raiseExceptions)
-    found = io.StringIO()
-    logs.configure("info", "json", "n1", (SECRET,), found)
+    with contextlib.redirect_stderr(io.StringIO()) as found:
+        logs.configure("info", "json", "n1", (SECRET,))
     yield found
     root.handlers[:], logging.raiseExceptions = before[0], before[3]
     root.setLevel(before[1])
