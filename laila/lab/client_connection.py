@@ -16,8 +16,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
+from laila.common.line_channel import LineChannel
 from laila.errors import LabError
-from laila.lab.line_channel import LineChannel
 
 BAD_ANSWER = "BadAnswer"
 """The error of a malformed answer: its parts do not have the types that the protocol requires."""

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from laila.common.deprecation import warn_renamed
+from laila.common.line_channel import Output
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
-from laila.lab.line_channel import Output
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,10 @@ from typing import Any
 from fault_holder import is_ready
 from lab_support import until
 
+from laila.common.line_channel import Output
 from laila.errors import DeadlineExceeded, PeerLost
 from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.line_channel import Output
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import shared_volume
 from laila.volumecheck import check

@@ -16,10 +16,10 @@ from typing import Any
 
 from rendering import render, tree
 
+from laila.common.line_channel import LineChannel, Output, run_to_end
 from laila.errors import LabError
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
-from laila.lab.line_channel import LineChannel, Output, run_to_end
 
 IMAGE = os.environ.get("LAILA_TEST_IMAGE", "laila-node:dev")
 RESTRICTED = {"pod-security.kubernetes.io/enforce": "restricted"}

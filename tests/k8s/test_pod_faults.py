@@ -15,13 +15,13 @@ from fault_conformance import FaultConformance, made
 from lab_support import lab
 from shelf import shelf
 
+from laila.common.line_channel import run_to_end
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.faults import fault_journal
-from laila.lab.line_channel import run_to_end
 from laila.lab.topology import ClusterSpec, Topology, replicated
 
 KILL_AGENTS = """

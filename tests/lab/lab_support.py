@@ -17,12 +17,12 @@ from pathlib import Path
 import pytest
 
 from laila.cli.main import main
+from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab import supervisor
 from laila.lab.checks import MAIN_JOB, CheckPlan, with_requirements
 from laila.lab.checks.base import Step, Thresholds
 from laila.lab.drivers import Choice
-from laila.lab.line_channel import LineChannel
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import RunResult
 from laila.lab.run_folder import Folder

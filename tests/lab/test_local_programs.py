@@ -11,10 +11,9 @@ from pathlib import Path
 import pytest
 from lab_support import until
 
+from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import LabError
 from laila.lab.client_connection import RemoteClient
-from laila.lab.drivers.local_programs import LocalProgram
-from laila.lab.line_channel import LineChannel
 
 pytestmark = pytest.mark.real
 

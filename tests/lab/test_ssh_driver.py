@@ -27,6 +27,7 @@ from killed_controller import DIAL, breaking, collected, kill_when, run_of
 from lab_support import collects, run_check, states, until
 from ssh_machines import CHECKOUT, Key, Machine, Machines, machines
 
+from laila.common.line_channel import MAX_LINE
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab import drivers, persistent_labs, run_registry, topology_file
 from laila.lab.checks import READY
@@ -36,7 +37,6 @@ from laila.lab.drivers.clock_shift import Shift
 from laila.lab.drivers.ssh import driver as ssh
 from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
-from laila.lab.line_channel import MAX_LINE
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import HostSpec, Topology, VolumeSpec, replicated
 

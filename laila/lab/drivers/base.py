@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import laila.lab.drivers.cgroups as cgroups
+from laila.common.line_channel import LineChannel, Output, Program, run_to_end
 from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.cgroups import Usage
 from laila.lab.drivers.disks import Disks
-from laila.lab.line_channel import LineChannel, Output, Program, run_to_end
 from laila.lab.run_registry import Run
 from laila.lab.topology import PLAIN, NodeSpec, Topology, VolumeSpec
 

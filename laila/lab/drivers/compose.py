@@ -18,6 +18,7 @@ import laila.lab.drivers.compose_file as compose_file
 import laila.lab.drivers.containers as containers
 import laila.lab.drivers.disks as disks
 import laila.lab.drivers.engine as engine
+from laila.common.line_channel import LineChannel
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
 from laila.lab.drivers.base import DOWN, DriverCapabilities, Inside, NodeAddress, NodeState
@@ -32,7 +33,6 @@ from laila.lab.drivers.compose_project import (
 )
 from laila.lab.drivers.docker import CLOCKS_DIR, SECRET_FILE, STATE_DIR
 from laila.lab.drivers.local_programs import FILES_DIR, LOOPBACK, LocalPrograms, client_call, read_files
-from laila.lab.line_channel import LineChannel
 from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, Topology

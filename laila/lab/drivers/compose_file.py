@@ -16,10 +16,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from laila.common.line_channel import LocalProgram, run_to_end
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.drivers.local_programs import LocalProgram
-from laila.lab.line_channel import run_to_end
 
 PROJECT_LABEL = "com.docker.compose.project"
 SERVICE_LABEL = "com.docker.compose.service"

@@ -19,10 +19,10 @@ from typing import Any
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from laila.common.line_channel import LineChannel, Program
 from laila.errors import LabError
 from laila.lab.drivers.cgroups import Usage
 from laila.lab.drivers.engine import tar_of
-from laila.lab.line_channel import LineChannel, Program
 from laila.lab.supervisor import until
 from laila.lab.topology import Topology
 

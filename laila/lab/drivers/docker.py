@@ -27,6 +27,7 @@ import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.containers as containers
 import laila.lab.drivers.disks as disks
+from laila.common.line_channel import LineChannel, Output, Program, run_to_end
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import supervisor
 from laila.lab.drivers.base import (
@@ -57,7 +58,6 @@ from laila.lab.drivers.engine import (
     tar_of,
 )
 from laila.lab.drivers.fault_agents import ContainerAgents
-from laila.lab.line_channel import LineChannel, Output, Program, run_to_end
 from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
 from laila.lab.topology import VOLUME_KINDS, Topology, VolumeSpec

@@ -18,12 +18,11 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
 from laila.lab.drivers.containers import ContainerProgram
 from laila.lab.drivers.engine import absent, elsewhere, short, tar_of
-from laila.lab.drivers.local_programs import LocalProgram
-from laila.lab.line_channel import LineChannel
 
 AGENT = Path(__file__).parents[1] / "faults" / "agent.py"
 IMAGE = "laila-faults:dev"

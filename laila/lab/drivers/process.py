@@ -18,6 +18,7 @@ import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.disks as disks
 import laila.lab.drivers.volume_mounts as mounts
+from laila.common.line_channel import LocalProgram, Program
 from laila.errors import LabError
 from laila.lab import supervisor
 from laila.lab.drivers.base import (
@@ -30,10 +31,9 @@ from laila.lab.drivers.base import (
     NodeState,
 )
 from laila.lab.drivers.cgroups import Usage
-from laila.lab.drivers.local_programs import LOOPBACK, LocalProgram
+from laila.lab.drivers.local_programs import LOOPBACK
 from laila.lab.drivers.proxy.control import CONTROL, ProxyControlClient, start_proxy
 from laila.lab.drivers.supervised import HostedDriver, programs
-from laila.lab.line_channel import Program
 from laila.lab.process_id import ProcessId
 from laila.lab.run_registry import Run
 from laila.lab.topology import Topology

@@ -15,6 +15,7 @@ from importlib.resources import files
 from typing import Any
 
 import laila.lab.drivers.clock_shift as clock_shift
+from laila.common.line_channel import LineChannel, Program
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import (
@@ -27,7 +28,6 @@ from laila.lab.drivers.base import (
     NodeState,
     node_environment,
 )
-from laila.lab.line_channel import LineChannel, Program
 from laila.lab.polling import wait_until
 from laila.lab.supervisor import NODE, RUN, SIGNALLED, TOKEN, last_line, until
 

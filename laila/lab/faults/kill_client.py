@@ -13,6 +13,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults.base import (
@@ -26,7 +27,6 @@ from laila.lab.faults.base import (
     start_fallen,
 )
 from laila.lab.faults.probes import ProcessInfo
-from laila.lab.line_channel import LineChannel
 
 _SIGNALS = """
 while read -r signal pid; do

@@ -13,9 +13,9 @@ import socket
 import time
 from dataclasses import dataclass, field
 
+from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.line_channel import Output
 
 PATIENCE = 30.0
 """Maximum seconds for a small program beside a node, on a busy machine."""

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
+from laila.common.line_channel import STDERR, STDOUT, Program
 from laila.errors import LabError, LailaError
-from laila.lab.line_channel import STDERR, STDOUT, Program
 
 T = TypeVar("T")
 _SECONDS = 30

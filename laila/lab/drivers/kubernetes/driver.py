@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, ClassVar
 
+from laila.common.line_channel import LineChannel, Program, started
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab import run_registry, supervisor
 from laila.lab.drivers.base import (
@@ -41,7 +42,6 @@ from laila.lab.drivers.supervised import (
     programs,
     with_marks,
 )
-from laila.lab.line_channel import LineChannel, Program, started
 from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
 from laila.lab.topology import Topology

@@ -15,12 +15,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import laila.lab.drivers.clock_shift as clock_shift
+from laila.common.line_channel import LineChannel, Program, started
 from laila.errors import LabError
 from laila.lab.drivers.base import DriverCapabilities, FaultCapability, NodeAddress, NodeState
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.ssh.host import SshHost, SshHosts, SshVolumes
 from laila.lab.drivers.supervised import HostedDriver, programs
-from laila.lab.line_channel import LineChannel, Program, started
 from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 from laila.version import VERSION

@@ -18,10 +18,10 @@ from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, ClassVar, TypeVar
 
+from laila.common.line_channel import STDERR, STDOUT, Program
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, programs, with_marks
-from laila.lab.line_channel import STDERR, STDOUT, Program
 from laila.lab.supervisor import HELPER, RUN, TOKEN
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 
