@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import itertools
+import json
 import os
 import select
 import signal
@@ -14,11 +16,12 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from laila.errors import DeadlineExceeded, LabError
+from laila.errors import DeadlineExceeded, LabError, LinkError, PeerLost, ProtocolError
 
 MAX_LINE = 1 << 20
 """The longest line, in bytes, that a program beside a node may print."""
@@ -169,6 +172,13 @@ class LocalProgram(Program):
                 os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
 
+    def end_children(self) -> None:
+        """After its end, SIGKILL the rest of its session, unless both outputs were read to their end."""
+        if self._open:
+            self._open = set()
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+
     def cut(self) -> None:
         self._cut.set()
 
@@ -252,6 +262,74 @@ class LineChannel:
             self._program.close()
             if held:
                 self._reading.release()
+
+
+class JsonLineClient:
+    """Sends requests as JSON lines, and matches the answers by their `id`. Thread-safe.
+
+    `parse` reads an answer. The first line that is no answer ends the connection; `parse` may raise ProtocolError with
+    its own message for it.
+    """
+
+    def __init__(self, channel: LineChannel, node: str, parse: Callable[[bytes], Any] = json.loads) -> None:
+        self.node = node
+        self._channel, self._parse = channel, parse
+        self._numbers = itertools.count(1)
+        self._lock = threading.Lock()
+        self._waiting: dict[int, Future[dict[str, Any]]] = {}
+        self._why_gone: LinkError | None = None
+        self._reader = threading.Thread(target=self._read, name=f"client of {node}", daemon=True)
+        self._reader.start()
+
+    @property
+    def gone(self) -> bool:
+        return self._why_gone is not None
+
+    def exchange(self, request: Mapping[str, Any], timeout: float) -> dict[str, Any]:
+        """Send a request and return its answer. Raises TimeoutError, PeerLost, ProtocolError."""
+        number, future = next(self._numbers), Future[dict[str, Any]]()
+        with self._lock:
+            if self._why_gone is not None:
+                raise self._why_gone.with_traceback(None)  # else the traceback grows with each call
+            try:
+                self._channel.send(json.dumps({"id": number, **request}, separators=(",", ":")).encode())
+            except LabError as error:
+                self._why_gone = PeerLost(str(error))
+                raise self._why_gone from error
+            self._waiting[number] = future
+        try:
+            return future.result(timeout)
+        except TimeoutError:
+            with self._lock:
+                self._waiting.pop(number, None)
+            raise
+
+    def close(self, timeout: float = 5.0) -> None:
+        """End the program. Requests that still wait fail."""
+        self._channel.close(timeout)
+        self._reader.join(timeout)
+
+    def _read(self) -> None:
+        why: LinkError = PeerLost("the program beside the node ended")
+        try:
+            for line in self._channel.lines():
+                answer = self._parse(line)
+                number = answer.get("id")
+                if not isinstance(number, int | str | None) or isinstance(number, bool):
+                    raise ValueError(f"its id is {number!r}")
+                with self._lock:
+                    future = self._waiting.pop(number, None)  # type: ignore[arg-type]  # an unknown id gives None
+                if future is not None:
+                    future.set_result(answer)
+        except ProtocolError as error:
+            why = error
+        except (LabError, ValueError, AttributeError, RecursionError) as error:
+            why = ProtocolError(f"the program beside the node printed a line that is no answer: {error}")
+        with self._lock:
+            self._why_gone = why
+            waiting, self._waiting = self._waiting, {}
+        for future in waiting.values():
+            future.set_exception(why)
 
 
 def started(program: Program, timeout: float = 20.0) -> Program:

@@ -7,17 +7,15 @@ hangs). Times are from the controller's monotonic clock, so that all outcomes of
 
 from __future__ import annotations
 
-import itertools
 import json
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from laila.common.line_channel import LineChannel
-from laila.errors import LabError
+from laila.common.line_channel import JsonLineClient, LineChannel
+from laila.errors import LabError, LinkError
 
 BAD_ANSWER = "BadAnswer"
 """The error of a malformed answer: its parts do not have the types that the protocol requires."""
@@ -50,33 +48,17 @@ class Outcome:
         return "ok" if self.ok else f"{self.error}: {self.message}"
 
 
-class RemoteClient:
+class RemoteClient(JsonLineClient):
     """A client program beside `node` that has already started: see `Driver.client`. Thread-safe."""
-
-    def __init__(self, channel: LineChannel, node: str) -> None:
-        self.node = node
-        self._channel = channel
-        self._numbers = itertools.count(1)
-        self._lock = threading.Lock()
-        self._waiting: dict[int, Future[dict[str, Any]]] = {}
-        self._why_gone = ""
-        self._reader = threading.Thread(target=self._read, name=f"client of {node}", daemon=True)
-        self._reader.start()
-
-    @property
-    def gone(self) -> bool:
-        return bool(self._why_gone)
 
     def call(self, op: str, *, timeout: float = 10.0, **words: Any) -> Outcome:
         """Run one operation beside the node and wait for its outcome, at most timeout + MARGIN."""
-        number = next(self._numbers)
         started = time.monotonic()
-        future = self._send(number, {"id": number, "op": op, "timeout": timeout, **words})
         try:
-            answer = future.result(timeout + MARGIN)
+            answer = self.exchange({"op": op, "timeout": timeout, **words}, timeout + MARGIN)
+        except LinkError as gone:
+            return Outcome(started, time.monotonic(), error="ClientGone", message=str(gone))
         except TimeoutError:
-            with self._lock:
-                self._waiting.pop(number, None)
             late = f"no answer to {op} for {timeout + MARGIN:g} s, though it was bounded by {timeout:g} s"
             return Outcome(started, time.monotonic(), error="NoAnswer", message=late)
         ended = time.monotonic()
@@ -129,46 +111,6 @@ class RemoteClient:
         lines = self._channel.stderr().strip().splitlines()
         return f" ({lines[-1]})" if lines else ""
 
-    def close(self, timeout: float = 5.0) -> None:
-        """End the program. Calls that still wait get ClientGone."""
-        self._channel.close(timeout)
-        self._reader.join(timeout)
-
-    def _send(self, number: int, request: dict[str, Any]) -> Future[dict[str, Any]]:
-        future: Future[dict[str, Any]] = Future()
-        with self._lock:
-            if self._why_gone:
-                future.set_result(_gone(self._why_gone))
-                return future
-            self._waiting[number] = future
-            try:
-                self._channel.send(json.dumps(request, separators=(",", ":")).encode("utf-8"))
-            except LabError as error:
-                self._waiting.pop(number, None)
-                self._why_gone = str(error)
-                future.set_result(_gone(self._why_gone))
-        return future
-
-    def _read(self) -> None:
-        why = "the program beside the node ended"
-        try:
-            for line in self._channel.lines():
-                answer = json.loads(line)
-                number = answer.get("id")
-                if not isinstance(number, int | str | None) or isinstance(number, bool):
-                    raise ValueError(f"its id is {number!r}")
-                with self._lock:
-                    future = self._waiting.pop(number, None)  # type: ignore[arg-type]  # an unknown id gives None
-                if future is not None:
-                    future.set_result(answer)
-        except (LabError, ValueError, AttributeError, RecursionError) as error:
-            why = f"the program beside the node printed a line that is no answer: {error}"
-        with self._lock:
-            self._why_gone = why
-            waiting, self._waiting = self._waiting, {}
-        for future in waiting.values():
-            future.set_result(_gone(why))
-
 
 class AgentClient(RemoteClient):
     """The controller's side of a fault agent. `must` raises LabError with the agent's message."""
@@ -196,7 +138,3 @@ class AgentClient(RemoteClient):
     def _renew(self) -> None:
         while not self._closed.wait(self.lease / 4) and not self.gone:
             self.call("lease", seconds=self.lease, timeout=self.lease / 4)
-
-
-def _gone(why: str) -> dict[str, Any]:
-    return {"ok": False, "error": {"code": "ClientGone", "message": why}}

@@ -9,25 +9,22 @@ from __future__ import annotations
 import abc
 import json
 import os
-import selectors
 import shlex
-import signal
-import subprocess
 import sys
-import threading
-import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import IO, TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from ..common.closable import Closable
 from ..common.host_port import split_address
+from ..common.line_channel import JsonLineClient, LineChannel, LocalProgram
 from ..errors import (
     BadConfig,
     BadValue,
     DeadlineExceeded,
     Denied,
+    LabError,
     LailaError,
     PeerLost,
     ProtocolError,
@@ -48,11 +45,10 @@ STARTS = {
 LOCAL = (sys.executable, "-m", "laila.cli.main", "volume", "probe")
 SERVICE = "volume"
 EXAMPLE = "docker:CONTAINER, ssh:HOST, exec:COMMAND, local or HOST:PORT"
-MAX_LINE = 4 << 20
-"""Maximum bytes of an answer."""
 PATIENCE = 5.0
 """Seconds that an agent has to exit after its input ended."""
 _KEPT = 4096
+"""Characters of an agent's stderr that a message may quote."""
 
 
 def failure(kind: str, message: str, reason: str = "") -> LailaError:
@@ -90,39 +86,24 @@ class AgentNode(NodeLink):
 
     def __init__(self, argv: Sequence[str] = LOCAL, *, name: str = "", path: str | None = None) -> None:
         self.name, self.path = name or argv[0], path
-        self._number = 0
-        self._turn = threading.Lock()
-        """Held by the thread that asks. After Ctrl-C another one may still wait for the answer to its step."""
-        self._said = self._complained = b""
         try:
-            self._process = subprocess.Popen(
-                list(argv),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                start_new_session=True,
-            )
-        except OSError as error:
-            raise BadConfig(
-                f"{self.name}: cannot run {argv[0]!r}: {error.strerror or error}; is it installed?"
-            ) from error
-        self._input, self._answers, self._errors = (
-            cast("IO[bytes]", stream)
-            for stream in (self._process.stdin, self._process.stdout, self._process.stderr)
-        )
-        self._open = selectors.DefaultSelector()
-        for stream in (self._answers, self._errors):
-            os.set_blocking(stream.fileno(), False)  # `close` may read while another thread still does
-            self._open.register(stream, selectors.EVENT_READ)
+            self._program = LocalProgram(argv, os.environ)
+        except LabError as error:
+            raise BadConfig(f"{self.name}: {error}; is it installed?") from error
+        self._channel = LineChannel(self._program)
+        self._client = JsonLineClient(self._channel, self.name, self._parse)
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:
-        deadline = time.monotonic() + timeout
-        if not self._turn.acquire(timeout=timeout):
-            raise DeadlineExceeded(f"{self.name} still works on an earlier step after {timeout:g} s")
         try:
-            answer = self._exchange(step, timeout, deadline)
-        finally:
-            self._turn.release()
+            answer = self._client.exchange({"step": step}, timeout)
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"{self.name} did not answer the step {step.get('do')!r} within {timeout:g} s{self.complaints()}"
+            ) from None
+        except PeerLost as gone:
+            self._client.close(PATIENCE)  # waits for its exit code and for the rest of its stderr
+            ended = f"has ended with exit code {self._program.code()}"
+            raise PeerLost(f"the program of {self.name} {ended}{self.complaints()}") from gone
         if answer["ok"] is True and isinstance(answer.get("answer"), dict):
             return dict(answer["answer"])
         error = answer.get("error")
@@ -132,82 +113,25 @@ class AgentNode(NodeLink):
             )
         raise failure(str(error.get("kind")), error["message"], str(error.get("reason", "")))
 
-    def _exchange(self, step: dict[str, Any], timeout: float, deadline: float) -> dict[str, Any]:
-        """Send a step, and return the line that answers it."""
-        self._number += 1
-        asked = json.dumps({"id": self._number, "step": step}, separators=(",", ":")) + "\n"
-        try:
-            self._input.write(asked.encode())  # smaller than a pipe's buffer, and only one is under way
-            self._input.flush()
-        except (OSError, ValueError) as gone:  # ValueError: this link is closed
-            raise self._lost() from gone
-        answer: Any = None
-        while answer is None or answer.get("id") != self._number:  # skip late answers to abandoned steps
-            if not self._read(deadline - time.monotonic(), self._has_line):
-                raise DeadlineExceeded(
-                    f"{self.name} did not answer the step {step.get('do')!r} within {timeout:g} s{self.complaints()}"
-                )
-            line, newline, self._said = self._said.partition(b"\n")
-            if not line and not newline:
-                raise self._lost()
-            with suppress(ValueError, RecursionError):
-                answer = json.loads(line)
-            if not isinstance(answer, dict) or "ok" not in answer:
-                said = (line + newline)[:100].decode("utf-8", "replace")
-                raise ProtocolError(
-                    f"{self.name} answered {said!r}, which is no answer of `laila volume probe`; "
-                    f"does it run that?{self.complaints()}"
-                )
-        return dict(answer)
+    def _parse(self, line: bytes) -> dict[str, Any]:
+        with suppress(ValueError, RecursionError):
+            answer = json.loads(line)
+            if isinstance(answer, dict) and "ok" in answer:
+                return answer
+        said = (line + b"\n")[:100].decode("utf-8", "replace")
+        raise ProtocolError(
+            f"{self.name} answered {said!r}, which is no answer of `laila volume probe`; "
+            f"does it run that?{self.complaints()}"
+        )
 
     def complaints(self) -> str:
         """Return the last lines of its stderr, in parentheses, for messages."""
-        lines = self._complained.decode("utf-8", "replace").strip().splitlines()
+        lines = self._channel.stderr()[-_KEPT:].strip().splitlines()
         return f" (it says: {' / '.join(lines[-3:])})" if lines else ""
 
     def close(self) -> None:
-        if self._input.closed:
-            return
-        with suppress(OSError):  # the process ended first
-            self._input.close()
-        ended = self._read(PATIENCE, lambda: self._process.poll() is not None)
-        if not ended or not self._read(0.2, lambda: not self._open.get_map()):
-            with suppress(ProcessLookupError):  # killpg is safe: the process has a session of its own
-                os.killpg(self._process.pid, signal.SIGKILL)
-        self._process.wait()
-        for output in (self._open, self._answers, self._errors):
-            output.close()
-
-    def _read(self, seconds: float, enough: Callable[[], bool]) -> bool:
-        """Read both outputs until `enough()`. Returns whether that was within `seconds`."""
-        deadline = time.monotonic() + seconds
-        while not enough():
-            if time.monotonic() >= deadline:
-                return False
-            for key, _ in self._open.select(0.02):
-                try:
-                    data = os.read(key.fd, 1 << 16)
-                except BlockingIOError:  # another thread has read it
-                    continue
-                if not data:
-                    with suppress(KeyError):  # another thread has seen the end
-                        self._open.unregister(key.fileobj)
-                elif key.fileobj is self._errors:
-                    self._complained = (self._complained + data)[-_KEPT:]
-                elif len(self._said) <= MAX_LINE:  # else it is a flood, which only has to be read
-                    self._said += data
-        return True
-
-    def _has_line(self) -> bool:
-        """Whether there is a whole line, one that is too long, or the end of the output."""
-        return b"\n" in self._said or len(self._said) > MAX_LINE or self._answers not in self._open.get_map()
-
-    def _lost(self) -> PeerLost:
-        if not self._input.closed:
-            self._read(1, lambda: self._process.poll() is not None and not self._open.get_map())
-        code = self._process.poll()
-        ended = "closed its output" if code is None else f"has ended with exit code {code}"
-        return PeerLost(f"the program of {self.name} {ended}{self.complaints()}")
+        self._client.close(PATIENCE)
+        self._program.end_children()
 
 
 class PeerNode(NodeLink):

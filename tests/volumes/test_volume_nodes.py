@@ -164,5 +164,5 @@ def test_a_program_with_children_that_stay_is_ended(monkeypatch: pytest.MonkeyPa
 
 
 def test_a_program_that_is_not_there() -> None:
-    with pytest.raises(BadConfig, match="n: cannot run 'no-such-program': No such file or directory"):
+    with pytest.raises(BadConfig, match="n: cannot run 'no-such-program' on this machine: No such file"):
         AgentNode(("no-such-program",), name="n")
