@@ -213,7 +213,7 @@ class NodeLinks(ExitStack):
     Links over peering share one policy and `secret`, which is called only when it is needed.
     """
 
-    def __init__(self, secret: Callable[[], str] | None = None) -> None:
+    def __init__(self, secret: Callable[[], str]) -> None:
         super().__init__()
         self._secret = secret
         self._names: list[str] = []
@@ -232,10 +232,6 @@ class NodeLinks(ExitStack):
     def _dial(self, address: str) -> Peer:
         from ..peering.policy import DefaultPolicy  # imports TLS, which only peering needs
 
-        if self._secret is None:
-            raise BadConfig(
-                f"{address} is reached by peering, which needs the nodes' secret; give --secret-file"
-            )
         secret = self._secret()
         if self._policy is None:
             self._policy = DefaultPolicy(name="volume-check")

@@ -444,9 +444,5 @@ def _until(moment: float) -> None:
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    process.kill()
-    process.wait()
-    for stream in (process.stdin, process.stdout):
-        if stream is not None:
-            with contextlib.suppress(OSError):
-                stream.close()
+    with process:  # closes its pipes and waits for its end
+        process.kill()

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from laila.common.secret import command_secret
 from laila.errors import (
     BadConfig,
     BadValue,
@@ -57,13 +58,17 @@ def test_what_is_no_node_is_refused(text: str) -> None:
         ParticipantSpec.parse(text)
 
 
+def no_secret() -> str:
+    return command_secret("/no/such/secret")
+
+
 def test_a_peer_needs_the_secret() -> None:
-    with NodeLinks() as nodes, pytest.raises(BadConfig, match="give --secret-file"):
+    with NodeLinks(no_secret) as nodes, pytest.raises(BadConfig, match="--secret-file"):
         nodes.open(ParticipantSpec.parse("127.0.0.1:1"))
 
 
 def test_one_node_named_twice_is_told_apart() -> None:
-    with NodeLinks() as nodes:
+    with NodeLinks(no_secret) as nodes:
         assert [nodes.open(spec).name for spec in parse(["local,local=/x"])] == ["local", "local #2"]
 
 
