@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 from collections.abc import Mapping
@@ -146,17 +147,16 @@ def test_a_node_that_is_not_there_is_named(monkeypatch: pytest.MonkeyPatch) -> N
         made("replicas", options)
 
 
-def test_the_program_answers_lines_and_rubbish(tmp_path: Path) -> None:
+def test_the_program_answers_lines_and_rubbish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lines = [
         '{"id": 1, "op": "hello"}',
         "no json",
         '{"id": 2, "op": "dance"}',
         '{"id": 3, "op": "read", "key": 7}',
     ]
-    out = io.StringIO()
-    code = run(
-        clients.kind("shared"), {"directory": str(tmp_path)}, streams=(io.StringIO("\n".join(lines)), out)
-    )
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(lines)))
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        code = run(clients.kind("shared"), {"directory": str(tmp_path)})
     answers = {one["id"]: one for one in map(json.loads, out.getvalue().splitlines())}
     assert code == 0
     assert answers[1]["result"]["ops"] == ["read", "write", "cas"]
@@ -166,7 +166,7 @@ def test_the_program_answers_lines_and_rubbish(tmp_path: Path) -> None:
 
 
 def test_a_subject_that_cannot_be_opened_ends_with_two(capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(clients.kind("shared"), {}, streams=(io.StringIO(), io.StringIO())) == 2
+    assert run(clients.kind("shared"), {}) == 2
     assert "say --set directory=" in capsys.readouterr().err
 
 

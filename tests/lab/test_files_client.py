@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import io
 import json
@@ -77,20 +78,23 @@ def test_looking_cutting_copying_and_removing(worker: Files) -> None:
     assert ask(worker, "names", path="nowhere") == {"names": []}
 
 
-def test_it_answers_every_line_in_order_and_ends_with_its_input(tmp_path: Path) -> None:
+def test_it_answers_every_line_in_order_and_ends_with_its_input(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lines = [
         "rubbish",
         json.dumps({"id": 1, "op": "hello"}),
         json.dumps({"id": 2, "op": "names", "timeout": 0}),
     ]
-    out = io.StringIO()
-    assert run(Files, {"directory": str(tmp_path)}, streams=(io.StringIO("\n".join(lines) + "\n"), out)) == 0
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(lines) + "\n"))
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        assert run(Files, {"directory": str(tmp_path)}) == 0
     answers = [json.loads(line) for line in out.getvalue().splitlines()]
     assert [(answer["id"], answer["ok"]) for answer in answers] == [(None, False), (1, True), (2, False)]
 
 
 def test_a_volume_that_is_not_there_ends_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(Files, {"directory": str(tmp_path / "nowhere")}, streams=(io.StringIO(), io.StringIO())) == 2
+    assert run(Files, {"directory": str(tmp_path / "nowhere")}) == 2
     assert "no directory" in capsys.readouterr().err
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 from collections.abc import Iterator
@@ -102,13 +103,12 @@ def test_every_failure_is_an_answer(link: NodeClient, request_: Any, code: str) 
 
 
 def test_the_program_answers_every_line_and_ends_with_its_input(
-    node: DefaultTCPIPProtocol, tmp_path: Path
+    node: DefaultTCPIPProtocol, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lines = ["rubbish", json.dumps({"id": 1, "op": "hello"}), json.dumps({"id": 2, "op": "peers"})]
-    out = io.StringIO()
-    assert (
-        run(NodeClient, where(tmp_path, node.port), streams=(io.StringIO("\n".join(lines) + "\n"), out)) == 0
-    )
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(lines) + "\n"))
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        assert run(NodeClient, where(tmp_path, node.port)) == 0
     answers = {answer["id"]: answer["ok"] for answer in map(json.loads, out.getvalue().splitlines())}
     assert answers == {None: False, 1: True, 2: True}
 
@@ -117,12 +117,12 @@ def test_a_wrong_secret_ends_it_at_once_and_says_so(
     node: DefaultTCPIPProtocol, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     wrong = where(tmp_path, node.port, SECRET[::-1], wait=30)
-    assert run(NodeClient, wrong, streams=(io.StringIO(), io.StringIO())) == 2
+    assert run(NodeClient, wrong) == 2
     assert "AuthenticationFailed" in capsys.readouterr().err
 
 
 def test_a_node_that_is_not_there_is_waited_for_no_longer_than_asked(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run(NodeClient, where(tmp_path, wait=0.2), streams=(io.StringIO(), io.StringIO())) == 2
+    assert run(NodeClient, where(tmp_path, wait=0.2)) == 2
     assert "Unreachable" in capsys.readouterr().err

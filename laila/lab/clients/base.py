@@ -103,14 +103,8 @@ class ClientBase:
         self.resources.close()
 
 
-def run(
-    make: Callable[[Mapping[str, str]], ClientBase],
-    options: Mapping[str, str],
-    *,
-    streams: tuple[IO[str], IO[str]] | None = None,
-) -> int:
+def run(make: Callable[[Mapping[str, str]], ClientBase], options: Mapping[str, str]) -> int:
     """Run a client program. Exit code 0 after the end of its input, 2 when it cannot open what it works on."""
-    requests, out = streams or (sys.stdin, sys.stdout)
     try:
         client = make(options)
     except (LailaError, OSError, ValueError) as error:
@@ -118,7 +112,7 @@ def run(
         return 2
     startup.end()
     try:
-        client.serve(requests, out)
+        client.serve(sys.stdin, sys.stdout)
     finally:
         client.close()
     return 0
