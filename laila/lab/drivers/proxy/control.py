@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from laila.common.durable_files import closing
 from laila.errors import BadConfig, LabError
 from laila.lab.polling import wait_until
 
@@ -246,14 +247,10 @@ def _connected(place: Path) -> socket.socket:
     """Connect to the control socket by a descriptor of its directory, because the address of a unix socket has room
     for about a hundred bytes. Raises OSError.
     """
-    directory = os.open(place.parent, os.O_RDONLY)
-    with contextlib.ExitStack() as on_error:
-        try:
-            control = on_error.enter_context(socket.socket(socket.AF_UNIX))
-            control.settimeout(_ANSWER)
-            control.connect(f"/proc/self/fd/{directory}/{place.name}")
-        finally:
-            os.close(directory)
+    with closing(os.open(place.parent, os.O_RDONLY)) as directory, contextlib.ExitStack() as on_error:
+        control = on_error.enter_context(socket.socket(socket.AF_UNIX))
+        control.settimeout(_ANSWER)
+        control.connect(f"/proc/self/fd/{directory}/{place.name}")
         on_error.pop_all()
     return control
 
