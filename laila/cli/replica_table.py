@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from laila.cli.output import plain, size, span, table, when
-from laila.stores.replicated.configuration import Configuration
+from laila.stores.replicated.configuration import Configuration, Member
 from laila.stores.replicated.quorum_call import said_of
 
 WORDS = {"rebuilding": "being rebuilt", "foreign": "another store's"}
@@ -152,19 +152,13 @@ def version_lines(versions: Sequence[Mapping[str, Any]]) -> list[str]:
 
 def membership(view: Configuration) -> dict[str, Any]:
     """The members of a store, for JSON. A role is `member`, or during a change `joining` or `leaving`."""
-    now, following = set(view.members), set(view.next)
-    members = [
-        {
-            "id": member.id,
-            "where": member.where,
-            "role": "joining"
-            if member not in now
-            else "leaving"
-            if following and member not in following
-            else "member",
-        }
-        for member in view
-    ]
+
+    def role(member: Member) -> str:
+        if member not in view.members:
+            return "joining"
+        return "leaving" if view.next and member not in view.next else "member"
+
+    members = [{"id": member.id, "where": member.where, "role": role(member)} for member in view]
     return {"store": view.store, "number": view.number, "changing": bool(view.next), "members": members}
 
 

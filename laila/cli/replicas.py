@@ -111,7 +111,10 @@ def verify(arguments: argparse.Namespace) -> int:
     if arguments.names and arguments.all:
         raise BadConfig("say which names: NAME…, or --all, and not both")
     if not arguments.names and not arguments.all:
-        return _compare(arguments)
+        with _opened(arguments) as store:
+            comparison = store.compare()
+        tell(arguments, comparison.as_dict(), comparison_lines)
+        return 0 if comparison.ok else 1
     with _opened(arguments) as store, ProgressBar("verifying") as bar:
         names = list(dict.fromkeys(arguments.names)) or store.names(settled=False)
         found: dict[str, dict[str, dict[str, Any]]] = {}
@@ -123,13 +126,6 @@ def verify(arguments: argparse.Namespace) -> int:
     said = {"ok": len(agreeing) == len(found), "count": len(found), "agree": len(agreeing), "names": found}
     tell(arguments, said, lambda _: verify_lines(found, agreeing))
     return 0 if len(agreeing) == len(found) else 1
-
-
-def _compare(arguments: argparse.Namespace) -> int:
-    with _opened(arguments) as store:
-        found = store.compare().as_dict()
-    tell(arguments, found, comparison_lines)
-    return 0 if found["ok"] else 1
 
 
 @command(
@@ -270,14 +266,6 @@ def members(arguments: argparse.Namespace) -> None:
             change(store)
         found = membership(store.view)
     tell(arguments, found, member_lines)
-
-
-GROUP = group(
-    "replicas",
-    "Manage the replicas of a ReplicatedStore.\n" + _WHERE,
-    _EXAMPLES + "\n\nEvery action has its own --help.",
-    [status, verify, repair, scrub, accept, restored, history, members, detach],
-)
 
 
 def _progress(line: str) -> None:
