@@ -22,6 +22,7 @@ from functools import partial
 
 from ...artifacts import TrustSet
 from ...codec import Encoded
+from ...common.buffers import same
 from ...common.name_rules import check_name
 from ...errors import Corrupt, LimitExceeded, StorageError, UntrustedSigner
 from ...pools import Pool
@@ -110,7 +111,7 @@ class PoolReplica(StoredReplica[NameRecord]):
             try:
                 return self._content(record, entry)
             except Corrupt:
-                if _same(entry, self._pool.get(key)):  # else a newer one took its place just now
+                if same(entry, self._pool.get(key)):  # else a newer one took its place just now
                     raise
         raise AssertionError
 
@@ -153,9 +154,9 @@ class PoolReplica(StoredReplica[NameRecord]):
             return self._pool.swap(key, before, after)
         except StorageError:
             now = self._pool.get(key)
-            if _same(now, after):
+            if same(now, after):
                 return True
-            if _same(now, before):
+            if same(now, before):
                 raise
             return False
 
@@ -258,9 +259,3 @@ class PoolReplica(StoredReplica[NameRecord]):
                 self._pool.delete_many(strays[body])
                 del since[body]
         self._strays = since
-
-
-def _same(one: Encoded | None, other: Encoded | None) -> bool:
-    if one is None or other is None:
-        return one is other
-    return (one.head, content(one)) == (other.head, content(other))
