@@ -10,7 +10,6 @@ decides which document gets a number (paxos.py), so no two documents have the sa
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 from collections.abc import Collection, Iterator, Sequence
@@ -20,7 +19,7 @@ from typing import Any, Self
 
 from ...artifacts import Artifact, Signer, TrustSet, create_maif
 from ...artifacts.canonical import load_json
-from ...errors import ArtifactCorrupt, ArtifactError, BadConfig, BadValue, LailaError, MixedReplicas
+from ...errors import ArtifactCorrupt, BadConfig, BadValue, LailaError, MixedReplicas
 from ...locks.callers import plain
 from .field_types import FLAG, exact, list_of, perhaps, record, text
 from .replica import Replica, ReplicaIdentity
@@ -204,21 +203,6 @@ def verify_identity(
             "to it. Put the right one there, or replace_replica() the one that is gone"
         )
     return stamp
-
-
-def require_same_store(
-    view: Configuration, stamp: ReplicaIdentity, known: bytes | None, trust: TrustSet, where: str
-) -> None:
-    """Raise MixedReplicas when a membership belongs to another store than a replica's stamp or its known membership."""
-    stores = {stamp.store}
-    if known is not None:
-        with contextlib.suppress(ArtifactError):  # an unreadable document names no store
-            stores.add(decode(known, trust).store)
-    for store in stores - {"", view.store}:
-        raise MixedReplicas(
-            f"{where} belongs to store {store[:8]}…, and was given the membership of store {view.store[:8]}…: replicas "
-            "were mixed up; nothing of it was taken over"
-        )
 
 
 def place(where: str) -> str:

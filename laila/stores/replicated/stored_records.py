@@ -25,7 +25,7 @@ from ...errors import (
     UntrustedSigner,
 )
 from .clones import stamp_in, stamp_record
-from .configuration import NAME, decode, require_same_store
+from .configuration import NAME, decode
 from .known_names import KnownNames
 from .replica import RESTORED, Replica, ReplicaIdentity
 from .version_file import VersionFile
@@ -93,7 +93,15 @@ class StoredRecords(Replica):
         stamp = self._identity()
 
         def decide(known: bytes | None) -> bytes | None:
-            require_same_store(view, stamp, known, self._trust, self.where)
+            stores = {stamp.store}
+            if known is not None:
+                with contextlib.suppress(ArtifactError):  # an unreadable document names no store
+                    stores.add(decode(known, self._trust).store)
+            for store in stores - {"", view.store}:
+                raise MixedReplicas(
+                    f"{self.where} belongs to store {store[:8]}…, and was given the membership of store "
+                    f"{view.store[:8]}…: replicas were mixed up; nothing of it was taken over"
+                )
             return document if known is None or view.number > self._number_in(known) else None
 
         self._change(MEMBERSHIP, "learn the membership", decide)
