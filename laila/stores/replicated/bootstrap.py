@@ -19,10 +19,10 @@ import uuid
 import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
 from pathlib import Path
 
 from ...artifacts import Signer, TrustSet
-from ...common.durable_files import identity
 from ...errors import (
     ArtifactError,
     BadConfig,
@@ -32,7 +32,7 @@ from ...errors import (
     QuorumLost,
     StorageError,
 )
-from .clones import is_clone
+from .clones import is_clone, same_directory
 from .configuration import READ, WRITE, Configuration, Member, Quorums, SignedMembership, encode, names, place
 from .member_connections import GRACE, MemberConnections, ask_all, share_vouchers
 from .paxos import Acceptor, decide
@@ -244,18 +244,12 @@ class Bootstrap:
 
     def _require_different(self, answers: Responses[Said]) -> None:
         """Raise MixedReplicas when two directories are one, by a link or a mount: it would have two votes."""
-        seen: dict[tuple[int, int], str] = {}
-        for key in sorted(answers.got, key=int):
-            where = Path(self._where[key])
-            if not where.is_absolute():
-                continue
-            with contextlib.suppress(OSError):  # the path exists only on a peer
-                other = seen.setdefault(identity(where), key)
-                if other != key:
-                    raise MixedReplicas(
-                        f"{self._where[other]} and {where} are two names of one place; each replica has to be a place "
-                        "of its own: list it once"
-                    )
+        for one, other in combinations([self.listed[key] for key in sorted(answers.got, key=int)], 2):
+            if same_directory(one, other):
+                raise MixedReplicas(
+                    f"{one.where} and {other.where} are two names of one place; each replica has to be a place of its "
+                    "own: list it once"
+                )
 
     # -- matching replicas and members --
 

@@ -43,7 +43,7 @@ def is_clone(replica: Replica, original: Replica, number: int) -> bool:
     `replica` knows. Raises what calls to `original` raise.
     """
     mine, other = replica.stamp(), original.stamp()
-    if (mine.store, mine.replica) != (other.store, other.replica) or _same_directory(replica, original):
+    if (mine.store, mine.replica) != (other.store, other.replica) or same_directory(replica, original):
         return False
     name = f"{_PROBE}{uuid.uuid4().hex}"
     try:
@@ -103,7 +103,8 @@ def detach_pool(pool: Pool, store: str = "store") -> None:
         pool.delete(key)
 
 
-def _same_directory(one: Replica, other: Replica) -> bool:
+def same_directory(one: Replica, other: Replica) -> bool:
+    """Return whether both replicas are one directory of this machine, also by a link or a mount."""
     paths = Path(one.where), Path(other.where)
     try:
         return all(path.is_absolute() for path in paths) and paths[0].samefile(paths[1])
