@@ -318,10 +318,7 @@ class QuorumRegister:
             tag = copy.stand.tag
             have = {id for id, one in found.items() if isinstance(one, VersionInfo) and one.tag >= tag}
             if not view.enough(WRITE, have):
-                try:
-                    self._write(view, copy, have, deadline)
-                except QuorumLost as error:
-                    raise _not_shown(name, copy, error) from error
+                self._write(view, copy, have, deadline, reading=True)
             self._remember(self._seen, name, tag)
             lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
         # Only these marks may be cleared: a later loss has its own.
@@ -331,8 +328,13 @@ class QuorumRegister:
 
     # -- writing -----------------------------------------------------------------------------------------
 
-    def _write(self, view: Configuration, copy: VersionFile, have: set[str], deadline: float) -> None:
-        """Put the copy to all replicas except those in `have`. Return when a write quorum has it."""
+    def _write(
+        self, view: Configuration, copy: VersionFile, have: set[str], deadline: float, reading: bool = False
+    ) -> None:
+        """Put the copy to all replicas except those in `have`. Return when a write quorum has it.
+
+        `reading`: a read completes an unfinished write. It fails when it cannot: the version might disappear again.
+        """
         name, tag = copy.name, copy.stand.tag
         quorum = _Quorum[Tag](view, WRITE, have=frozenset(have))
         with self._mutex:
@@ -349,19 +351,23 @@ class QuorumRegister:
         if view.enough(WRITE, stored):
             return
         where = view.where
-        maybe = {id for id, error in answers.failed.items() if not _surely_not(error)} | answers.silent
-        kept = sorted(where[id] for id in stored)
+        unknown = {id for id, error in answers.failed.items() if not _surely_not(error)} | answers.silent
+        kept, maybe = sorted(where[id] for id in stored), sorted(where[id] for id in unknown)
         needed = view.needed(WRITE)
         reasons = answers.reasons(where)
-        raise QuorumLost(
-            f"version {tag.sequence} of {name!r} was stored on {len(kept)} of {len(where)} replicas, and {needed} are "
-            f"needed: {listed(reasons)}. It is not known yet if it will be seen: it may be on "
-            f"{', '.join(kept + sorted(where[id] for id in maybe)) or 'none of them'}. Save it again when they answer",
-            needed=needed,
-            stored=kept,
-            maybe=sorted(where[id] for id in maybe),
-            reasons=reasons,
-        )
+        if reading:
+            message = (
+                f"cannot read {name!r}: its version {tag.sequence} is on too few replicas, as of a save that was not "
+                f"finished, and more do not take it now: {listed(reasons)}. Nothing acknowledged is lost; load again "
+                "when they do"
+            )
+        else:
+            message = (
+                f"version {tag.sequence} of {name!r} was stored on {len(kept)} of {len(where)} replicas, and {needed} "
+                f"are needed: {listed(reasons)}. It is not known yet if it will be seen: it may be on "
+                f"{', '.join(kept + maybe) or 'none of them'}. Save it again when they answer"
+            )
+        raise QuorumLost(message, needed=needed, stored=kept, maybe=maybe, reasons=reasons)
 
     def _put(self, view: Configuration, id: str, replica: Replica, copy: VersionFile) -> Tag:
         name, tag = copy.name, copy.stand.tag
@@ -555,19 +561,6 @@ class _Quorum(Generic[T]):
         now = time.monotonic()
         self._hopeless_since = self._hopeless_since or now
         return now - self._hopeless_since >= LAST_WORDS
-
-
-def _not_shown(name: str, copy: VersionFile, error: QuorumLost) -> QuorumLost:
-    """The error of a read that cannot finish an unfinished write: the version might disappear again."""
-    return QuorumLost(
-        f"cannot read {name!r}: its version {copy.stand.sequence} is on too few replicas, as of a save that was not "
-        f"finished, and more do not take it now: {listed(error.reasons)}. Nothing acknowledged is lost; load "
-        "again when they do",
-        needed=error.needed,
-        stored=error.stored,
-        maybe=error.maybe,
-        reasons=error.reasons,
-    )
 
 
 def _surely_not(error: Exception) -> bool:
