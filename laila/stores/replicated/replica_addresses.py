@@ -15,6 +15,7 @@ import os
 import threading
 import time
 from collections.abc import Iterable
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -67,22 +68,18 @@ def where_of(place: ReplicaPlace) -> str:
     return str(Path(text).expanduser().absolute())
 
 
+@dataclass(eq=False, repr=False)
 class ReplicaAddresses:
     """Opens replicas for one store. Close it after them."""
 
-    def __init__(
-        self,
-        trust: TrustSet,
-        *,
-        policy: DefaultPolicy | None = None,
-        secret: str | None = None,
-        timeout: float = 30.0,
-    ) -> None:
-        self._trust = trust
-        self._policy = policy
-        self._secret = secret or known_secret()
+    trust: TrustSet
+    policy: DefaultPolicy | None = None
+    secret: str | None = None
+    timeout: float = 30.0
+
+    def __post_init__(self) -> None:
+        self.secret = self.secret or known_secret()
         self._also_accept = further_secrets()
-        self._timeout = timeout
         self._lock = threading.Lock()
         self._own: Communication | None = None
         self._undo = contextlib.ExitStack()
@@ -97,8 +94,8 @@ class ReplicaAddresses:
         if where.startswith(POOL):
             if not isinstance(place, Pool):
                 place = self._policy_of(where).memory.pool(where.removeprefix(POOL))
-            return PoolReplica(place, self._trust, where=where, store=STORE)
-        return DirectoryReplica(where, self._trust, where=where, create=False)
+            return PoolReplica(place, self.trust, where=where, store=STORE)
+        return DirectoryReplica(where, self.trust, where=where, create=False)
 
     def close(self) -> None:
         """Stop dialing; links of the program's own policy stay."""
@@ -115,15 +112,15 @@ class ReplicaAddresses:
         if address is None:
             policy = self._policy_of(where)
             return PeerReplica(
-                where, lambda: policy.communication.peers.named(node), service, self._trust, self._timeout
+                where, lambda: policy.communication.peers.named(node), service, self.trust, self.timeout
             )
-        if self._secret is None:
+        if self.secret is None:
             raise BadConfig(
                 f"{where} is to be dialed, and the cluster's secret is not known: give `secret`, or set "
                 "LAILA_SECRET_FILE"
             )
-        connect = partial(self._connect, where, *address, self._secret)
-        return PeerReplica(where, connect, service, self._trust, self._timeout)
+        connect = partial(self._connect, where, *address, self.secret)
+        return PeerReplica(where, connect, service, self.trust, self.timeout)
 
     def _connect(self, where: str, host: str, port: int, secret: str) -> Peer | OwnNode:
         """Return the node at an address. A dialer that the program's policy has already is used."""
@@ -137,21 +134,21 @@ class ReplicaAddresses:
             )
             if dialer is None:
                 dialer = communication.maintain(host, port, secret, also_accept=self._also_accept)
-                if self._policy is not None:
+                if self.policy is not None:
                     self._undo.callback(communication.forget_dialer, dialer)
         end = time.monotonic() + PATIENCE
         while not dialer.peer_id and dialer.last_error is None and time.monotonic() < end:
             time.sleep(0.002)
-        if dialer.state is DialerState.SELF and self._policy is not None:
-            return OwnNode(self._policy)
+        if dialer.state is DialerState.SELF and self.policy is not None:
+            return OwnNode(self.policy)
         peer = communication.peers.get(dialer.peer_id) if dialer.peer_id else None
         if peer is None or not peer.connected:
             raise Unreachable(f"{where} is not connected: {dialer.last_error or 'it does not answer'}")
         return peer
 
     def _communication(self) -> Communication:
-        if self._policy is not None:
-            return self._policy.communication
+        if self.policy is not None:
+            return self.policy.communication
         if self._own is None:
             from ...common.limits import Limits
             from ...peering.communication import Communication
@@ -168,12 +165,12 @@ class ReplicaAddresses:
         return self._own
 
     def _policy_of(self, where: str) -> DefaultPolicy:
-        if self._policy is None:
+        if self.policy is None:
             raise BadConfig(
                 f"{where} is a peer or a pool of a policy, and this program has none: make one "
                 f"(laila.macros.defaults.DefaultPolicy), give `policy`, or write {SCHEME}HOST:PORT/STORE"
             )
-        return self._policy
+        return self.policy
 
 
 def address_of(node: str) -> tuple[str, int] | None:
