@@ -13,7 +13,7 @@ import errno
 import logging
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
@@ -39,7 +39,6 @@ from laila.version import VERSION
 
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
-    from laila.stores.replicated.replica import Replica
     from laila.stores.replicated.store import ReplicatedStore
 
 log = logging.getLogger("laila.node")
@@ -75,7 +74,6 @@ class Daemon:
         self.config = config
         self.state = NodeStatus(config.name, VERSION)
         self._secrets = secrets
-        self._trust: TrustSet | None = None
         self._undo = contextlib.ExitStack()
         """Stops the parts that were started, the last one first; also those after one that fails to stop."""
 
@@ -113,7 +111,8 @@ class Daemon:
         state.discovery, state.await_names = discovery, config.await_names == "yes"
         for replica, served in zip(config.replicas, state.replicas, strict=True):
             maintenance.callback(served.end)
-            served.maintain(partial(self._open_store, policy, replica), self._renewal())
+            open_store = partial(self._open_store, policy, replica, served.service.trust)
+            served.maintain(open_store, self._secrets)
         state.phase = "ready"
         log.info("ready", extra=self._facts(policy))
         return link_log
@@ -147,7 +146,7 @@ class Daemon:
             return
         from laila.stores.replicated.replica_service import ReplicaService  # few nodes need it
 
-        self._trust = trust = trust_of(policy.identity, self._secrets)
+        trust = trust_of(policy.identity, self._secrets)
         for replica in self.config.replicas:
             with _blamed(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
                 opened = open_replica(replica, trust, policy)
@@ -158,20 +157,11 @@ class Daemon:
                 policy.services.offer(f"{SERVICE}{replica.name}", service)
             yield served
 
-    def _renewal(self) -> Callable[[Replica, int], int] | None:
-        """The function that certifies signers under every secret, while the cluster changes its secret; else None."""
-        trust, secrets = self._trust, tuple(dict.fromkeys(self._secrets))
-        if trust is None or len(secrets) == 1:
-            return None
-        from laila.stores.replicated.member_connections import renew
-
-        return lambda replica, number: renew(replica, trust, secrets, number)
-
-    def _open_store(self, policy: DefaultPolicy, config: ReplicaConfig, own: str) -> ReplicatedStore:
+    def _open_store(
+        self, policy: DefaultPolicy, config: ReplicaConfig, trust: TrustSet, own: str
+    ) -> ReplicatedStore:
         from laila.stores.replicated.store import ReplicatedStore
 
-        trust = self._trust
-        assert trust is not None  # only served replicas are maintained
         # The store trusts the files in this directory, so no other program may write there.
         state = None if self.config.state_dir is None else self.config.state_dir / "care"
         return ReplicatedStore(

@@ -15,7 +15,7 @@ import logging
 import threading
 import time
 import warnings
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -156,7 +156,7 @@ class ServedReplica:
         self.where = self.replica.where
         self.service = service
         self._gauge = CachedGauge()
-        self._renew: Callable[[Replica, int], int] | None = None
+        self._secrets: Sequence[str] = ()
         self._renew_at = 0.0
         self._renewals, self._comparisons = Pace(), Pace()
         self._over = threading.Event()
@@ -168,17 +168,13 @@ class ServedReplica:
         self._reached: dict[str, float] = {}
         self._thread: threading.Thread | None = None
 
-    def maintain(
-        self,
-        open_store: Callable[[str], ReplicatedStore],
-        renew: Callable[[Replica, int], int] | None = None,
-    ) -> None:
+    def maintain(self, open_store: Callable[[str], ReplicatedStore], secrets: Iterable[str] = ()) -> None:
         """Start the maintenance thread. `open_store(id)` opens the store, in which the replica has the member id `id`.
 
-        `renew(replica, number)` certifies the signers of the replica's versions under every secret, when the node
-        accepts more than one; `number` is the number of the membership. Call `end` before the node's links are closed.
+        `secrets`: those that the node accepts. With more than one, the signers of the replica's versions are certified
+        under each. Call `end` before the node's links are closed.
         """
-        self._renew = renew
+        self._secrets = tuple(dict.fromkeys(secrets))
         self.service.taken = self._took
         self._thread = threading.Thread(
             target=self._run, args=(open_store,), name=f"laila-caretaker-{self.name}", daemon=True
@@ -289,10 +285,12 @@ class ServedReplica:
 
     def _compare(self, store: ReplicatedStore) -> float:
         """Compare all replicas; return the seconds until the next comparison."""
+        from laila.stores.replicated.member_connections import renew
+
         started = time.monotonic()
-        if self._renew is not None and started >= self._renew_at:
+        if len(self._secrets) > 1 and started >= self._renew_at:
             try:
-                if keys := self._renew(self.replica, store.view.number):
+                if keys := renew(self.replica, self.service.trust, self._secrets, store.view.number):
                     words = {"replica": self.name, "keys": keys}
                     log.info("certified signers under every secret", extra=words)
             except LailaError as error:  # the comparison must run also when this fails
