@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from operator import attrgetter
 from typing import Any
 
 
@@ -46,14 +47,18 @@ def list_of(kind: FieldType, most: int) -> FieldType:
     )
 
 
-def row(make: Callable[..., Any], parts: Callable[[Any], Sequence[Any]], *kinds: FieldType) -> FieldType:
-    """A list with one value of each kind; `make` makes the object from the values, and `parts` returns them."""
+def row(make: Any, *kinds: FieldType, parts: Callable[[Any], Sequence[Any]] | None = None) -> FieldType:
+    """A list with one value of each kind; `make` makes the object from the values, and `parts` returns them.
+
+    Without `parts`, `make` is a dataclass, and the values are its first fields.
+    """
+    values_of = parts or attrgetter(*(field.name for field in fields(make)[: len(kinds)]))
     whole = exact(list, f"list of {len(kinds)} values", lambda value: len(value) == len(kinds))
     return FieldType(
         lambda values: make(
             *(kind.decode(one) for kind, one in zip(kinds, whole.decode(values), strict=True))
         ),
-        lambda thing: [kind.encode(one) for kind, one in zip(kinds, parts(thing), strict=True)],
+        lambda thing: [kind.encode(one) for kind, one in zip(kinds, values_of(thing), strict=True)],
     )
 
 

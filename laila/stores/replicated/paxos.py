@@ -28,7 +28,7 @@ import random
 import time
 import uuid
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Self, TypeVar
 
 import msgpack
@@ -165,12 +165,12 @@ class Acceptor:
 
 _NUMBER = exact(int, "number of a membership", lambda number: 0 <= number < _MOST)
 _ROUND = exact(int, "round", lambda round: 0 < round < _MOST)
-_BALLOT = perhaps(row(Ballot, astuple, _ROUND, STRING))
+_BALLOT = perhaps(row(Ballot, _ROUND, STRING))
 _STATE = row(
     lambda scheme, *fields: Acceptor(*fields),
-    lambda one: (_SCHEME, one.number, one.replica, one.silent, one.promised, one.accepted, one.document),
     exact(int, "known scheme", lambda scheme: scheme == _SCHEME),
     *(_NUMBER, STRING, FLAG, _BALLOT, _BALLOT, exact(bytes, "document")),
+    parts=lambda v: (_SCHEME, v.number, v.replica, v.silent, v.promised, v.accepted, v.document),
 )
 
 

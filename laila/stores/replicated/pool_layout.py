@@ -20,7 +20,7 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Iterable, Iterator
-from dataclasses import astuple, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Self
 
@@ -42,7 +42,7 @@ _BATCH = 5000
 UNREADABLE = Encoded(b"unreadable")
 """Stands for the entry of a slot that the pool cannot return."""
 _STAND = perhaps(VERSION)
-_MARK = perhaps(row(Suspect, astuple, STRING, STRING))
+_MARK = perhaps(row(Suspect, STRING, STRING))
 
 
 @dataclass(frozen=True, slots=True)

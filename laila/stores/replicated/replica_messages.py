@@ -50,16 +50,9 @@ DIGEST = exact(bytes, "digest", lambda value: len(value) == 16)
 DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
 CERTIFICATES = FieldType(lambda value: unpacked(DATA.decode(value)), packed)
 NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
-IDENTITY = row(
-    ReplicaIdentity,
-    lambda one: (one.store, one.replica, one.rebuilding, one.incarnation),
-    TEXT,
-    TEXT,
-    FLAG,
-    TEXT,
-)
-TAG = row(Tag, lambda tag: (tag.sequence, tag.writer, tag.digest), NUMBER, HASH, HASH)
-SUSPECT = row(Suspect, lambda one: (one.reason, one.mark), REASON, MARK)
+IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
+TAG = row(Tag, NUMBER, HASH, HASH)
+SUSPECT = row(Suspect, REASON, MARK)
 
 
 def _found(value: Any) -> Found:
@@ -68,17 +61,15 @@ def _found(value: Any) -> Found:
 
 
 FOUND = perhaps(FieldType(_found, lambda one: (SUSPECT if isinstance(one, Suspect) else VERSION).encode(one)))
-HEALTH = row(Health, lambda health: (health.found, health.valid, health.error), FOUND, FLAG, REASON)
+HEALTH = row(Health, FOUND, FLAG, REASON)
 NAMED_HEALTH = row(
     lambda name, *health: (name, Health(*health)),
-    lambda one: (one[0], one[1].found, one[1].valid, one[1].error),
     *(NAME, FOUND, FLAG, REASON),
+    parts=lambda one: (one[0], one[1].found, one[1].valid, one[1].error),
 )
-BRANCH = row(
-    lambda prefix, digest, count, branches, names: MerkleNode(prefix, digest, count, branches, tuple(names)),
-    lambda node: (node.prefix, node.digest, node.count, node.branches, node.entries),
-    *(PREFIX, DIGEST, NUMBER, DIGESTS, list_of(row(lambda *entry: entry, tuple, NAME, FOUND), LISTED)),
-)
+_ENTRIES = list_of(row(lambda *entry: entry, NAME, FOUND, parts=tuple), LISTED)
+ENTRIES = FieldType(lambda value: tuple(_ENTRIES.decode(value)), _ENTRIES.encode)
+BRANCH = row(MerkleNode, PREFIX, DIGEST, NUMBER, DIGESTS, ENTRIES)
 ONE_BUFFER = FieldType(
     lambda value: exact(list, "single one", lambda value: len(value) == 1).decode(value)[0],
     lambda buffer: [buffer],

@@ -65,8 +65,8 @@ class VersionInfo:
 
 VERSION = row(
     lambda sequence, writer, digest, *more: VersionInfo(Tag(sequence, writer, digest), *more),
-    VersionInfo.words,
     *(NUMBER, HASH, HASH, HASH, FLAG, NUMBER, TIME),
+    parts=VersionInfo.words,
 )
 """A version as a list of plain values."""
 
