@@ -132,7 +132,8 @@ class AntiEntropyWorker:
         owed: dict[str, list[str]] = {}
         with contextlib.suppress(OSError):
             owed = self.hints.pending()
-        replicas = [{"id": one.id, "owed": _amount(owed.get(one.id, []))} for one in self.repair.members.view]
+        amounts = {id: "everything" if EVERYTHING in names else len(names) for id, names in owed.items()}
+        replicas = [{"id": one.id, "owed": amounts.get(one.id, 0)} for one in self.repair.members.view]
         with self._mutex:
             return {
                 **{name: self._counts[name] for name in _COUNTED},
@@ -310,10 +311,6 @@ class AntiEntropyWorker:
 def _about(seconds: float) -> float:
     """With jitter."""
     return seconds * _random.uniform(0.75, 1.25)
-
-
-def _amount(names: list[str]) -> int | str:
-    return "everything" if EVERYTHING in names else len(names)
 
 
 # -- scrubs --

@@ -20,12 +20,12 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from ...artifacts.trust import Pair
 from .version_file import IncomingVersion, VersionFile
-from .versions import Found, Suspect, Tag, VersionInfo
+from .versions import Found, Tag, VersionInfo
 
 RESTORED = "restored-"
 """The beginning of an incarnation that says: older versions were put back on purpose (`ReplicatedStore.restored`)."""
@@ -71,13 +71,6 @@ class Listing:
     live: list[str]
     unsure: list[str]
     """Names for which the replica answers Suspect."""
-
-    @classmethod
-    def of(cls, found: Mapping[str, Found]) -> Listing:
-        """Make the lists from the state of each name."""
-        live = [name for name, one in found.items() if isinstance(one, VersionInfo) and not one.gone]
-        unsure = [name for name, one in found.items() if isinstance(one, Suspect)]
-        return cls(sorted(live), sorted(unsure))
 
 
 @dataclass(frozen=True, slots=True)

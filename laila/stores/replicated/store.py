@@ -42,7 +42,7 @@ from .anti_entropy import AntiEntropyWorker, scrub
 from .bootstrap import Bootstrap
 from .configuration import NAME, Configuration, Member, Quorums
 from .hinted_handoff import Hints
-from .member_connections import VETTED, MemberConnections
+from .member_connections import VETTED
 from .quorum_register import QuorumRegister
 from .reconfiguration import Reconfiguration
 from .repair import Repair
@@ -138,24 +138,19 @@ class ReplicatedStore(Closable):
         opened: list[Replica] = []
         try:
             opened += [self._locations.open(place) for place in replicas]
-            members = Bootstrap(
+            self._members = Bootstrap(
                 opened, self._locations.open, self._signer, self._trust, quorums, self._timeout, create
             ).run()
         except BaseException:
             close_quietly(opened)
             self._locations.close()
             raise
-        self._connect(members)
-        if background:
-            self._deliver_hints()
-
-    def _connect(self, members: MemberConnections) -> None:
-        """Make the parts that work on the open members."""
-        self._members = members
-        self._register = QuorumRegister(members, self._record_hint)
+        self._register = QuorumRegister(self._members, self._record_hint)
         self._repair = Repair(self._register, rebuilt=self._renew)
         self._members.on_rebuilding = self._rebuild
         self._members.on_restored = self._register.forget_seen
+        if background:
+            self._deliver_hints()
 
     # -- save, load, verify ------------------------------------------------------------------------------
 

@@ -82,7 +82,10 @@ class StoredReplica(StoredRecords, Generic[S]):
     def names(self, number: int) -> Listing:
         with self._member(number):
             self._refresh()
-            return Listing.of(self._names.found())
+            found = self._names.found()
+        live = [name for name, one in found.items() if isinstance(one, VersionInfo) and not one.gone]
+        unsure = [name for name, one in found.items() if isinstance(one, Suspect)]
+        return Listing(sorted(live), sorted(unsure))
 
     def check(self, name: str, number: int) -> Health:
         check_name("artifact", name)
