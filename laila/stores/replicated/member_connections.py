@@ -105,7 +105,7 @@ class MemberConnections:
                         failure = error
             for id in [id for id in self._vetted if id not in wanted]:
                 del self._vetted[id]
-        close_quietly([replica for replica in left if replica is not None])
+        close_quietly(left)
         if failure is not None:
             raise failure
         return other.number > mine.number

@@ -93,12 +93,10 @@ class ReplicaGroup:
                 raise Closed("this store was closed; open it again")
             self._queues[id] = _ReplicaQueue(id, replica)
 
-    def dismiss(self, id: str) -> Replica | None:
+    def dismiss(self, id: str) -> Replica:
         """Remove a replica and return it. Running calls continue. The caller closes it."""
         with self._lock:
-            queue = self._queues.pop(id, None)
-        if queue is None:
-            return None
+            queue = self._queues.pop(id)
         queue.close()
         return queue.replica
 
