@@ -29,8 +29,9 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+T = TypeVar("T")
 RUN, NODE, TOKEN, HELPER = "LAILA_LAB_RUN", "LAILA_LAB_NODE", "LAILA_LAB_TOKEN", "LAILA_LAB_HELPER"
 """Environment variables that mark processes. HELPER is 1 for this program, `agent` for a fault agent."""
 PLACE = "LAILA_LAB_PLACE"
@@ -119,13 +120,12 @@ def signal_all(pids: list[int], number: int) -> None:
             os.kill(pid, number)
 
 
-def until(done: Callable[[], object], timeout: float, every: float = 0.01) -> bool:
+def until(done: Callable[[], T], timeout: float, every: float = 0.01) -> T:
+    """Call `done` until it returns something true, for at most `timeout` seconds. Return its last result."""
     deadline = time.monotonic() + timeout
-    while not done():
-        if time.monotonic() > deadline:
-            return False
+    while not (found := done()) and time.monotonic() <= deadline:
         time.sleep(every)
-    return True
+    return found
 
 
 def run_program(words: list[str], timeout: float, cwd: str | None = None) -> subprocess.CompletedProcess[str]:

@@ -24,7 +24,6 @@ import random
 import re
 import secrets
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -35,6 +34,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.supervisor import until
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
@@ -327,13 +327,11 @@ class Fault(abc.ABC):
         """Call `seen` until it returns something true, and return that. Raises `error` after `within` seconds, by
         default those of the context. `waiting_for` may be a function, for a text with what was seen last.
         """
-        began, within = time.monotonic(), within or self.context.within
-        while not (found := seen()):
-            if time.monotonic() - began > within:
-                what = waiting_for if isinstance(waiting_for, str) else waiting_for()
-                raise error(f"{self.spec}: waited {within:g} s for {what}")
-            time.sleep(0.05)
-        return found
+        within = within or self.context.within
+        if found := until(seen, within, every=0.05):
+            return found
+        what = waiting_for if isinstance(waiting_for, str) else waiting_for()
+        raise error(f"{self.spec}: waited {within:g} s for {what}")
 
 
 def named(context: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]:

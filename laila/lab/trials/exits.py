@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.supervisor import until
 
 EVERY = 0.5
 """Seconds between two looks at a node. A look at a container is two requests to the engine."""
@@ -62,9 +63,8 @@ class ExitWatch:
     def settle(self, patience: float) -> None:
         """Wait, for at most `patience` seconds, until no node is between an exit and its restart: faults need it."""
         if self.driver is not None:
-            end = time.monotonic() + patience
-            while any(map(self._restarting, self.driver.topology.names)) and time.monotonic() < end:
-                time.sleep(EVERY / 4)
+            names = self.driver.topology.names
+            until(lambda: not any(map(self._restarting, names)), patience, EVERY / 4)
 
     def down(self, node: str) -> str:
         """The text of the exit after which a node is still down; empty when it runs."""
