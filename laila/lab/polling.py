@@ -1,8 +1,10 @@
-"""Wait for a condition by polling."""
+"""Waiting: for a condition by polling, and for threads that work during a block."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 
 from laila.errors import DeadlineExceeded
 from laila.lab.supervisor import until
@@ -12,3 +14,18 @@ def wait_until(done: Callable[[], bool], timeout: float, waiting_for: str, *, ev
     """Call `done` until it is true. Raises DeadlineExceeded, which says what it waited for."""
     if not until(done, timeout, every):
         raise DeadlineExceeded(f"waited {timeout:g} s for {waiting_for}")
+
+
+@contextmanager
+def in_threads(tasks: Mapping[str, Callable[[], None]], over: threading.Event) -> Iterator[None]:
+    """Run each task in a thread of its name. After the block, set `over` and wait until all have returned."""
+    threads = [threading.Thread(target=task, name=name) for name, task in tasks.items()]
+    try:
+        for thread in threads:
+            thread.start()
+        yield
+    finally:
+        over.set()
+        for thread in threads:
+            if thread.is_alive():  # an interrupt may come before all have started
+                thread.join()

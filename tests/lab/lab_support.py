@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -28,6 +29,7 @@ from laila.lab.result import RunResult
 from laila.lab.run_folder import Folder
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import PoolSpec, Topology, replicated
+from laila.lab.trials.exits import ExitWatch
 
 MUTANTS = Path(__file__).parent / "mutants"
 QUICK = Thresholds(
@@ -62,6 +64,11 @@ def run_check(
         plan, Choice(driver, "a test"), seed=7, command="a test", out=str(out), thresholds=QUICK
     )
     return check(replace(order, **changes), ProgressDisplay())  # type: ignore[arg-type]  # fields of CheckOptions
+
+
+def no_exits() -> ExitWatch:
+    """A watch without nodes, for a trial that has no driver."""
+    return ExitWatch(SimpleNamespace(topology=SimpleNamespace(names=())))  # type: ignore[arg-type]  # all that it asks for
 
 
 def only(*keys: str) -> tuple[Step, ...]:

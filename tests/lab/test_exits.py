@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from types import SimpleNamespace
 from typing import Any
 
@@ -53,15 +54,14 @@ def nodes() -> Nodes:
 
 @pytest.fixture
 def watch(nodes: Nodes) -> Iterator[Callable[..., ExitWatch]]:
-    made: list[ExitWatch] = []
+    with ExitStack() as stack:
 
-    def begun(**more: Any) -> ExitWatch:
-        made.append(ExitWatch(nodes, **more))  # type: ignore[arg-type]  # all that it asks for
-        made[0].begin()
-        return made[0]
+        def begun(**more: Any) -> ExitWatch:
+            made = ExitWatch(nodes, **more)  # type: ignore[arg-type]  # all that it asks for
+            stack.enter_context(made.watching())
+            return made
 
-    yield begun
-    made[0].end()
+        yield begun
 
 
 def test_a_node_that_exits_is_named_and_restarted(nodes: Nodes, watch: Any) -> None:

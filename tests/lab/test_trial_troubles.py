@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lab_support import no_exits
 
 from laila.errors import LabError
 from laila.lab import workloads
@@ -107,6 +108,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
                     if who.node == "west"
                     else Program(data, lock, lambda _: False, refused if everywhere else lambda op: False)
                 ),
+                no_exits(),
             )
             made.run()
         return made

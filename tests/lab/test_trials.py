@@ -17,6 +17,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from lab_support import no_exits
 
 from laila.errors import LabError
 from laila.lab import workloads
@@ -129,7 +130,7 @@ def trial(
     plan = Plan(made, (), seed=3, seconds=seconds, calm=0.1, patience=more.pop("patience", 5.0), **more)
     context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
-        yield Trial(plan, context, history, start)
+        yield Trial(plan, context, history, start, no_exits())
 
 
 def play(tmp_path: Path, system: Any, *names: str, **more: Any) -> Trial:
@@ -445,7 +446,7 @@ def test_a_workload_that_cannot_go_on_has_shown_nothing(tmp_path: Path, part: st
         History(tmp_path / "history.jsonl") as history,
         pytest.raises(LabError, match="could not go on: ZeroDivisionError: of its own"),
     ):
-        Trial(plan, context, history, lambda workload, who: ObjectClient(system)).run()
+        Trial(plan, context, history, lambda workload, who: ObjectClient(system), no_exits()).run()
 
 
 def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
@@ -453,7 +454,11 @@ def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
     context: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(
-            Plan((), (), seed=1, calm=0.0), context, history, lambda workload, who: ObjectClient(Store())
+            Plan((), (), seed=1, calm=0.0),
+            context,
+            history,
+            lambda workload, who: ObjectClient(Store()),
+            no_exits(),
         )
         trial.run()
     assert trial.judgements == []
@@ -464,7 +469,9 @@ def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
     reader: Any = SimpleNamespace(workload=Register(), once=lambda *words: free.wait(60))
     context: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
-        trial = Trial(Plan((), (), seed=1), context, history, lambda workload, who: ObjectClient(Store()))
+        trial = Trial(
+            Plan((), (), seed=1), context, history, lambda workload, who: ObjectClient(Store()), no_exits()
+        )
         trial._players = [reader]
         threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()
         began = time.monotonic()

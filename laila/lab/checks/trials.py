@@ -171,11 +171,9 @@ def play(
         fault_context,
         context.history,
         start,
+        ExitWatch(context.driver, context.away.__contains__, partial(_ends, context), fault_context.ready),
         settled=partial(all_up, context, thresholds.heal_within, " after all faults were healed"),
         alive=lambda node: node not in context.away and context.runs(node),
-        exits=ExitWatch(
-            context.driver, context.away.__contains__, partial(_ends, context), fault_context.ready
-        ),
     )
     fault_context.holders, fault_context.writers = trial.holders, trial.writers
     context.judged = trial.judgements

@@ -14,9 +14,10 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from laila.errors import DeadlineExceeded, LabError
@@ -24,7 +25,7 @@ from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.checks.base import CheckContext, remaining
 from laila.lab.checks.links import all_up
 from laila.lab.link_monitor import EVERY, Observation
-from laila.lab.polling import wait_until
+from laila.lab.polling import in_threads, wait_until
 
 LINK_ERRORS = frozenset({"PeerLost", "Unreachable", "UnknownPeer"})
 """The errors with which a call to a node that is down may end."""
@@ -54,21 +55,13 @@ class Load:
     phase: str = ""
     _over: threading.Event = field(default_factory=threading.Event)
 
-    @contextmanager
-    def work(self, workers: Sequence[tuple[str, Sequence[str]]]) -> Iterator[None]:
+    def work(self, workers: Sequence[tuple[str, Sequence[str]]]) -> AbstractContextManager[None]:
         """Work for the duration of the block, with one thread for each client and the nodes that it works on."""
-        threads = [
-            threading.Thread(target=self._work, args=(number, *worker), name=f"load {worker[0]} {number}")
-            for number, worker in enumerate(workers)
-        ]
-        for thread in threads:
-            thread.start()
-        try:
-            yield
-        finally:
-            self._over.set()
-            for thread in threads:
-                thread.join()
+        tasks = {
+            f"load {client} {number}": partial(self._work, number, client, owners)
+            for number, (client, owners) in enumerate(workers)
+        }
+        return in_threads(tasks, self._over)
 
     def acknowledged(self, owner: str) -> dict[str, str]:
         """The writes on a node that were acknowledged: id → fingerprint."""

@@ -6,10 +6,13 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.polling import in_threads
 from laila.lab.supervisor import until
 
 EVERY = 0.5
@@ -31,9 +34,9 @@ class Exit:
 
 @dataclass(slots=True)
 class ExitWatch:
-    """Watches the nodes of a trial. Without a driver it watches nothing."""
+    """Watches the nodes of a trial."""
 
-    driver: Driver | None = None
+    driver: Driver
     away: Callable[[str], bool] = lambda node: False
     """Whether a fault has ended the node, or is about to."""
     exited: Callable[[str, str], None] = lambda node, text: None
@@ -41,35 +44,21 @@ class ExitWatch:
     ready: Callable[[str], None] = lambda node: None
     """Waits until a restarted node works. Raises LabError."""
     exits: list[Exit] = field(default_factory=list)
-    _threads: list[threading.Thread] = field(default_factory=list)
     _over: threading.Event = field(default_factory=threading.Event)
 
-    def begin(self) -> None:
-        """Watch each node in a thread of its own: a restart may take a while."""
-        if self.driver is not None:
-            for name in self.driver.topology.names:
-                thread = threading.Thread(
-                    target=self._watch, args=(self.driver, name), name=f"exits of {name}"
-                )
-                thread.start()
-                self._threads.append(thread)
-
-    def end(self) -> None:
-        """Stop watching. No node is restarted after this."""
-        self._over.set()
-        for thread in self._threads:
-            thread.join()
+    def watching(self) -> AbstractContextManager[None]:
+        """Watch each node in a thread of its own, because a restart may take a while. None restarts after the block."""
+        tasks = {f"exits of {name}": partial(self._watch, name) for name in self.driver.topology.names}
+        return in_threads(tasks, self._over)
 
     def settle(self, patience: float) -> None:
         """Wait, for at most `patience` seconds, until no node is between an exit and its restart: faults need it."""
-        if self.driver is not None:
-            names = self.driver.topology.names
-            until(lambda: not any(map(self._restarting, names)), patience, EVERY / 4)
+        until(lambda: not any(map(self._restarting, self.driver.topology.names)), patience, EVERY / 4)
 
     def down(self, node: str) -> str:
         """The text of the exit after which a node is still down; empty when it runs."""
         last = next((one for one in reversed(self.exits) if one.node == node), None)
-        if self.driver is None or last is None or not last.final:
+        if last is None or not last.final:
             return ""
         return "" if self.driver.state(node) is NodeState.RUNNING else last.text
 
@@ -94,30 +83,30 @@ class ExitWatch:
     def _restarting(self, node: str) -> bool:
         if any(one.node == node and not one.final and one.back == math.inf for one in self.exits):
             return True
-        exited = self.driver is not None and self.driver.state(node) is NodeState.EXITED
+        exited = self.driver.state(node) is NodeState.EXITED
         return exited and not self.away(node) and not self.down(node)
 
-    def _watch(self, driver: Driver, node: str) -> None:
+    def _watch(self, node: str) -> None:
         before = ""
         while not self._over.wait(EVERY):
             try:
-                exited, started = driver.state(node) is NodeState.EXITED, driver.started_at(node)
+                exited, started = self.driver.state(node) is NodeState.EXITED, self.driver.started_at(node)
             except LabError:
                 continue
             if self.away(node):  # asked last: a fault may have begun while the driver was asked
                 before = ""
             elif exited or (before and started != before):
-                self._restart(driver, node)
+                self._restart(node)
                 before = ""
             else:
                 before = started
 
-    def _restart(self, driver: Driver, node: str) -> None:
-        found = Exit(node, time.monotonic(), f"{node} exited by itself{_how(driver, node)}")
+    def _restart(self, node: str) -> None:
+        found = Exit(node, time.monotonic(), f"{node} exited by itself{_how(self.driver, node)}")
         self.exits.append(found)
         self.exited(node, found.text)
         try:
-            found.final = self._over.is_set() or not driver.restart_by_policy(node)
+            found.final = self._over.is_set() or not self.driver.restart_by_policy(node)
             if not found.final:
                 self.ready(node)
         except LabError as error:

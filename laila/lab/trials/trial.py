@@ -23,6 +23,7 @@ from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
 from laila.lab.faults import FaultContext, FaultRecord, FaultSpec, NotServed, Schedule, Unrecovered
 from laila.lab.history import History
+from laila.lab.polling import in_threads
 from laila.lab.trials.client import Client, ClientProcess, Trouble
 from laila.lab.trials.exits import ExitWatch
 from laila.lab.trials.fault_schedule import broken
@@ -74,6 +75,7 @@ class Trial:
     context: FaultContext
     history: History
     start: Callable[[Workload, Who], Client]
+    exits: ExitWatch
     settled: Callable[[], None] = lambda: None
     alive: Callable[[str], bool] = lambda node: True
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
@@ -87,7 +89,6 @@ class Trial:
     """By workload and kind: the last operation that succeeded (True), and the last that did not."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _over: threading.Event = field(default_factory=threading.Event)
-    exits: ExitWatch = field(default_factory=ExitWatch)
     _stuck: NotServed | None = None
     """Why the trial ended early."""
 
@@ -97,20 +98,12 @@ class Trial:
         for workload in self.plan.workloads:
             self.history.workload(workload.name, workload.settings())
         try:
-            self.exits.begin()
-            self._open()
-            threads = [threading.Thread(target=one.run, name=one.who.name) for one in self._players]
-            for thread in threads:
-                thread.start()
-            try:
-                self._break_things()
-            finally:
-                self._over.set()
-                for thread in threads:
-                    thread.join()
-            self._end()
+            with self.exits.watching():
+                self._open()
+                with in_threads({one.who.name: one.run for one in self._players}, self._over):
+                    self._break_things()
+                self._end()
         finally:
-            self.exits.end()
             for player in self._players:
                 player.close()
             self._judge()
