@@ -164,6 +164,8 @@ class History(Told, Closable):
     def __init__(self, path: Path) -> None:
         super().__init__()
         self.began = time.monotonic()
+        self.started = time.time()
+        """The same moment as `began`, in seconds since the epoch."""
         self._file = path.open("wb", buffering=1 << 16)
         self._lock = threading.Lock()
         self._unflushed = False

@@ -14,54 +14,20 @@ import json
 import re
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import resources
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from xml.etree import ElementTree as xml
 
 from laila.lab import run_folder
 from laila.lab.evidence_page import page_data
-from laila.lab.result import RunResult, StepResult
-from laila.lab.run_folder import JUNIT, REPORT, Folder, SavedRun
-
-if TYPE_CHECKING:
-    from laila.lab.checks.base import CheckContext
+from laila.lab.result import RunResult
+from laila.lab.run_folder import JUNIT, REPORT, SavedRun
 
 _NOT_XML = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _STATES: Mapping[str, str] = {"failed": "failure", "illegal": "failure", "error": "error", "unknown": "error"}
 """Bad states of a step, a judgement or a run, and the XML element for each."""
-
-
-def write(
-    folder: Folder,
-    context: CheckContext,
-    steps: Iterable[StepResult],
-    environment: Mapping[str, Any],
-    *,
-    started: float,
-    reason: str,
-    left: Sequence[str] = (),
-) -> RunResult:
-    """Write the result of a run into its folder, with junit.xml and the page. `reason`: why it has this driver."""
-    facts = {k: v for k, v in context.facts.items() if isinstance(v, str | int | float | dict | list | tuple)}
-    result = RunResult(
-        run_id=context.driver.run.run_id,
-        topology=context.topology.name,
-        driver=context.driver.name,
-        driver_reason=reason,
-        nodes=context.names,
-        seed=environment["seed"],
-        command=environment["command"],
-        started=started,
-        seconds=context.history.now(),
-        steps=tuple(steps),
-        facts={**facts, "operations": dict(context.history.counts)},
-        left_behind=tuple(left),
-    )
-    result.save(folder.result)
-    publish(SavedRun(folder.path, result, context.history, environment))
-    return result
 
 
 def publish(run: SavedRun) -> None:

@@ -11,9 +11,8 @@ from __future__ import annotations
 import os
 import signal
 import threading
-import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from types import FrameType
@@ -30,15 +29,11 @@ from laila.lab.history import History
 from laila.lab.process_id import ProcessId
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import RunResult, StepResult
-from laila.lab.run_folder import HISTORY, Folder, environment
+from laila.lab.run_folder import HISTORY, Folder, SavedRun, environment
 from laila.lab.topology import Topology
 
 SHOWN = 8
 """Lines of evidence that the progress display shows; the report has all of them."""
-
-
-class Interrupted(KeyboardInterrupt):
-    """A signal asks this run to end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +56,7 @@ def interruptible() -> AbstractContextManager[None]:
     """SIGTERM and SIGHUP end a run as Ctrl-C does."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
-        raise Interrupted(signal.Signals(number).name)
+        raise KeyboardInterrupt(signal.Signals(number).name)
 
     return _handled(interrupt)
 
@@ -116,16 +111,7 @@ def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Fo
         with interruptible():
             work.run()
         steps = sorted(work.results, key=lambda result: result.key == "remove")
-        result = report.write(
-            folder,
-            context,
-            steps,
-            work.environment,
-            started=work.started,
-            reason=order.choice.reason,
-            left=work.left,
-        )
-    return result, folder
+        return write_result(folder, context, steps, work.environment, order.choice.reason, work.left), folder
 
 
 def up(topology: Topology, choice: Choice, progress: ProgressDisplay) -> run_registry.Run:
@@ -165,6 +151,35 @@ def attempt(step: Step, context: CheckContext) -> StepResult:
         return ended("error", f"{type(error).__name__}: {error}", traceback.format_exception(error)[-4:])
 
 
+def write_result(
+    folder: Folder,
+    context: CheckContext,
+    steps: Sequence[StepResult],
+    environment: Mapping[str, Any],
+    reason: str,
+    left: Sequence[str] = (),
+) -> RunResult:
+    """Write the result of a run into its folder, with junit.xml and the page. `reason`: why it has this driver."""
+    facts = {k: v for k, v in context.facts.items() if isinstance(v, str | int | float | dict | list | tuple)}
+    result = RunResult(
+        run_id=context.driver.run.run_id,
+        topology=context.topology.name,
+        driver=context.driver.name,
+        driver_reason=reason,
+        nodes=context.names,
+        seed=environment["seed"],
+        command=environment["command"],
+        started=context.history.started,
+        seconds=context.history.now(),
+        steps=tuple(steps),
+        facts={**facts, "operations": dict(context.history.counts)},
+        left_behind=tuple(left),
+    )
+    result.save(folder.result)
+    report.publish(SavedRun(folder.path, result, context.history, environment))
+    return result
+
+
 class _Work:
     """Runs a plan, and keeps the results. `folder` is None for a lab that stays: it leaves no evidence."""
 
@@ -172,7 +187,6 @@ class _Work:
         self.plan, self.order, self.context, self.folder = order.plan, order, context, folder
         self.driver, self.history, self.progress = context.driver, context.history, context.progress
         self.results: list[StepResult] = []
-        self.started = time.time()
         self.left: Sequence[str] = ()
         self.environment: dict[str, Any] = {"seed": order.seed, "command": order.command}
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import drivers, report, run_registry, topology_file, workloads
+from laila.lab import drivers, run_registry, topology_file, workloads
 from laila.lab.checks import for_faults, links, starting_steps, trials
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, thresholds_for
 from laila.lab.checks.trials import TrialOptions
@@ -25,7 +25,7 @@ from laila.lab.history import History
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import StepResult
 from laila.lab.run_folder import HISTORY, Folder, environment
-from laila.lab.runner import attempt, begin, undisturbed
+from laila.lab.runner import attempt, begin, undisturbed, write_result
 from laila.lab.topology import Topology
 from laila.lab.trials.client import Client, ObjectClient
 from laila.lab.trials.client_programs import chosen
@@ -300,28 +300,25 @@ class Lab:
                 links.shake_hands(context)
             return play(context, order)
 
-        began = time.time()
         with History(folder.history) as history, closing(self._check_context(history)) as context:
             done = attempt(Step("trial", PLAYED, work), context)
             judged = [
                 attempt(Step(f"judge-{name}", f"{name}: judged", partial(trials.verdict_of, name)), context)
                 for name in dict.fromkeys(one.workload for one in context.judged)
             ]
-            self._write(folder, context, [done, *judged], began)
+            self._write(folder, context, [done, *judged])
         said, trouble = done.detail, ""
         if done.state != "ok":
             said, trouble = "", "; ".join((done.detail, *done.evidence[:3]))
         records = tuple(context.facts.get("bites", ()))
         return TrialResult(said, tuple(context.judged), records, folder.path, self._repeat, trouble)
 
-    def _write(
-        self, folder: Folder, context: CheckContext, steps: Sequence[StepResult], started: float
-    ) -> None:
+    def _write(self, folder: Folder, context: CheckContext, steps: Sequence[StepResult]) -> None:
         """Write report, result, junit.xml, environment and logs beside the history, as a check does."""
         facts = environment(self.driver, self.seed, self._repeat)
         folder.write_environment(facts)
         folder.save_logs(self.driver)
-        report.write(folder, context, steps, facts, started=started, reason="a test")
+        write_result(folder, context, steps, facts, "a test")
 
     @property
     def _repeat(self) -> str:
@@ -355,7 +352,7 @@ class Lab:
             context.facts["bites"] = [turn.to_dict(began) for turn in turns]
             self._history.close()
             shutil.copyfile(self.driver.run.path / HISTORY, folder.history)
-            self._write(folder, context, [step], time.time() - (now - began))
+            self._write(folder, context, [step])
             return folder.path
         return None
 
