@@ -30,7 +30,7 @@ from laila.lab.topology import Topology
 from laila.lab.trials.client import Client, ObjectClient
 from laila.lab.trials.client_programs import chosen
 from laila.lab.trials.fault_schedule import ScheduledFault, broken
-from laila.lab.workloads.base import Keyed, Who, Workload
+from laila.lab.workloads.base import Who, Workload
 from laila.testing.node import Node, TrialResult
 
 ClientFactory = Callable[[Node], Any]
@@ -254,16 +254,23 @@ class Lab:
         for turn in order.schedule() or ():
             self._need(turn)
         self._count += 1
-        play = self._player(names, client)
+        subjects, made = self._workloads(names, client)
         folder = Folder.make(str(self.out), f"{self.name or self.driver.run.run_id}-{self._count}")
-        found = self._played(play, order, folder)
-        self.runs.append(found)
-        return found
 
-    def _player(
+        def work(context: CheckContext) -> str:
+            if not self.topology.foreign:
+                context.each(context.join)
+                links.shake_hands(context)
+            start = partial(self._client, client) if client else partial(context.programs.start, subjects)
+            return trials.play(context, order, made, start)
+
+        self.runs.append(self._played(Step("trial", PLAYED, work), folder))
+        return self.runs[-1]
+
+    def _workloads(
         self, names: Sequence[str | Workload], client: ClientFactory | None
-    ) -> Callable[[CheckContext, TrialOptions], str]:
-        """The function that plays these workloads with such clients. Raises BadConfig before anything is done."""
+    ) -> tuple[dict[str, str], tuple[Workload, ...]]:
+        """The subject of each workload, and the workloads. Raises BadConfig before anything is done."""
         own = {one.name: one for one in names if not isinstance(one, str)}
         words = [one if isinstance(one, str) else one.name for one in names]
         make: Callable[[str], Workload]
@@ -273,35 +280,18 @@ class Lab:
             subjects, make = dict.fromkeys(words, ""), workloads.make
         else:
             raise BadConfig("say which workload the client is for: lab.run('register', client=Client)")
-        made = tuple(self._fresh(own.get(name) or make(name)) for name in subjects)
+        made = (own.get(name) or make(name) for name in subjects)
+        return subjects, tuple(trials.fresh(one, self.driver, f"{self._count}-") for one in made)
 
-        def start(workload: Workload, who: Who) -> Client:
-            try:
-                return ObjectClient(client(self.nodes[who.node]))  # type: ignore[misc]  # only with a client
-            except Exception as error:  # whatever the user's class raises
-                raise LabError(f"no client of {who.node}: {type(error).__name__}: {error}") from error
+    def _client(self, factory: ClientFactory, workload: Workload, who: Who) -> Client:
+        try:
+            return ObjectClient(factory(self.nodes[who.node]))
+        except Exception as error:  # whatever the user's class raises
+            raise LabError(f"no client of {who.node}: {type(error).__name__}: {error}") from error
 
-        return lambda context, order: trials.play(
-            context, order, made, start if client else partial(context.programs.start, subjects)
-        )
-
-    def _fresh(self, workload: Workload) -> Workload:
-        """Use names that no other run on these nodes has: values of an earlier run would look like errors."""
-        if isinstance(workload, Keyed) and not workload.prefix:
-            return replace(workload, prefix=f"{self.driver.run.run_id.rpartition('-')[2]}-{self._count}-")
-        return workload
-
-    def _played(
-        self, play: Callable[[CheckContext, TrialOptions], str], order: TrialOptions, folder: Folder
-    ) -> TrialResult:
-        def work(context: CheckContext) -> str:
-            if not self.topology.foreign:
-                context.each(context.join)
-                links.shake_hands(context)
-            return play(context, order)
-
+    def _played(self, trial: Step, folder: Folder) -> TrialResult:
         with History(folder.history) as history, closing(self._check_context(history)) as context:
-            done = attempt(Step("trial", PLAYED, work), context)
+            done = attempt(trial, context)
             judged = [
                 attempt(Step(f"judge-{name}", f"{name}: judged", partial(trials.verdict_of, name)), context)
                 for name in dict.fromkeys(one.workload for one in context.judged)

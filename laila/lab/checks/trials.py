@@ -25,7 +25,7 @@ from laila.lab.trials.client import Client
 from laila.lab.trials.client_programs import chosen
 from laila.lab.trials.exits import ExitWatch
 from laila.lab.trials.trial import PATIENCE, Plan, Trial, summary
-from laila.lab.workloads.base import Who, Workload
+from laila.lab.workloads.base import Keyed, Who, Workload
 
 ALL = "all"
 USUAL = ("pause", "kill", "isolate", "one-way", "latency", "reset", "power-loss")
@@ -122,23 +122,28 @@ def _play(context: CheckContext, order: TrialOptions, subjects: dict[str, str]) 
     if "unsafe" in context.facts:  # what the locks do is shown without any fault
         subjects = {name: subject for name, subject in subjects.items() if subject not in NEED_SAFE}
         order = replace(order, faults="none")
-    prefix = f"{context.driver.run.run_id.rpartition('-')[2]}-"
-    made = tuple(made_for(context.topology, name, prefix) for name in subjects)
+    made = tuple(fresh(made_for(context.topology, name), context.driver) for name in subjects)
     return play(context, order, made, partial(context.programs.start, subjects))
 
 
-def made_for(topology: Topology, name: str, prefix: str = "") -> Workload:
-    """Return the workload for these nodes; `prefix` is put before every name, because a system may outlive a run."""
+def made_for(topology: Topology, name: str) -> Workload:
+    """Return the workload with the options for these nodes."""
     if name == "peering":
         return workloads.make(name, **({} if topology.foreign else {"grace": topology.dead_after + NOTICING}))
     options: dict[str, Any] = {}
     if name == "lock" and not topology.foreign:
         options = {"shared": 0.2, "waits": WAITS}
     elif name == "registrations" and (shared := topology.common_volume) is not None and shared.networked:
-        options = {
-            "most": 4
-        }  # every list reads all agents and results: 90 of them take half a minute on GlusterFS
-    return workloads.make(name, prefix=prefix, **options)
+        # every list reads all agents and results: 90 of them take half a minute on GlusterFS
+        options = {"most": 4}
+    return workloads.make(name, **options)
+
+
+def fresh(workload: Workload, driver: Driver, trial: str = "") -> Workload:
+    """Use names that no other trial has: a system may outlive a run, and earlier values would look like errors."""
+    if isinstance(workload, Keyed) and not workload.prefix:
+        return replace(workload, prefix=f"{driver.run.run_id.rpartition('-')[2]}-{trial}")
+    return workload
 
 
 def play(
