@@ -6,7 +6,7 @@ import dataclasses
 import enum
 import json
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -96,8 +96,7 @@ class RunResult:
         """The sentence for a trial alone."""
         judged = self.facts["judgements"]
         checks = ", ".join(dict.fromkeys(str(one["check"]) for one in judged))
-        kinds = Counter(str(one["what"]) for one in self.facts.get("bites", ()))
-        broken = ", ".join(kind if times == 1 else f"{kind} {times} times" for kind, times in kinds.items())
+        broken = counted(str(one["what"]) for one in self.facts.get("bites", ()))
         operations = sum(int(one["operations"]) for one in judged)
         during = f"while it was broken ({broken})" if broken else "with nothing broken"
         return f"{operations:,} operations through {len(self.nodes)} nodes {during} were answered correctly: {checks}."
@@ -115,3 +114,10 @@ class RunResult:
 
     def save(self, path: Path) -> None:
         path.write_text(json.dumps(self.to_dict(), indent=1, default=str) + "\n", encoding="utf-8")
+
+
+def counted(kinds: Iterable[str]) -> str:
+    """The kinds of faults, for people: `kill 2 times, pause`."""
+    return ", ".join(
+        kind if times == 1 else f"{kind} {times} times" for kind, times in Counter(kinds).items()
+    )

@@ -20,11 +20,12 @@ from laila.lab.faults import FaultContext, FaultSpec, Schedule, Unrecovered
 from laila.lab.faults.damage import Damage
 from laila.lab.faults.kill_client import KillClient
 from laila.lab.faults.process_faults import Drain, PodFault
+from laila.lab.result import counted
 from laila.lab.topology import Topology
 from laila.lab.trials.client import Client
 from laila.lab.trials.client_programs import chosen
 from laila.lab.trials.exits import ExitWatch
-from laila.lab.trials.trial import PATIENCE, Plan, Trial, summary
+from laila.lab.trials.trial import PATIENCE, Plan, Trial
 from laila.lab.workloads.base import Keyed, Who, Workload
 
 ALL = "all"
@@ -192,10 +193,8 @@ def play(
             context.fail(text, getattr(error, "evidence", ()))
         raise LabError(text) from error
     finally:
-        facts = trial.facts()
-        context.facts |= {**facts, "bites": [*context.facts.get("bites", ()), *facts["bites"]]}
-        for agent in fault_context.agents.values():
-            agent.close()
+        context.facts |= trial.facts()
+        fault_context.dismiss()
     return _told(context, trial)
 
 
@@ -203,7 +202,7 @@ def _told(context: CheckContext, trial: Trial) -> str:
     """A summary of a trial that went through."""
     done = "nothing was broken"
     if trial.records:
-        done = f"{summary(trial.records)}, each proven to take effect and to heal"
+        done = f"{counted(one.kind for one in trial.records)}, each proven to take effect and to heal"
     if exits := trial.exits.summary():
         context.facts["exits"] = exits
         done += f"; {exits}"

@@ -257,8 +257,7 @@ def _inject_to_stay(
         fault_journal.heal(fault, entry)
         raise
     finally:
-        for agent in context.agents.values():
-            agent.close()
+        context.dismiss()
     if seconds is not None:
         _heal_later(context, entry, lasts)
     return entry, proof

@@ -360,9 +360,3 @@ class Trial:
         texts = self.lies[:1] or [trouble.text for trouble in self.troubles[-1:]]
         texts += [exits] if (exits := self.exits.summary()) else []
         return "".join(f"; {text}" for text in texts)
-
-
-def summary(records: Sequence[FaultRecord]) -> str:
-    """The kinds of faults, for people: `kill 2 times, pause`."""
-    counts = Counter(record.kind for record in records)
-    return ", ".join(kind if count == 1 else f"{kind} {count} times" for kind, count in counts.items())
