@@ -6,7 +6,7 @@ import random
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,6 @@ from laila.lab.runner import attempt, begin, undisturbed, write_result
 from laila.lab.topology import Topology
 from laila.lab.trials.client import Client, ObjectClient
 from laila.lab.trials.client_programs import chosen
-from laila.lab.trials.fault_schedule import ScheduledFault, broken
 from laila.lab.workloads.base import Who, Workload
 from laila.testing.node import Node, TrialResult
 
@@ -56,7 +55,7 @@ class Lab:
     runs: list[TrialResult] = field(default_factory=list)
     _history: History = field(init=False)
     """The actions by hand since the test began. They are copied to `out` only if the test fails."""
-    _struck: list[ScheduledFault] = field(default_factory=list)
+    _struck: list[healing.ScheduledFault] = field(default_factory=list)
     _fault_context: FaultContext = field(init=False)
     _count: int = 0
 
@@ -171,23 +170,23 @@ class Lab:
             )
         self._need(turns[0])
         begun = len(self._struck)
+        done: list[healing.ScheduledFault] = []
         try:
-            with ExitStack() as stack:
-                try:
-                    done = stack.enter_context(broken(self._fault_context, turns[0], self._strikes))
-                except LailaError as error:
-                    asked, said = "+".join(map(str, turns[0])), str(error)
-                    self._note("note", said if said.startswith(asked) else f"{asked}: {said}")
-                    raise
+            with healing.broken(self._fault_context, turns[0], self._strikes) as done:
                 yield [turn.proof for turn in done]
             for turn in done:
                 turn.healed = time.monotonic()
+        except LailaError as error:
+            if not done:  # the block has not begun
+                asked, said = "+".join(map(str, turns[0])), str(error)
+                self._note("note", said if said.startswith(asked) else f"{asked}: {said}")
+            raise
         finally:
             for turn in self._struck[begun:]:
                 for node in turn.fault.nodes:
                     self._note("heal", f"{turn.fault.spec} is over", node, turn.healed or turn.healing)
 
-    def _strikes(self, turn: ScheduledFault) -> None:
+    def _strikes(self, turn: healing.ScheduledFault) -> None:
         """Record a fault, unless it could not be injected."""
         if turn.entry is not None:
             self._struck.append(turn)

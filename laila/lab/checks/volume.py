@@ -17,10 +17,10 @@ from laila.errors import DeadlineExceeded, LabError, PeerLost
 from laila.lab.checks.base import CheckContext, Unsupported
 from laila.lab.client_connection import Outcome
 from laila.lab.faults import FaultContext, FaultSpec
+from laila.lab.faults.healing import broken
 from laila.lab.faults.probes import written
 from laila.lab.topology import VolumeSpec
 from laila.lab.trials.client import ProgramClient
-from laila.lab.trials.fault_schedule import broken
 from laila.volumecheck import check
 from laila.volumecheck.nodes import NodeLink, failure
 from laila.volumecheck.verdict import BAD, SAFE, UNKNOWN

@@ -22,11 +22,11 @@ from laila.lab.checkers.operations import FAIL, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
 from laila.lab.faults import FaultContext, FaultRecord, FaultSpec, NotServed, Schedule, Unrecovered
+from laila.lab.faults.healing import broken
 from laila.lab.history import History
 from laila.lab.polling import in_threads
 from laila.lab.trials.client import Client, ClientProcess, Trouble
 from laila.lab.trials.exits import ExitWatch
-from laila.lab.trials.fault_schedule import broken
 from laila.lab.workloads.base import Who, Workload
 
 PATIENCE = 60.0
