@@ -19,8 +19,8 @@ from laila.lab.checks.base import CheckContext, CheckFailed, Step, thresholds_fo
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults import FaultContext, FaultSpec, healing, schedule
-from laila.lab.faults import known as known_fault
+from laila.lab.faults import healing, known
+from laila.lab.faults.base import FaultContext, FaultSpec, schedule
 from laila.lab.history import History
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import StepResult
@@ -196,7 +196,7 @@ class Lab:
     def _need(self, specs: Sequence[FaultSpec]) -> None:
         """Raises LabError for a fault that is not possible here: a test must not continue without it."""
         for spec in specs:
-            if why := known_fault(spec).hindrance(self.driver, spec):
+            if why := known(spec).hindrance(self.driver, spec):
                 raise LabError(f"{spec} cannot be done here: {why}")
 
     def wait_ready(self, name: str) -> None:

@@ -33,14 +33,8 @@ from lab_support import processes_of
 
 from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults import (
-    Fault,
-    FaultHadNoEffect,
-    FaultSpec,
-    NotHealed,
-    fault_journal,
-    healing,
-)
+from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import Fault, FaultHadNoEffect, FaultSpec, NotHealed
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, replicated
 

@@ -16,7 +16,7 @@ from laila.lab import report
 from laila.lab.checkers import integrity
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
-from laila.lab.faults import FaultRecord
+from laila.lab.faults.base import FaultRecord
 from laila.lab.history import History
 from laila.lab.result import RunResult, StepResult
 from laila.lab.run_folder import SavedRun

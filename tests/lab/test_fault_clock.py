@@ -24,7 +24,8 @@ from laila.errors import BadConfig, LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.drivers.clock_shift import Shift
-from laila.lab.faults import Fault, FaultHadNoEffect, FaultSpec, fault_journal
+from laila.lab.faults import fault_journal
+from laila.lab.faults.base import Fault, FaultHadNoEffect, FaultSpec
 from laila.lab.topology import Topology, replicated
 
 pytestmark = pytest.mark.real

@@ -17,7 +17,8 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers import disks
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
-from laila.lab.faults import FaultContext, FaultHadNoEffect, FaultSpec, NotHealed, fault_journal
+from laila.lab.faults import fault_journal
+from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, FaultSpec, NotHealed
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
 from tests.effort import amount
@@ -76,7 +77,7 @@ def volumes() -> Iterator[FaultContext]:
         yield FaultContext(driver, driver.topology.names, CHANCE, within=1.0)
 
 
-def fault(context: FaultContext, text: str) -> faults.Fault:
+def fault(context: FaultContext, text: str) -> Fault:
     return faults.make(context, FaultSpec.parse(text))
 
 

@@ -17,7 +17,8 @@ from lab_support import until
 from laila.lab import faults
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults import FaultContext, FaultHadNoEffect, FaultSpec, Unrecovered, fault_journal, healing
+from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, FaultSpec, Unrecovered
 from laila.lab.faults.kill_client import KillHolder
 from laila.lab.topology import Topology, shared_volume
 
@@ -250,7 +251,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         assert state(pid) != "T"
         assert program.call("hello").ok
 
-    def fault(self, driver: Driver, holders: object, spec: str = "kill-holder:within=1") -> faults.Fault:
+    def fault(self, driver: Driver, holders: object, spec: str = "kill-holder:within=1") -> Fault:
         chance = random.Random(SEED)  # noqa: S311  a seed that is told
         context = FaultContext(driver, driver.topology.names, chance, holders=holders, within=1.0)
         return faults.make(context, FaultSpec.parse(spec))

@@ -15,7 +15,8 @@ from laila.errors import LabError
 from laila.lab import faults
 from laila.lab.drivers import cgroups
 from laila.lab.drivers.base import Driver
-from laila.lab.faults import FaultSpec, fault_journal
+from laila.lab.faults import fault_journal
+from laila.lab.faults.base import FaultSpec
 from laila.lab.faults.limit_faults import files
 from laila.lab.topology import ClientSpec, Topology, replicated
 

@@ -16,7 +16,8 @@ from lab_support import until
 from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults import Fault, FaultHadNoEffect, FaultSpec, fault_journal, healing
+from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import Fault, FaultHadNoEffect, FaultSpec
 from laila.lab.faults.probes import PeerProbe, family
 from laila.lab.topology import Topology, replicated
 

@@ -17,7 +17,7 @@ from laila.errors import LabError
 from laila.lab import workloads
 from laila.lab.checkers.operations import UNKNOWN
 from laila.lab.checkers.verdict import Verdict
-from laila.lab.faults import FaultContext, FaultRecord, schedule
+from laila.lab.faults.base import FaultContext, FaultRecord, schedule
 from laila.lab.history import History
 from laila.lab.trials import trial
 from laila.lab.trials.client import Client, ClientResult, ok, unknown

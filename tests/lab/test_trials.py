@@ -26,7 +26,7 @@ from laila.lab.checkers.verdict import Verdict
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import NodeState
 from laila.lab.drivers.local_programs import LocalPrograms
-from laila.lab.faults import FaultContext, FaultRecord
+from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.history import History
 from laila.lab.trials import trial as trials
 from laila.lab.trials.client import Client, ClientResult, ObjectClient, ProgramClient, fail, ok, unknown

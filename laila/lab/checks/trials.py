@@ -16,7 +16,7 @@ from laila.lab.checkers.verdict import Verdict, worst
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Unsupported
 from laila.lab.checks.links import all_up
 from laila.lab.drivers.base import Driver
-from laila.lab.faults import FaultContext, FaultSpec, Schedule, Unrecovered
+from laila.lab.faults.base import FaultContext, FaultSpec, Schedule, Unrecovered, schedule
 from laila.lab.faults.damage import Damage
 from laila.lab.faults.kill_client import KillClient
 from laila.lab.faults.process_faults import Drain, PodFault
@@ -70,7 +70,7 @@ class TrialOptions:
 
     workloads: tuple[str, ...] = ()
     faults: str | None = None
-    """A schedule as `laila.lab.faults.schedule` takes it, or `all`, or `none`."""
+    """A schedule as `laila.lab.faults.base.schedule` takes it, or `all`, or `none`."""
     seconds: float = 0.0
     clients: int = 1
     usual: tuple[str, ...] = USUAL
@@ -88,7 +88,7 @@ class TrialOptions:
         """Return the schedule; None when the run chooses it. Raises BadConfig for a wrong schedule or fault."""
         if self.faults is None or self.faults == ALL:
             return None
-        turns = () if self.faults == "none" else faults.schedule(self.faults)
+        turns = () if self.faults == "none" else schedule(self.faults)
         for spec in (spec for turn in turns for spec in turn):
             faults.known(spec)
         return turns

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from laila.errors import DeadlineExceeded, LabError, PeerLost
 from laila.lab.checks.base import CheckContext, Unsupported
 from laila.lab.client_connection import Outcome
-from laila.lab.faults import FaultContext, FaultSpec
+from laila.lab.faults.base import FaultContext, FaultSpec
 from laila.lab.faults.healing import broken
 from laila.lab.faults.probes import written
 from laila.lab.topology import VolumeSpec

@@ -36,7 +36,8 @@ from laila.lab import report as page
 from laila.lab.checks import CheckPlan
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
-from laila.lab.faults import FaultContext, FaultSpec, fault_journal, healing
+from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import FaultContext, FaultSpec
 from laila.lab.faults.fault_journal import JournalEntry
 from laila.lab.topology import Topology, shared_volume
 

@@ -15,18 +15,7 @@ from laila.lab.faults import (
     power,
     process_faults,
 )
-from laila.lab.faults.base import (
-    Fault,
-    FaultContext,
-    FaultHadNoEffect,
-    FaultRecord,
-    FaultSpec,
-    NotHealed,
-    NotServed,
-    Schedule,
-    Unrecovered,
-    schedule,
-)
+from laila.lab.faults.base import Fault, FaultContext, FaultSpec
 
 _MODULES = (link_faults, disk_faults, power, process_faults, clock_faults, limit_faults, damage, kill_client)
 KINDS: Mapping[str, type[Fault]] = {
@@ -48,19 +37,3 @@ def known(spec: FaultSpec) -> type[Fault]:
     if spec.kind not in KINDS:
         raise BadConfig(f"unknown fault {spec.kind!r}; there are {', '.join(KINDS)}")
     return KINDS[spec.kind]
-
-
-__all__ = [
-    "KINDS",
-    "Fault",
-    "FaultContext",
-    "FaultHadNoEffect",
-    "FaultRecord",
-    "FaultSpec",
-    "NotHealed",
-    "NotServed",
-    "Schedule",
-    "Unrecovered",
-    "make",
-    "schedule",
-]

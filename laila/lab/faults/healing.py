@@ -9,7 +9,8 @@ from dataclasses import dataclass
 
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver
-from laila.lab.faults import KINDS, Fault, FaultContext, FaultRecord, FaultSpec, fault_journal, make
+from laila.lab.faults import KINDS, fault_journal, make
+from laila.lab.faults.base import Fault, FaultContext, FaultRecord, FaultSpec
 
 
 @dataclass(slots=True, kw_only=True)

@@ -21,7 +21,7 @@ from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
-from laila.lab.faults import FaultContext, FaultRecord, FaultSpec, NotServed, Schedule, Unrecovered
+from laila.lab.faults.base import FaultContext, FaultRecord, FaultSpec, NotServed, Schedule, Unrecovered
 from laila.lab.faults.healing import broken
 from laila.lab.history import History
 from laila.lab.polling import in_threads
