@@ -92,8 +92,6 @@ class TrialResult:
     @property
     def verdict(self) -> str:
         """`ok`, `illegal` or `unknown`."""
-        if not self.judgements:
-            return Verdict.UNKNOWN.value
         found = worst(self.judgements)
         return Verdict.UNKNOWN.value if self.trouble and found is Verdict.OK else found.value
 

@@ -8,7 +8,9 @@ pytest-xdist each worker has its own labs, and sends its messages for the summar
 from __future__ import annotations
 
 import contextlib
+import json
 import re
+import shutil
 from collections.abc import Callable, Generator, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -185,8 +187,6 @@ def faults(lab: Lab) -> Callable[[str], AbstractContextManager[list[str]]]:
 @pytest.fixture
 def history(lab: Lab) -> Callable[[], list[Op]]:
     """The operations of the last `lab.run`, as `laila.lab.checkers.operations.Op`."""
-    import json
-
     from laila.lab.checkers.operations import INVOKED, Op
 
     def read() -> list[Op]:
@@ -240,8 +240,6 @@ def _refuse(text: str) -> NoReturn:
 
 def _clean(lab: Lab) -> None:
     """Remove the evidence of runs that went well."""
-    import shutil
-
     for ran in lab.runs:
         shutil.rmtree(ran.folder, ignore_errors=True)
     with contextlib.suppress(OSError):  # it does not exist, or has evidence of other tests

@@ -21,7 +21,7 @@ from laila.cli.main import main
 from laila.common.line_channel import LineChannel
 from laila.errors import LabError
 from laila.lab import supervisor
-from laila.lab.checks import MAIN_JOB, CheckPlan, with_requirements
+from laila.lab.checks import INSIDE, PEERING, READY, CheckPlan, with_requirements
 from laila.lab.checks.base import Step, Thresholds
 from laila.lab.drivers import Choice
 from laila.lab.progress import ProgressDisplay
@@ -32,6 +32,7 @@ from laila.lab.topology import PoolSpec, Topology, replicated
 from laila.lab.trials.exits import ExitWatch
 
 MUTANTS = Path(__file__).parent / "mutants"
+MAIN_JOB = (*READY, *PEERING, *INSIDE)
 QUICK = Thresholds(
     small=3,
     array_bytes=1 << 20,

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from lab_support import (
+    MAIN_JOB,
     QUICK,
     collects,
     command,
@@ -31,7 +32,7 @@ from lab_support import (
 )
 
 from laila.lab import persistent_labs, run_registry
-from laila.lab.checks import MAIN_JOB, ON_THE_VOLUME, CheckPlan
+from laila.lab.checks import ON_THE_VOLUME, CheckPlan
 from laila.lab.result import RunVerdict
 from laila.lab.topology import replicated, shared_volume
 

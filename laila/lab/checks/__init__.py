@@ -44,7 +44,6 @@ ON_REPLICAS: tuple[Step, ...] = (
 INSIDE: tuple[Step, ...] = (
     Step("inside", "no node crashed inside", links.no_node_crashed_inside, always=True),
 )
-MAIN_JOB: tuple[Step, ...] = (*READY, *PEERING, *INSIDE)
 
 SMALL = "check-small"
 SMALL_MIB = 8
