@@ -173,7 +173,7 @@ def test_a_node_that_is_down_refuses_at_every_door(nodes: Nodes) -> None:
     driver.kill("node3")
     door = driver.door("node3", seen_from="node1")
     until(lambda: nodes.dialed("node1", door) == "ConnectionRefusedError", "node3 to refuse")
-    assert driver.links.probe("node2", "node3")["error"] == "refused"
+    assert driver.links.probe("node2", "node3").outcome == "refused"
     with socket.socket() as other, pytest.raises(OSError, match="in use"):
         other.bind(("127.0.0.1", int(door.rpartition(":")[2])))
     driver.start("node3")
@@ -210,22 +210,20 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
     with persistent_labs.attached(run) as driver:
         for name in ("node1", "node2"):
             driver.start(name)
-            until(lambda: driver.links.probe("node3", name)["connected"], f"{name} to listen")  # noqa: B023  asked at once
+            until(lambda: driver.links.probe("node3", name).ok, f"{name} to listen")  # noqa: B023  asked at once
         with subprocess.Popen(
             [sys.executable, "-c", CONTROLLER, run.run_id], stdout=subprocess.PIPE
         ) as other:
             assert other.stdout is not None
             assert other.stdout.readline() == b"cut\n"
-            assert driver.links.probe("node2", "node1", timeout=0.4)["error"] == "silent"
+            assert driver.links.probe("node2", "node1", timeout=0.4).outcome == "timed out"
             other.kill()
-        until(
-            lambda: driver.links.probe("node2", "node1", timeout=0.4)["connected"], "the cut to be undone", 2
-        )
+        until(lambda: driver.links.probe("node2", "node1", timeout=0.4).ok, "the cut to be undone", 2)
         driver.links.rule("of one who left", [("node1", "node2")], refuse=True, until=time.time() + 60)
     with persistent_labs.attached(run) as driver:
-        assert driver.links.probe("node1", "node2")["error"] == "refused"
+        assert driver.links.probe("node1", "node2").outcome == "refused"
         driver.links.clear("of one who left")
-        assert driver.links.probe("node1", "node2")["connected"]
+        assert driver.links.probe("node1", "node2").ok
         assert driver.remove() == []
         assert driver.remains() == []
     assert processes_of(run.run_id) == []

@@ -93,7 +93,7 @@ class Carried:
 
         def quick() -> bool:
             told = self.control.probe(source, target, **probe)  # type: ignore[arg-type]  # options of a probe
-            return bool(told["connected"] and told["seconds"] < seconds)
+            return told.ok and told.seconds < seconds
 
         until(quick, words)
 
@@ -264,7 +264,7 @@ def test_a_slow_reader_stops_the_sender_and_not_the_others(links: Carried) -> No
     stopped = sent_until_it_stops(near)
     assert stopped < 40 << 20
     assert resident(links.process.pid) - before < 8 << 20
-    assert links.control.probe("a", "b")["connected"]
+    assert links.control.probe("a", "b").ok
     assert len(taken(far, stopped)) == stopped
 
 
@@ -369,12 +369,12 @@ def test_a_connection_that_is_made_as_the_link_is_cut_is_not_read(links: Carried
 
 def test_one_direction_is_dropped_and_the_other_is_not(links: Carried) -> None:
     links.rule("one way", [("a", "b")], drop=True)
-    assert links.control.flow("a", "b", timeout=0.4)["error"] == "silent"
+    assert not links.control.flow("a", "b", timeout=0.4)
     for _ in range(3):
-        assert links.control.flow("b", "a")["arrived"]
-    assert not links.control.flow("a", "b", timeout=0.4)["arrived"]
+        assert links.control.flow("b", "a")
+    assert not links.control.flow("a", "b", timeout=0.4)
     links.control.clear("one way")
-    assert links.control.flow("a", "b")["arrived"]
+    assert links.control.flow("a", "b")
 
 
 def test_who_is_acknowledged_by_nobody_is_heard_for_a_moment_only(links: Carried) -> None:
@@ -407,7 +407,7 @@ def test_who_sends_into_a_cut_link_is_stopped_and_memory_is_bounded(links: Carri
 def test_a_delay_is_for_each_byte_and_each_direction_and_is_over_afterwards(links: Carried) -> None:
     links.takes_less("a", "b", 0.18)
     links.rule("slow", BOTH, delay_ms=200)
-    assert links.control.probe("a", "b")["seconds"] >= 0.4
+    assert links.control.probe("a", "b").seconds >= 0.4
     links.takes_less("a", "b", 1)
     near, far = links.pair()
     began = time.monotonic()
@@ -418,7 +418,7 @@ def test_a_delay_is_for_each_byte_and_each_direction_and_is_over_afterwards(link
     assert 0.39 < time.monotonic() - began < 20, "they travel beside each other, not one after another"
     links.rule("slow", BOTH[:1], delay_ms=200)
     for source, target in BOTH:
-        assert links.control.probe(source, target)["seconds"] >= 0.2
+        assert links.control.probe(source, target).seconds >= 0.2
         links.takes_less(source, target, 0.38)
     links.takes_less("a", "c", 0.18)
     links.control.clear("slow")
@@ -444,7 +444,7 @@ def test_jitter_never_changes_the_order(links: Carried) -> None:
         times.append(time.monotonic())
     sending.join()
     assert got == data
-    seconds = [links.control.probe("a", "b")["seconds"] for _ in range(12)]
+    seconds = [links.control.probe("a", "b").seconds for _ in range(12)]
     assert max(seconds) - min(seconds) > 0.01
     assert min(seconds) < 1
 
@@ -452,7 +452,7 @@ def test_jitter_never_changes_the_order(links: Carried) -> None:
 def test_bandwidth_is_of_the_link_and_not_of_a_connection(links: Carried) -> None:
     size = 60_000
     links.rule("narrow", BOTH[:1], kbit=800)  # 100,000 bytes in a second
-    assert links.control.probe("a", "b", nbytes=size, timeout=30)["seconds"] > 0.5
+    assert links.control.probe("a", "b", nbytes=size, timeout=30).seconds > 0.5
     links.takes_less("a", "b", 2, nbytes=size, timeout=5)
     links.takes_less("b", "a", 0.4, nbytes=size)
     pairs = [links.pair(), links.pair()]
@@ -503,28 +503,28 @@ def test_connections_are_reset_now_and_as_long_as_it_lasts(links: Carried) -> No
             sock.recv(1)
     assert links.control.connections("reset") == 2
     for source, target in BOTH:
-        assert links.control.probe(source, target)["error"] == "reset"
+        assert links.control.probe(source, target).outcome == "reset"
         with pytest.raises(ConnectionResetError):
             links.dial(source, target).recv(1)
     assert links.control.connections("reset") == 6, "and each one that was tried"
     other_near.sendall(b"undisturbed")
     assert taken(other_far, 11) == b"undisturbed"
     links.control.clear("reset")
-    assert links.control.probe("a", "b")["connected"]
+    assert links.control.probe("a", "b").ok
 
 
 def test_new_connections_are_refused_and_old_ones_go_on(links: Carried) -> None:
     near, far = links.pair()
     links.rule("closed", BOTH[:1], refuse=True)
     assert links.refusal("a", "b") is ConnectionRefusedError
-    assert links.control.probe("a", "b")["error"] == "refused"
+    assert links.control.probe("a", "b").outcome == "refused"
     near.sendall(b"goes on")
     assert taken(far, 7) == b"goes on"
     for source, target in (("b", "a"), ("c", "b"), ("a", "c")):
         assert links.refusal(source, target) is None
     port = links.doors["b"]["a"]
     links.control.clear("closed")
-    assert links.control.probe("a", "b")["connected"]
+    assert links.control.probe("a", "b").ok
     assert links.control.hello()["doors"]["b"]["a"] == port
 
 
@@ -546,14 +546,14 @@ def test_who_may_be_anybody_meets_every_rule_about_the_node(links: Carried) -> N
 def test_rules_add_up_and_one_that_ends_leaves_the_others(links: Carried) -> None:
     links.rule("one", BOTH, delay_ms=100)
     links.rule("two", BOTH, delay_ms=100)
-    assert links.control.probe("a", "b")["seconds"] >= 0.4
+    assert links.control.probe("a", "b").seconds >= 0.4
     links.control.clear("one")
-    assert links.control.probe("a", "b")["seconds"] >= 0.2
+    assert links.control.probe("a", "b").seconds >= 0.2
     links.takes_less("a", "b", 0.38)
     links.rule("cut", BOTH, drop=True)
     links.rule("cut too", BOTH, drop=True)
     links.control.clear("cut")
-    assert not links.control.probe("a", "b", timeout=0.3)["connected"]
+    assert not links.control.probe("a", "b", timeout=0.3).ok
     links.control.clear("cut too")
     links.control.clear("two")
     links.control.clear("two")
@@ -567,8 +567,8 @@ def test_a_rule_with_a_time_ends_by_itself_and_outlives_who_made_it(links: Carri
     end = time.time() + 1.5
     maker.rule("for a while", BOTH, refuse=True, until=end)
     maker.close()
-    assert links.control.probe("a", "b")["error"] == "refused" or time.time() >= end
-    until(lambda: links.control.probe("a", "b")["connected"], "the rule to end")
+    assert links.control.probe("a", "b").outcome == "refused" or time.time() >= end
+    until(lambda: links.control.probe("a", "b").ok, "the rule to end")
     assert time.time() >= end
 
 
@@ -577,10 +577,10 @@ def test_the_rules_of_a_controller_end_when_it_is_closed_and_anybody_may_end_the
     maker.rule("mine", BOTH, refuse=True)
     maker.rule("another", [("a", "c")], refuse=True)
     links.control.clear("mine")
-    assert links.control.probe("a", "b")["connected"]
-    assert links.control.probe("a", "c")["error"] == "refused"
+    assert links.control.probe("a", "b").ok
+    assert links.control.probe("a", "c").outcome == "refused"
     maker.close()
-    until(lambda: links.control.probe("a", "c")["connected"], "the rule to end")
+    until(lambda: links.control.probe("a", "c").ok, "the rule to end")
 
 
 @pytest.mark.parametrize("pairs", [[("a", "nope")], [("a", "a")], [("a", "")]])
@@ -616,7 +616,7 @@ def test_rubbish_on_the_control_socket_is_answered_and_hurts_nobody(links: Carri
             guest.sendall(b"x" * (3 << 20))
         with contextlib.suppress(ConnectionResetError):
             assert guest.recv(1) == b""
-    assert links.control.probe("a", "b")["connected"]
+    assert links.control.probe("a", "b").ok
 
 
 # -- the program

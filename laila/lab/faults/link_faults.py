@@ -15,6 +15,7 @@ from typing import Any, ClassVar, TypeVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.proxy.control import REFUSED, RESET, Dial
 from laila.lab.faults import fault_journal, link_selection
 from laila.lab.faults.base import (
     Fault,
@@ -27,16 +28,7 @@ from laila.lab.faults.base import (
     undo_by_agents,
 )
 from laila.lab.faults.link_selection import LinkSelection, Way, shown
-from laila.lab.faults.network import (
-    ANSWERED,
-    REFUSED,
-    RESET,
-    Dial,
-    Effect,
-    PacketControl,
-    ProxyControl,
-    by_packets,
-)
+from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyControl, by_packets
 
 T = TypeVar("T")
 QUICK = 0.8

@@ -21,13 +21,10 @@ from typing import Any, ClassVar
 
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import PEER_PORT, Driver, FaultCapability
-from laila.lab.drivers.proxy.control import Pipe
+from laila.lab.drivers.proxy.control import CONNECTED, RESET, TIMED_OUT, Dial, Pipe
 from laila.lab.faults.base import FaultContext, at_once
 from laila.lab.faults.link_selection import Way
 
-CONNECTED = "connected"
-REFUSED = "refused"
-RESET = "reset"
 ANSWERED = "answered"
 _MARGIN = 10.0
 """Seconds that are added to the time limit of an operation."""
@@ -47,23 +44,6 @@ class Effect:
     """Where it acts: on packets that arrive, and on those that leave."""
     once: bool = False
     """Only connections that are open now are affected."""
-
-
-@dataclass(frozen=True, slots=True)
-class Dial:
-    """The result of a new connection: `connected` after every byte came back. Seconds of a round trip (the mean of
-    several), or until the failure.
-    """
-
-    outcome: str
-    seconds: float
-
-    @property
-    def ok(self) -> bool:
-        return self.outcome == CONNECTED
-
-    def __str__(self) -> str:
-        return self.outcome
 
 
 def by_packets(driver: Driver) -> bool:
@@ -126,14 +106,13 @@ class PacketControl:
         """Open a connection, and send so many bytes there and back, one after another. The far end need not run: then
         what is sent meets a fault, and nothing else. Each address of the far end is tried until one answers.
         """
-        result = Dial("it has no address", 0.0)
+        result = Dial("it has no address")
         for host in self._addresses(way):
             answer = self._ask(way, "probe", patience, trips + 1, host=host, trips=trips)
-            outcome, took = str(answer["outcome"]), float(answer["seconds"])
-            result = Dial(outcome, statistics.fmean(answer["trips"]) if outcome == CONNECTED else took)
-            if result.ok:
+            if answer["outcome"] == CONNECTED:
                 self._good[way] = host
-                break
+                return Dial(CONNECTED, statistics.fmean(answer["trips"]))
+            result = Dial(answer["outcome"])
         return result
 
     def arrived(self, way: Way, count: int) -> float:
@@ -249,33 +228,32 @@ class ProxyControl:
 
     def dial(self, way: Way, patience: float, trips: int = 1) -> Dial:
         """See PacketControl.dial. Each byte has a connection of its own."""
-        began, seconds = time.monotonic(), []
+        seconds = []
         for _ in range(trips):
-            answer = self._links.probe(*way, timeout=patience)
-            if not answer["connected"]:
-                outcome = "timed out" if answer["error"] == "silent" else str(answer["error"])
-                return Dial(outcome, time.monotonic() - began)
-            seconds.append(float(answer["seconds"]))
+            dial = self._links.probe(*way, timeout=patience)
+            if not dial.ok:
+                return dial
+            seconds.append(dial.seconds)
         return Dial(CONNECTED, statistics.fmean(seconds))
 
     def arrived(self, way: Way, count: int) -> float:
         """Send one message: a carried connection loses no part of it, so all of it arrives or nothing."""
-        return float(self._links.flow(*way, timeout=1.0)["arrived"])
+        return float(self._links.flow(*way, timeout=1.0))
 
     def pour(self, way: Way, nbytes: int, patience: float) -> float:
-        answer = self._links.probe(*way, nbytes=nbytes, timeout=3 * patience)
-        return nbytes * 8 / 1000 / max(float(answer["seconds"]), 1e-6) if answer["connected"] else 0.0
+        dial = self._links.probe(*way, nbytes=nbytes, timeout=3 * patience)
+        return nbytes * 8 / 1000 / max(dial.seconds, 1e-6) if dial.ok else 0.0
 
     def talk(self, way: Way, patience: float) -> str:
         try:
-            pipe = self._pipes[way] = self._pipes.get(way) or self._links.pipe(*way)
+            pipe = self._pipes[way] = self._pipes.get(way) or self._links.pipe(*way, time.monotonic() + 2.0)
         except OSError:
             return "not connected"
         try:
             for sender in way:
                 pipe.carry(sender, time.monotonic() + patience)
         except TimeoutError:
-            return "timed out"
+            return TIMED_OUT
         except OSError:
             self._pipes.pop(way).close()
             return RESET

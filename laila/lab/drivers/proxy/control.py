@@ -36,6 +36,23 @@ _STARTS = 60.0
 _SOON = 1.0
 """Seconds within which a connection is made when no rule delays it."""
 Pair = tuple[str, str]
+CONNECTED, REFUSED, RESET, TIMED_OUT = "connected", "refused", "reset", "timed out"
+"""Outcomes of a connection, in the words of the fault agent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dial:
+    """The result of a new connection: `connected` after every byte came back, with the seconds of a round trip."""
+
+    outcome: str
+    seconds: float = 0.0
+
+    @property
+    def ok(self) -> bool:
+        return self.outcome == CONNECTED
+
+    def __str__(self) -> str:
+        return self.outcome
 
 
 @dataclass(slots=True)
@@ -107,28 +124,28 @@ class ProxyControlClient:
             raise LabError(f"there is no rule {id!r} for the links any more")
         return int(found)
 
-    def probe(self, src: str, dst: str, *, nbytes: int = 0, timeout: float = 2.0) -> dict[str, Any]:
-        """Dial from `src` to `dst`, send `nbytes` and a few more, and get a few bytes back.
+    def probe(self, src: str, dst: str, *, nbytes: int = 0, timeout: float = 2.0) -> Dial:
+        """Dial from `src` to `dst`, send `nbytes` and a few more, and get a few bytes back within the timeout.
 
-        `connected`: all bytes arrived within the timeout. `seconds`: from the first byte sent to the answer, without
-        the dialing. `error`: `refused`, `reset`, `silent` or empty. While one direction is dropped, no new connection
-        is made, because it needs both.
+        The seconds are from the first byte sent to the answer, without the dialing. While one direction is dropped, no
+        new connection is made, because it needs both.
         """
         deadline = time.monotonic() + timeout
         try:
-            with contextlib.closing(self._dial(src, dst, deadline)) as pipe:
+            with contextlib.closing(self.pipe(src, dst, deadline)) as pipe:
                 began = time.monotonic()
                 pipe.carry(src, deadline, nbytes)
                 pipe.carry(dst, deadline)
-                return {"connected": True, "seconds": time.monotonic() - began, "error": ""}
+                return Dial(CONNECTED, time.monotonic() - began)
+        except TimeoutError:
+            return Dial(TIMED_OUT)
         except OSError as error:
-            return {"connected": False, "seconds": 0.0, "error": _word(error)}
+            return Dial(REFUSED if isinstance(error, ConnectionRefusedError) else RESET)
 
-    def flow(self, src: str, dst: str, *, timeout: float = 2.0) -> dict[str, Any]:
+    def flow(self, src: str, dst: str, *, timeout: float = 2.0) -> bool:
         """Whether bytes from `src` arrive at `dst`, regardless of the other direction.
 
-        If this object has made the rule, the bytes use a connection from before the rule, else a new one. The result
-        has `arrived`, and `error` as in `probe`.
+        If this object has made the rule, the bytes use a connection from before the rule, else a new one.
         """
         deadline = time.monotonic() + timeout
         try:
@@ -137,15 +154,9 @@ class ProxyControlClient:
                 pipe.carry(src, deadline)
             except ConnectionError:  # it may have been reset before
                 self._standing(src, dst, deadline, fresh=True).carry(src, deadline)
-        except OSError as error:
-            return {"arrived": False, "error": _word(error)}
-        return {"arrived": True, "error": ""}
-
-    def pipe(self, src: str, dst: str, *, timeout: float = 2.0) -> Pipe:
-        """Make a new connection, which stays until it is closed or reset, and return both of its ends. Raises OSError
-        as dialing a node would.
-        """
-        return self._dial(src, dst, time.monotonic() + timeout)
+        except OSError:
+            return False
+        return True
 
     def hello(self) -> dict[str, Any]:
         """The proxy's `pid`, each node's own `ports` (for peers, and for its status page), and the `doors`."""
@@ -169,7 +180,7 @@ class ProxyControlClient:
             if one[0] == one[1]:
                 raise BadConfig(f"{one[0]} has no link to itself")
 
-    def _dial(self, source: str, target: str, deadline: float) -> Pipe:
+    def pipe(self, source: str, target: str, deadline: float) -> Pipe:
         """Make a new connection, and return both of its ends. Raises OSError as dialing a node would."""
         self._check([(source, target)])
         with socket.socket() as end, contextlib.ExitStack() as on_error:
@@ -198,7 +209,7 @@ class ProxyControlClient:
         both = frozenset((source, target))
         with self._dialing:
             if fresh or both not in self._pipes:
-                pipe = self._dial(source, target, deadline)
+                pipe = self.pipe(source, target, deadline)
                 if (before := self._pipes.get(both)) is not None:
                     before.close()
                 self._pipes[both] = pipe
@@ -271,12 +282,6 @@ def _wait(
 
 def _left(deadline: float) -> float:
     return max(0.001, deadline - time.monotonic())
-
-
-def _word(error: OSError) -> str:
-    if isinstance(error, ConnectionRefusedError):
-        return "refused"
-    return "silent" if isinstance(error, TimeoutError) else "reset"
 
 
 def start_proxy(
