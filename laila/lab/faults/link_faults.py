@@ -426,7 +426,9 @@ class Bandwidth(_MeasuredFault, kind="bandwidth"):
     def _number(self, way: Way, struck: bool) -> float:
         """Measure with data that takes a second at the requested bandwidth."""
         nbytes = max(32_768, self.kbit * 125)
-        return self.wires.pour(way, nbytes, PATIENT + 2 * nbytes * 8 / 1000 / self.kbit)
+        kbits = nbytes * 8 / 1000
+        dial = self.wires.dial(way, 3 * (PATIENT + 2 * kbits / self.kbit), nbytes=nbytes)
+        return kbits / max(dial.seconds, 1e-6) if dial.ok else 0.0
 
     def _bounds(self, struck: bool) -> Bounds:
         return (1e-9, 1.3 * self.kbit) if struck else (1.6 * self.kbit, float("inf"))

@@ -102,13 +102,14 @@ class PacketControl:
 
     # -- measuring
 
-    def dial(self, way: Way, patience: float, trips: int = 1) -> Dial:
-        """Open a connection, and send so many bytes there and back, one after another. The far end need not run: then
-        what is sent meets a fault, and nothing else. Each address of the far end is tried until one answers.
+    def dial(self, way: Way, patience: float, trips: int = 1, nbytes: int = 0) -> Dial:
+        """Open a connection, and measure the mean of so many round trips, each with `nbytes` more bytes on the way
+        there. The far end need not run: then what is sent meets a fault, and nothing else. Each address of the far end
+        is tried until one answers.
         """
         result = Dial("it has no address")
         for host in self._addresses(way):
-            answer = self._ask(way, "probe", patience, trips + 1, host=host, trips=trips)
+            answer = self._ask(way, "probe", patience, trips + 1, host=host, trips=trips, bytes=nbytes)
             if answer["outcome"] == CONNECTED:
                 self._good[way] = host
                 return Dial(CONNECTED, statistics.fmean(answer["trips"]))
@@ -128,11 +129,6 @@ class PacketControl:
                 break
             time.sleep(0.02)
         return seen / count
-
-    def pour(self, way: Way, nbytes: int, patience: float) -> float:
-        """Send `nbytes` bytes. Returns the kbit/s at which they arrived, 0 when they did not."""
-        answer = self._ask(way, "probe", 3 * patience, trips=1, bytes=nbytes)
-        return nbytes * 8 / 1000 / answer["trips"][0] if answer["outcome"] == CONNECTED else 0.0
 
     def talk(self, way: Way, patience: float) -> str:
         """Send a byte there and back on a connection that is kept until it is reset, or on a new one. Returns
@@ -226,11 +222,11 @@ class ProxyControl:
 
     # -- measuring
 
-    def dial(self, way: Way, patience: float, trips: int = 1) -> Dial:
-        """See PacketControl.dial. Each byte has a connection of its own."""
+    def dial(self, way: Way, patience: float, trips: int = 1, nbytes: int = 0) -> Dial:
+        """See PacketControl.dial. Each round trip has a connection of its own."""
         seconds = []
         for _ in range(trips):
-            dial = self._links.probe(*way, timeout=patience)
+            dial = self._links.probe(*way, nbytes=nbytes, timeout=patience)
             if not dial.ok:
                 return dial
             seconds.append(dial.seconds)
@@ -239,10 +235,6 @@ class ProxyControl:
     def arrived(self, way: Way, count: int) -> float:
         """Send one message: a carried connection loses no part of it, so all of it arrives or nothing."""
         return float(self._links.flow(*way, timeout=1.0))
-
-    def pour(self, way: Way, nbytes: int, patience: float) -> float:
-        dial = self._links.probe(*way, nbytes=nbytes, timeout=3 * patience)
-        return nbytes * 8 / 1000 / max(dial.seconds, 1e-6) if dial.ok else 0.0
 
     def talk(self, way: Way, patience: float) -> str:
         try:
