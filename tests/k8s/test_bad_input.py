@@ -11,7 +11,6 @@ from deployment import Deployment
 
 from laila.common.secret import new_secret
 from laila.lab.drivers import clock_shift
-from laila.lab.drivers.clock_shift import Shift
 from laila.lab.drivers.kubernetes import objects
 
 ASK = """
@@ -101,7 +100,7 @@ def test_a_clock_that_is_hours_off(deployment: Deployment) -> None:
         container["env"] += [{"name": name, "value": value} for name, value in settings.items()]
 
     def set_clock(name: str, seconds: float) -> None:
-        data = Shift(seconds=seconds).pack().hex()
+        data = clock_shift.pack(seconds=seconds).hex()
         words = f"import pathlib; pathlib.Path({shift!r}).write_bytes(bytes.fromhex({data!r}))"
         assert deployment.exec(name, "python3", "-c", words).code == 0
 

@@ -23,7 +23,6 @@ import laila.lab.faults.clock_faults as clock
 from laila.errors import BadConfig, LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, FaultCapability
-from laila.lab.drivers.clock_shift import Shift
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultHadNoEffect, FaultSpec
 from laila.lab.topology import Topology, replicated
@@ -142,7 +141,7 @@ def test_nodes_that_were_not_started_for_it_have_no_such_clock(lab_home: Path) -
         driver.prepare()
         assert "give the topology clocks = true" in faults.KINDS["clock"].hindrance(driver)
         with pytest.raises(LabError, match="node1: the nodes were not started so that their clocks"):
-            driver.set_clock("node1", Shift(1.0).pack())
+            driver.set_clock("node1", clock_shift.pack(1.0))
 
 
 def test_without_a_compiler_nodes_start_with_straight_clocks(
@@ -200,7 +199,7 @@ def test_every_way_to_ask_for_the_wall_clock_is_bent_and_no_other_clock(run: Run
         "c.gettimeofday(both, None); print(both[0] + both[1] / 1e6)\n"
         "c.timespec_get(both, 1); print(both[0] + both[1] / 1e9)\n"
         "print(time.monotonic(), time.clock_gettime(time.CLOCK_BOOTTIME), time.process_time())",
-        Shift(-1000.5).pack(),
+        clock_shift.pack(-1000.5),
     )
     assert [round(wall - asked[0] + 1000.5) for wall in told[:6]] == pytest.approx([0] * 6, abs=60)
     assert told[6:8] == pytest.approx(asked[1:], abs=60)
@@ -262,7 +261,7 @@ def test_threads_never_see_half_a_shift(run: Run) -> None:
 
 def test_an_unknown_clock_is_refused_as_without_it(run: Run) -> None:
     program = "try: time.clock_gettime(999)\nexcept OSError as error: print(error.errno)"
-    assert run(program, Shift(5.0).pack()) == [22]
+    assert run(program, clock_shift.pack(5.0)) == [22]
 
 
 def test_the_library_needs_nothing(library: Path) -> None:

@@ -33,7 +33,6 @@ from laila.lab import drivers, persistent_labs, run_registry, topology_file
 from laila.lab.checks import READY
 from laila.lab.drivers import clock_shift
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
-from laila.lab.drivers.clock_shift import Shift
 from laila.lab.drivers.ssh import driver as ssh
 from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
@@ -234,10 +233,10 @@ class TestSshFaults(FaultConformance):
     def test_clocks_are_bent_where_the_library_can_be_made(self, driver: Driver) -> None:
         assert driver.lever(FaultCapability.CLOCK) == clock_shift.missing()
         if not clock_shift.missing():
-            driver.set_clock("node1", Shift(seconds=86400).pack())
+            driver.set_clock("node1", clock_shift.pack(seconds=86400))
             until(lambda: self.ahead(driver, "node1") > 86000, "the clock of node1 to jump")
             assert abs(self.ahead(driver, "node2")) < 600
-            driver.set_clock("node1", Shift().pack())
+            driver.set_clock("node1", clock_shift.pack())
             until(lambda: abs(self.ahead(driver, "node1")) < 600, "the clock of node1 to be back")
 
     def ahead(self, driver: Driver, name: str) -> float:

@@ -22,7 +22,6 @@ from laila import constant
 from laila.common.secret import new_secret
 from laila.errors import LailaError
 from laila.lab.drivers import clock_shift
-from laila.lab.drivers.clock_shift import Shift
 from laila.macros.defaults import DefaultPolicy
 
 pytestmark = pytest.mark.real
@@ -303,14 +302,14 @@ def test_wrong_secret_is_named_and_harms_nobody(nodes: Nodes) -> None:
 
 def test_a_clock_that_is_hours_off_is_named_and_mended_without_a_restart(nodes: Nodes) -> None:
     nodes.fresh = True
-    shift = nodes.file("shift", Shift(seconds=7200.0).pack())
+    shift = nodes.file("shift", clock_shift.pack(seconds=7200.0))
     library = nodes.file("clockshift.so", clock_shift.library(), mode=0o755)
     node = nodes.node("n1").start().ready()
     early = nodes.node("early", "--peers", node.address)
     (reason,) = refused(early, clock_shift.environment(str(library), str(shift)))
     assert "compare the clocks of both nodes" in reason
     assert node.is_ready()
-    nodes.file("shift", Shift().pack())
+    nodes.file("shift", clock_shift.pack())
     early.ready()
     assert set(early.links()) == {"n1"}
     assert any(event["event"] == "ready again" for event in early.events())

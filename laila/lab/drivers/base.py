@@ -307,7 +307,7 @@ class Driver(abc.ABC):
 
     def set_clock(self, name: str, shift: bytes) -> None:
         """Shift the wall clock of the node's programs, also of those that start later. `shift` comes from
-        `clock_shift.Shift.pack()`. Raises LabError without CLOCK.
+        `clock_shift.pack`. Raises LabError without CLOCK.
         """
         raise LabError(f"{name}: {self.lever(FaultCapability.CLOCK)}")
 

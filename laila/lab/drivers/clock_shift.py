@@ -15,7 +15,6 @@ import shutil
 import struct
 import sys
 import tempfile
-from dataclasses import dataclass
 from importlib.resources import as_file, files
 from pathlib import Path
 
@@ -38,20 +37,11 @@ _FLAGS = ("-shared", "-fPIC", "-O2", "-ffreestanding", "-fno-stack-protector", "
 _SECOND = 1_000_000_000
 
 
-@dataclass(frozen=True, slots=True)
-class Shift:
-    """A shift of the wall clock: `seconds` ahead, and faster by `ppm` parts per million since the moment `since`."""
-
-    seconds: float = 0.0
-    ppm: float = 0.0
-    since: float = 0.0
-    """Seconds since the epoch, by the clock without the shift."""
-
-    def pack(self) -> bytes:
-        """The bytes that the library reads."""
-        return struct.pack(
-            "=qqq", round(self.seconds * _SECOND), round(self.ppm), round(self.since * _SECOND)
-        )
+def pack(seconds: float = 0.0, ppm: float = 0.0, since: float = 0.0) -> bytes:
+    """The file that the library reads, for a wall clock that is `seconds` ahead, and faster by `ppm` parts per million
+    from `since` on (seconds since the epoch, by the clock without the shift).
+    """
+    return struct.pack("=qqq", round(seconds * _SECOND), round(ppm), round(since * _SECOND))
 
 
 def missing() -> str:

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from laila.errors import LabError
+from laila.lab.drivers import clock_shift
 from laila.lab.drivers.base import Driver, FaultCapability
-from laila.lab.drivers.clock_shift import LIBRARY, Shift
 from laila.lab.faults.base import (
     FaultHadNoEffect,
     NodeFault,
@@ -23,7 +23,6 @@ from laila.lab.faults.base import (
 from laila.lab.faults.probes import family, shell
 
 _DECADES = 1e9
-_NO_SHIFT = Shift().pack()
 _ASK = "python3 -c 'from time import *; print(monotonic(), time(), monotonic())' 2>/dev/null || date +%s"
 _CREEP = 0.01
 """Seconds that a clock may drift during a measurement."""
@@ -84,8 +83,7 @@ class ClockSkew(NodeFault, kind="clock"):
 
     def _strike(self, name: str) -> None:
         """Shift the clock from the time that it showed."""
-        shift = Shift(self.seconds, self.ppm, self._before[name].wall)
-        self.driver.set_clock(name, shift.pack())
+        self.driver.set_clock(name, clock_shift.pack(self.seconds, self.ppm, self._before[name].wall))
 
     def _proof(self, name: str) -> str:
         """Check that the wall clock moved as asked, the monotonic clock did not, and the node's programs see it."""
@@ -114,7 +112,8 @@ class ClockSkew(NodeFault, kind="clock"):
     def _followers(self, name: str) -> str:
         """Check that the node's own programs have loaded the library; else only programs beside it see the shift."""
         maps = [f"/proc/{process.pid}/maps" for process in family(self.driver, name)]
-        have = shell(self.driver, name, 'grep -l -- "$@" 2>/dev/null', LIBRARY, *maps).stdout.split()
+        told = shell(self.driver, name, 'grep -l -- "$@" 2>/dev/null', clock_shift.LIBRARY, *maps)
+        have = told.stdout.split()
         if not have:
             raise FaultHadNoEffect(
                 f"{self.spec}: no program of {name} has loaded the library, so none sees it; a program that is linked "
@@ -135,4 +134,4 @@ class ClockSkew(NodeFault, kind="clock"):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         for name in facts.get("nodes", ()):
-            driver.set_clock(name, _NO_SHIFT)
+            driver.set_clock(name, clock_shift.pack())
