@@ -137,13 +137,9 @@ class ComposeProject(DockerDriver):
 
     def _add_clocks(self, table: Table, names: Mapping[str, str]) -> None:
         """Start nodes with the library that shifts clocks, if the topology asks for it."""
-        if not self.topology.clocks:
+        if not (volume := self._clock_volume()):
             return
-        why = self._no_clocks()
-        self.note(clocks=why)
-        if why:
-            return
-        table["volumes"][_CLOCKS] = {"name": self._make_volume("clocks"), "external": True}
+        table["volumes"][_CLOCKS] = {"name": volume, "external": True}
         for service, name in names.items():
             changed, settings = table["services"][service], self._clock_settings(name)
             before = changed["environment"].get(_PRELOAD)

@@ -110,8 +110,8 @@ class DockerDriver(Driver):
         self._prepare_state(self.topology.all_names)
         for spec in self.topology.volumes:
             self._prepare_volume(spec)
-        if self.topology.clocks:
-            self.note(clocks=self._prepare_clocks())
+        if volume := self._clock_volume():
+            self._fill(volume, tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0))
 
     def _require_images(self) -> None:
         for image in self.topology.images:
@@ -120,19 +120,17 @@ class DockerDriver(Driver):
             except self._errors.ImageNotFound:
                 raise LabError(absent(image)) from None
 
-    def _prepare_clocks(self) -> str:
-        """Make a volume with the library that shifts clocks. Returns why there is none, else an empty string."""
-        if not (why := self._no_clocks()):
-            library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
-            self._fill(self._make_volume("clocks"), library)
-        return why
-
-    def _no_clocks(self) -> str:
-        """Why no library for these nodes can be made here; empty when one can."""
+    def _clock_volume(self) -> str:
+        """Make an empty volume for the library that shifts clocks, if the topology asks for it, and return its name.
+        When no library for these nodes can be made here, there is no volume, and the run's record says why.
+        """
+        if not self.topology.clocks:
+            return ""
         machine = self._engine.version().get("Arch")
         if not (why := clock_shift.missing()) and machine != clock_shift.MACHINES[platform.machine()]:
             why = f"the engine's machine is {machine}, and no library for it can be made here"
-        return why
+        self.note(clocks=why)
+        return "" if why else self._make_volume("clocks")
 
     def _prepare_state(self, names: Sequence[str]) -> None:
         """Make a volume for each node's state. With a size limit it is a disk, or memory where disks are impossible."""
