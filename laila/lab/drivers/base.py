@@ -71,7 +71,9 @@ class FaultCapability(enum.Enum):
     CLOCK = "clock"
     """The node's wall clock can be shifted, without a change to other clocks."""
     LIMITS = "limits"
-    """Memory, processes, files and disk speed of a running node can be limited."""
+    """Memory and processes of a running node can be limited."""
+    SLOW_DISK = "slow disk"
+    """The writes to a node's own disk can be limited."""
 
 
 class NodeState(enum.Enum):
@@ -235,6 +237,8 @@ class Driver(abc.ABC):
 
     def lever(self, lever: FaultCapability) -> str:
         """Why faults that need this capability cannot be done here, and what to do about it; empty when they can."""
+        if lever is FaultCapability.SLOW_DISK:
+            return self.lever(FaultCapability.DISK) or cgroups.hindrance(cgroups.IO)
         why = self._levers.get(lever, f"the {self.name} driver cannot do it")
         return why if isinstance(why, str) else why()
 
@@ -324,15 +328,11 @@ class Driver(abc.ABC):
         """
         raise LabError(f"{name}: {self.lever(FaultCapability.LIMITS)}")
 
-    def unslowable(self) -> str:
-        """Why `slow_disk` cannot be done here, and what to do about it; empty when it can."""
-        return self.lever(FaultCapability.DISK) or cgroups.hindrance(cgroups.IO)
-
     def slow_disk(self, name: str, rate: int) -> None:
         """Limit a running node and the programs beside it to `rate` bytes a second written to the node's own disk; 0
-        removes the limit. Raises LabError.
+        removes the limit. Raises LabError without SLOW_DISK.
         """
-        raise LabError(f"{name}: {self.unslowable()}")
+        raise LabError(f"{name}: {self.lever(FaultCapability.SLOW_DISK)}")
 
     # -- beside a node
 

@@ -338,7 +338,7 @@ class DockerDriver(Driver):
         self._asking(f"limit {name}", ask)
 
     def slow_disk(self, name: str, rate: int) -> None:
-        if why := self.unslowable():
+        if why := self.lever(FaultCapability.SLOW_DISK):
             raise LabError(f"{name}: {why}")
         cgroups.slow(self._pid(name), self.disks.number(name), rate)
 

@@ -179,7 +179,7 @@ class ProcessDriver(HostedDriver):
 
     def slow_disk(self, name: str, rate: int) -> None:
         """See Driver.slow_disk. Of the programs beside the node, only those that start afterwards are limited."""
-        if why := self.unslowable():
+        if why := self.lever(FaultCapability.SLOW_DISK):
             raise LabError(f"{name}: {why}")
         if not rate:
             self._group(name).unlimit(cgroups.IO)

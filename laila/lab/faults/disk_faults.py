@@ -321,14 +321,11 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
     """
 
     kib = Option(128, "how much the disk writes in a second", " KiB", least=4, most=1 << 20)
+    capability = FaultCapability.SLOW_DISK
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self._amount = round(self.kib * _WORTH)
-
-    @classmethod
-    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
-        return driver.unslowable()
 
     def _strike(self, name: str) -> None:
         self.driver.slow_disk(name, self.kib << 10)
