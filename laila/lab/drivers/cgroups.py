@@ -19,7 +19,7 @@ from laila.lab.supervisor import PROC, stat_fields
 MEMORY, PIDS, IO = "memory", "pids", "io"
 _ROOT = Path("/sys/fs/cgroup")
 _CAME_FROM = Path("/proc/self/cgroup")
-_PARENT, _THREADS = 1, 17
+_PARENT, _THREADS, _RESIDENT_PAGES = 1, 17, 21
 """Positions in `stat_fields`."""
 
 
@@ -158,7 +158,7 @@ class Group:
     def usage(self, pids: Sequence[int]) -> Usage:
         """The usage and limits of a node that consists of these processes."""
         return Usage(
-            memory=sum(_resident(pid) for pid in pids),
+            memory=sum(_stat_number(pid, _RESIDENT_PAGES) for pid in pids) * os.sysconf("SC_PAGE_SIZE"),
             pids=self._number(PIDS, "now") or sum(_stat_number(pid, _THREADS) for pid in pids),
             memory_limit=self._number(MEMORY, "limit"),
             pids_limit=self._number(PIDS, "limit"),
@@ -246,11 +246,3 @@ def _stat_number(pid: int, position: int) -> int:
         return int(stat_fields(pid)[position])
     except OSError:
         return 0  # it ended
-
-
-def _resident(pid: int) -> int:
-    try:
-        pages = Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1]
-    except (OSError, IndexError):
-        return 0
-    return int(pages) * os.sysconf("SC_PAGE_SIZE")
