@@ -52,7 +52,7 @@ def view(driver: Driver) -> list[dict[str, Any]]:
         if state is not NodeState.ABSENT:
             address = driver.address(name)
             node["address"] = str(address) if address.port else address.host
-            node["page"] = address.status_url if address.status_port else ""
+            node["page"] = f"http://{address.host}:{address.status_port}/" if address.status_port else ""
             node["peers"] = _peers(driver, name) if state is NodeState.RUNNING else ()
         found.append(node)
     return found

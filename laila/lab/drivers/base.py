@@ -36,10 +36,8 @@ STATUS_PORT = 7480
 class DriverCapabilities:
     """The properties of a driver's nodes."""
 
-    own_network: bool = True
-    """Each node has its own network address."""
-    own_filesystem: bool = True
-    """Each node sees only its own files and the volumes that it mounts."""
+    isolated: bool = True
+    """Each node has its own network address, and sees only its own files and the volumes that it mounts."""
     resource_limits: bool = True
     pods: bool = False
     """A scheduler places the nodes, and may replace them (`Driver.placement`)."""
@@ -47,12 +45,12 @@ class DriverCapabilities:
 
     def lines(self) -> list[str]:
         """One line for each limitation of this driver."""
-        missing = {
-            "own_network": "nodes share this machine's network",
-            "own_filesystem": "nodes share this machine's files",
-            "resource_limits": "the topology's limits of memory, CPU and processes are not applied",
-        }
-        return [text for field, text in missing.items() if not getattr(self, field)]
+        found = []
+        if not self.isolated:
+            found += ["nodes share this machine's network", "nodes share this machine's files"]
+        if not self.resource_limits:
+            found += ["the topology's limits of memory, CPU and processes are not applied"]
+        return found
 
 
 class FaultCapability(enum.Enum):
@@ -97,10 +95,6 @@ class NodeAddress:
 
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
-
-    @property
-    def status_url(self) -> str:
-        return f"http://{self.host}:{self.status_port}/"
 
 
 @dataclass(frozen=True, slots=True)

@@ -49,9 +49,7 @@ class ProcessDriver(HostedDriver):
     """See the top of this file."""
 
     name: ClassVar[str] = "process"
-    capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(
-        own_network=False, own_filesystem=False, resource_limits=False
-    )
+    capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(isolated=False, resource_limits=False)
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)

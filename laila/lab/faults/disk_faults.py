@@ -230,7 +230,7 @@ class _MountFault(_WriteFault):
             shared = [one for one in others if _mounts(self.driver, one, volume)]
             if self.driver.volume(name, volume).read_only_of:
                 raise BadConfig(f"{spec}: {name} mounts {volume} read-only as it is")
-            if shared and _here(self.driver):
+            if shared and not self.driver.capabilities.isolated:
                 raise BadConfig(
                     f"{spec}: processes share this machine's files, so {volume} would be affected for "
                     f"{', '.join(shared)} too; use --driver docker"
@@ -247,13 +247,13 @@ class _MountFault(_WriteFault):
 
     def _depth(self, name: str, path: str) -> int:
         """How many mounts lie there now."""
-        if _here(self.driver):
+        if not self.driver.capabilities.isolated:
             return volume_mounts.depth(Path(path))
         return int(self.context.agent(name).must("mounts", path=path)["depth"])
 
     def _strike(self, name: str) -> None:
         path = self._place(name)
-        if not _here(self.driver):
+        if self.driver.capabilities.isolated:
             self.context.agent(name).must(self.act, fault=self.id, path=path)
         elif why := _MOUNTS[self.act](Path(path)):
             raise LabError(f"{self.spec}: nothing can be mounted over {path}: {why}")
@@ -275,7 +275,7 @@ class _MountFault(_WriteFault):
     def heal(self) -> None:
         """Remove the mounts."""
         for name in self.facts.get("places", ()):
-            if not _here(self.driver) and self.driver.reached(name):
+            if self.driver.capabilities.isolated and self.driver.reached(name):
                 self.context.agent(name).must("clear", fault=self.id)
         super().heal()
 
@@ -283,7 +283,7 @@ class _MountFault(_WriteFault):
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """Restore the former mounts. The mounts of a container that does not run are gone with it."""
         places = facts.get("places", {})
-        if not _here(driver):
+        if driver.capabilities.isolated:
             undo_by_agents(driver, "uncover", places)
             return
         for place in places.values():
@@ -294,10 +294,6 @@ class _MountFault(_WriteFault):
         place, script = self._place(name), 'stat -c %d "$1" && ls -A "$1" | wc -l'
         device, names = ask(self.driver, name, f"look at {place}", script, place)
         return f"{int(names)} names on device {int(device)}"
-
-
-def _here(driver: Driver) -> bool:
-    return not driver.capabilities.own_filesystem
 
 
 class VolumeGone(_MountFault, kind="volume-gone"):
