@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import laila.lab.drivers.volume_mounts as mounts
+from laila.common.durable_files import closing
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
@@ -218,13 +219,11 @@ class Disks:
         """
         if not self.holds(name, place):
             raise LabError(f"{place} does not lie on the disk of {name}, so its power is left on")
-        directory = os.open(place, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _AT_ONCE))
-        except OSError as error:
-            raise LabError(f"the disk at {place} cannot lose power: {error.strerror}") from error
-        finally:
-            os.close(directory)
+        with closing(os.open(place, os.O_RDONLY | os.O_DIRECTORY)) as directory:
+            try:
+                fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _AT_ONCE))
+            except OSError as error:
+                raise LabError(f"the disk at {place} cannot lose power: {error.strerror}") from error
 
     # -- inside
 
