@@ -18,8 +18,6 @@ from laila.lab.topology import VolumeSpec
 
 _STATUS = Path("/proc/self/status")
 _WITHIN = 20.0
-EMPTY = "laila-lab-gone"
-"""The device of an empty file system in the kernel's list of mounts."""
 
 
 def hindrance() -> str:
@@ -69,9 +67,13 @@ def read_only(original: Path, place: Path) -> str:
     return why
 
 
-def empty(place: Path) -> str:
-    """Cover `place` with an empty read-only file system. Returns why that failed, else an empty string."""
-    return mount("-t", "tmpfs", "-o", "size=4k,mode=0555,ro", EMPTY, str(place))
+def cover(place: Path, *, empty: bool) -> str:
+    """Cover `place` read-only, with an empty file system or with its own files. Returns why that failed, else an empty
+    string.
+    """
+    if empty:
+        return mount("-t", "tmpfs", "-o", "size=4k,mode=0555,ro", "laila-lab-gone", str(place))
+    return read_only(place, place)
 
 
 def mount(*words: str) -> str:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import abc
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -208,19 +208,12 @@ def _mounts(driver: Driver, node: str, volume: str) -> bool:
     return any(one.name == volume for one in driver.topology.volumes_of(node))
 
 
-_MOUNTS: Mapping[str, Callable[[Path], str]] = {
-    "cover": volume_mounts.empty,
-    "remount": lambda place: volume_mounts.read_only(place, place),
-}
-"""Operations of the agent, as this process does them for nodes that share its files. They return why they failed."""
-
-
 class _MountFault(_WriteFault):
     """Mount something over a directory."""
 
     capability = FaultCapability.MOUNTS
     act: ClassVar[str]
-    """The operation that the agent gets, a key of `_MOUNTS`."""
+    """The operation that the agent gets: `cover` or `remount`."""
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
@@ -255,7 +248,7 @@ class _MountFault(_WriteFault):
         path = self._place(name)
         if self.driver.capabilities.isolated:
             self.context.agent(name).must(self.act, fault=self.id, path=path)
-        elif why := _MOUNTS[self.act](Path(path)):
+        elif why := volume_mounts.cover(Path(path), empty=self.act == "cover"):
             raise LabError(f"{self.spec}: nothing can be mounted over {path}: {why}")
 
     def _proof(self, name: str) -> str:
