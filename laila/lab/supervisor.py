@@ -17,6 +17,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import fcntl
+import functools
 import json
 import os
 import re
@@ -673,9 +674,14 @@ def launch(directory: Path, argv: list[str]) -> int:
         if not POD:
             os.chdir(directory)
         program, argv = program_of(argv, environment)
-        # `setsid`: signals to the node's process group do not reach the keeper.
-        pid = os.posix_spawn(program, argv, environment, file_actions=outputs, setsid=True, setsigmask=[])
-    except (SupervisorError, OSError) as error:
+        spawn = functools.partial(
+            os.posix_spawn, program, argv, environment, file_actions=outputs, setsigmask=[]
+        )
+        try:
+            pid = spawn(setsid=True)  # signals to the node's process group do not reach the keeper
+        except NotImplementedError:  # conda-forge's Python
+            pid = spawn(setpgroup=0)
+    except Exception as error:  # the keeper's own output goes nowhere
         write_whole(directory / "exit", json.dumps({"code": None, "error": str(error)}))
         print(f"the lab cannot start the node: {error}", file=sys.stderr, flush=True)
         return 0
