@@ -8,6 +8,7 @@ import itertools
 import os
 import signal
 import statistics
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -239,7 +240,7 @@ def test_a_fork_while_another_thread_orders_its_calls(peer: Peer) -> None:
         raise
 
 
-def test_interrupts_lose_nothing_for_ever(peer: Peer) -> None:
+def test_interrupts_lose_nothing_for_ever(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C at any instant of a wait: later every call ends, with its value or with PeerLost, and the link works."""
     armed = False
 
@@ -249,6 +250,9 @@ def test_interrupts_lose_nothing_for_ever(peer: Peer) -> None:
             armed = False
             raise KeyboardInterrupt
 
+    # An interrupt may hit a finalizer of the garbage collector. Python then only reports it.
+    report = sys.unraisablehook
+    monkeypatch.setattr(sys, "unraisablehook", lambda one: one.exc_type is KeyboardInterrupt or report(one))
     calls: list[CallFuture] = []
     interrupts = 0
     before = signal.signal(signal.SIGALRM, interrupted)
