@@ -156,10 +156,10 @@ MOUNTS = """
 import os, shutil, subprocess, sys
 from pathlib import Path
 from laila.common.mounts import mount_of
-from laila.volumecheck.verdict import VolumeVerdict, assess, keep, stored
+from laila.volumecheck.verdict import VolumeVerdict, assess, find_verdict, keep
 place = Path(sys.argv[1])
 def sh(*words): subprocess.run(words, check=True)
-def said(path): return (lambda v: None if v is None else v.answer)(stored(path))
+def said(path): return (lambda v: None if v is None else v.answer)(find_verdict(path)[0])
 outer, inner = place / "outer", place / "outer" / "in ner"
 outer.mkdir()
 sh("mount", "-t", "tmpfs", "first", str(outer))

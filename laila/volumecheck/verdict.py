@@ -122,21 +122,12 @@ def keep(path: str | os.PathLike[str], verdict: VolumeVerdict) -> Path:
     return Path(path, LAILA, FILE)
 
 
-def stored(path: str | os.PathLike[str]) -> VolumeVerdict | None:
-    """Return the verdict of the last check of the volume, if `path` is still on a mount that was checked.
-
-    The file is searched at `path` and then upwards to the mount point. Above `path` a file counts only if it belongs to
-    root, to this user or to the owner of its directory. Raises StorageError when the mount cannot be found out.
-    """
-    return _found(path)[0]
-
-
 def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
     """Return the verdict about the volume at `path` without other nodes.
 
     Raises StorageError when its mount is unknown.
     """
-    verdict, why_not = _found(path)
+    verdict, why_not = find_verdict(path)
     if verdict is not None:
         return verdict
     mount = mount_of(path)
@@ -151,8 +142,12 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
     return VolumeVerdict(UNKNOWN, reason, (), mount, at=time.time())
 
 
-def _found(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, str]:
-    """Return the stored verdict, or None and the reason why an existing file does not count."""
+def find_verdict(path: str | os.PathLike[str]) -> tuple[VolumeVerdict | None, str]:
+    """Return the stored verdict about the mount of `path`, or None and the reason why an existing file does not count.
+
+    The file is searched at `path` and then upwards to the mount point. Above `path` a file counts only if it belongs to
+    root, to this user or to the owner of its directory. Raises StorageError when the mount cannot be found out.
+    """
     mount = mount_of(path)
     start, why_not = Path(path).resolve(), ""
     for place in (start, *start.parents):

@@ -17,7 +17,7 @@ from laila.errors import BadValue
 from laila.volumecheck import volume_trials
 from laila.volumecheck.check import run
 from laila.volumecheck.nodes import LOCAL, AgentNode, NodeLink
-from laila.volumecheck.verdict import VolumeVerdict, stored
+from laila.volumecheck.verdict import VolumeVerdict, find_verdict
 
 pytestmark = pytest.mark.real
 
@@ -82,7 +82,7 @@ def test_a_local_file_system_is_safe_and_one_kernel(volume: Path) -> None:
     }  # fmt: skip
     assert {line.outcome for line in verdict.evidence} == {"ok", "note"}
     assert left(volume) == []
-    assert stored(volume) == verdict
+    assert find_verdict(volume)[0] == verdict
     assert len(lines) >= len(verdict.evidence)
     # Evidence counts: no check passes by having done nothing.
     numbers = {line.check: line.numbers for line in verdict.evidence if line.numbers}
@@ -103,7 +103,7 @@ def test_one_node_shows_nothing(tmp_path: Path) -> None:
     verdict = checked(tmp_path, agents(None))
     assert verdict.answer == "UNKNOWN"
     assert "one node alone" in verdict.reason
-    assert stored(tmp_path) is None, "what is not known is not kept"
+    assert find_verdict(tmp_path)[0] is None, "what is not known is not kept"
     assert left(tmp_path) == []
 
 
@@ -155,7 +155,7 @@ def test_a_broken_volume_is_unsafe(how: str, tmp_path: Path, monkeypatch: pytest
     assert bad >= caught, verdict.evidence
     if how not in ("leaky_lock", "no_lock"):  # whose counters and reads go wrong by chance
         assert bad <= caught | {"replace", "one volume"}, verdict.evidence
-    kept = stored(tmp_path)
+    kept = find_verdict(tmp_path)[0]
     assert kept is not None
     assert kept.answer == "UNSAFE"
     assert left(tmp_path) == []

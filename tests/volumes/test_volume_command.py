@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from laila.common.mounts import mount_of
-from laila.volumecheck.verdict import VolumeVerdict, stored
+from laila.volumecheck.verdict import VolumeVerdict, find_verdict
 from tests import forked
 
 pytestmark = pytest.mark.real
@@ -30,7 +30,7 @@ def test_check_says_safe_and_show_remembers(tmp_path: Path) -> None:
     assert "all nodes lock, count and unlock" in checked.stderr
     shown = laila("show", str(tmp_path / "store"), "--json")
     assert shown.returncode == 0
-    assert VolumeVerdict.from_dict(json.loads(shown.stdout)) == stored(tmp_path)
+    assert VolumeVerdict.from_dict(json.loads(shown.stdout)) == find_verdict(tmp_path)[0]
     assert laila("show", str(tmp_path)).stdout == checked.stdout
 
 
@@ -69,7 +69,7 @@ def test_nodes_elsewhere_only(tmp_path: Path) -> None:
         "check", "/not/here", "--not-here", "--with", command, "--with", f"local={tmp_path}", "--time", "1"
     )
     assert done.returncode == 0, done.stdout
-    kept = stored(tmp_path)
+    kept = find_verdict(tmp_path)[0]
     assert kept is not None
     assert kept.mount == mount_of(tmp_path)
 

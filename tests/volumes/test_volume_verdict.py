@@ -12,7 +12,7 @@ import pytest
 
 from laila.common.mounts import Mount, mount_of
 from laila.errors import BadValue, StorageError
-from laila.volumecheck.verdict import Evidence, VolumeVerdict, assess, keep, stored
+from laila.volumecheck.verdict import Evidence, VolumeVerdict, assess, find_verdict, keep
 
 EVIDENCE = (Evidence("flock", "bad", "both held it \N{SNOWMAN}", {"times": 3, "share": 0.5, "who": "n2"}),)
 
@@ -26,7 +26,7 @@ def test_it_comes_back_as_it_was_kept(tmp_path: Path) -> None:
     for answer in ("SAFE", "UNSAFE", "UNKNOWN"):
         made = verdict(tmp_path, answer)
         assert keep(tmp_path, made) == tmp_path / ".laila" / "volume.json"
-        assert stored(tmp_path) == made
+        assert find_verdict(tmp_path)[0] == made
         assert assess(tmp_path) == made
     assert [place.name for place in (tmp_path / ".laila").iterdir()] == ["volume.json"]
 
@@ -43,19 +43,19 @@ def test_it_speaks_for_what_is_below(tmp_path: Path) -> None:
     """A store in a directory of the volume finds it, also before the directory is made; the nearest one wins."""
     keep(tmp_path, verdict(tmp_path))
     below = tmp_path / "a" / "b"
-    assert stored(below) == verdict(tmp_path)
+    assert find_verdict(below)[0] == verdict(tmp_path)
     below.mkdir(parents=True)
     keep(tmp_path / "a", verdict(tmp_path, "SAFE"))
-    assert stored(below) == verdict(tmp_path, "SAFE")
+    assert find_verdict(below)[0] == verdict(tmp_path, "SAFE")
     (tmp_path / "link").symlink_to(below)
-    assert stored(tmp_path / "link") == verdict(tmp_path, "SAFE")
+    assert find_verdict(tmp_path / "link")[0] == verdict(tmp_path, "SAFE")
 
 
 def test_another_mount_is_not_what_was_checked(tmp_path: Path) -> None:
     """It says so, and falls back to what the kind of file system tells."""
     other = Mount("nfs4", "srv:/x", ("vers=4.2",), "0:52")
     keep(tmp_path, replace(verdict(tmp_path), mount=other, mounts=(other,)))
-    assert stored(tmp_path) is None
+    assert find_verdict(tmp_path)[0] is None
     assert assess(tmp_path).answer == "SAFE"
 
 
@@ -64,11 +64,11 @@ def test_any_of_the_nodes_mounts_will_do(tmp_path: Path) -> None:
     other = Mount("fuse.glusterfs", "n1:/vol", (), "0:52")
     made = replace(verdict(tmp_path), mount=other, mounts=(other, mount_of(tmp_path)))
     keep(tmp_path, made)
-    assert stored(tmp_path) == made
+    assert find_verdict(tmp_path)[0] == made
 
 
 def test_nothing_kept_is_nothing_known(tmp_path: Path) -> None:
-    assert stored(tmp_path) is None
+    assert find_verdict(tmp_path)[0] is None
     found = assess(tmp_path)
     assert (found.answer, found.one_kernel, found.nodes) == ("SAFE", True, ())
     assert "one kernel" in found.reason
@@ -98,7 +98,7 @@ DAMAGED = [
 def test_a_damaged_file_is_no_verdict(content: bytes, tmp_path: Path) -> None:
     keep(tmp_path, verdict(tmp_path))
     (tmp_path / ".laila" / "volume.json").write_bytes(content)
-    assert stored(tmp_path) is None
+    assert find_verdict(tmp_path)[0] is None
 
 
 def test_every_field_is_checked(tmp_path: Path) -> None:
@@ -122,16 +122,16 @@ def test_links_are_not_followed(tmp_path: Path) -> None:
     volume = tmp_path / "volume"
     volume.mkdir()
     (volume / ".laila").symlink_to(elsewhere / ".laila")
-    assert stored(volume) is None
+    assert find_verdict(volume)[0] is None
     with pytest.raises(StorageError, match=r"cannot keep the verdict at .*volume"):
         keep(volume, verdict(volume))
     (volume / ".laila").unlink()
     (volume / ".laila").mkdir()
     (volume / ".laila" / "volume.json").symlink_to(elsewhere / ".laila" / "volume.json")
-    assert stored(volume) is None
+    assert find_verdict(volume)[0] is None
     before = (elsewhere / ".laila" / "volume.json").read_bytes()
     keep(volume, verdict(volume, "SAFE"))
-    assert stored(volume) == verdict(volume, "SAFE")
+    assert find_verdict(volume)[0] == verdict(volume, "SAFE")
     assert (elsewhere / ".laila" / "volume.json").read_bytes() == before
 
 
@@ -143,10 +143,10 @@ def test_a_stranger_does_not_speak_for_what_is_below(tmp_path: Path) -> None:
     mine.mkdir()
     keep(tmp_path, verdict(tmp_path))
     os.chown(tmp_path / ".laila" / "volume.json", 12345, 12345)
-    assert stored(mine) is None
-    assert stored(tmp_path) == verdict(tmp_path), "but for its own directory it counts"
+    assert find_verdict(mine)[0] is None
+    assert find_verdict(tmp_path)[0] == verdict(tmp_path), "but for its own directory it counts"
     os.chown(tmp_path, 12345, 12345)
-    assert stored(mine) == verdict(tmp_path), "and its owner may"
+    assert find_verdict(mine)[0] == verdict(tmp_path), "and its owner may"
 
 
 def test_what_cannot_be_written_says_why(tmp_path: Path) -> None:
