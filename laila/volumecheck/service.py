@@ -114,7 +114,7 @@ class VolumeService:
         """Carry out one step. Raises Denied, BadValue, Busy, StorageError."""
         who = (asker.node_id, asker.origin[0] if asker.origin is not None else "")
         if step.get("do") in ("hello", "time", "keep"):  # these need no check
-            return StepRunner(roots=self._roots, may_keep=False).carry_out(step)
+            return StepRunner(roots=self._roots).carry_out(step)
         check = self._begin(who) if step.get("do") == "begin" else self._checks.get(who)
         if check is None:
             if step.get("do") in ("end", "remove"):
@@ -153,7 +153,7 @@ class VolumeService:
                 del self._checks[key]
             if len(self._checks) >= MAX_CHECKS:
                 raise Busy(f"{MAX_CHECKS} checks of volumes are under way here already; try again later")
-            check = self._checks[who] = _Check(StepRunner(roots=self._roots, may_keep=False), now)
+            check = self._checks[who] = _Check(StepRunner(roots=self._roots), now)
         for abandoned in left.values():
             _end(abandoned)
         return check

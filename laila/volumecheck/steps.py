@@ -95,11 +95,10 @@ ARGUMENTS: Mapping[str, Kind] = {
 
 
 class StepRunner:
-    """Carries out the steps of one check at a time. Not thread-safe. Close it."""
+    """Carries out the steps of one check at a time. Not thread-safe. Close it. `roots`: all that a peer may use."""
 
-    def __init__(self, *, roots: Sequence[Path] | None = None, may_keep: bool = True) -> None:
+    def __init__(self, *, roots: Sequence[Path] | None = None) -> None:
         self._roots = roots
-        self._may_keep = may_keep
         self._files: ProbeDirectory | None = None
         self._held: dict[str, Callable[[], None]] = {}
         """How each lock that is held here is released, by file."""
@@ -180,7 +179,7 @@ class StepRunner:
 
     def keep(self, path: str, verdict: object) -> Answer:
         """Store a verdict on the volume at `path`."""
-        if not self._may_keep:
+        if self._roots is not None:
             raise BadValue("no verdict is kept over peering; run `laila volume check` on a node itself")
         return {"at": str(keep(path, VolumeVerdict.from_dict(verdict)))}
 
