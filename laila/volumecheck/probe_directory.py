@@ -190,14 +190,10 @@ def version_of(data: bytes) -> int | None:
 def _remove(laila: int, name: str) -> None:
     for attempt in range(5):  # files that other nodes have open may remain for a moment under another name
         try:
-            directory = os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=laila)
-        except FileNotFoundError:
-            return
-        with closing(directory):
-            for entry in sorted(os.listdir(directory)):  # noqa: PTH208  # it is a descriptor
-                with contextlib.suppress(FileNotFoundError):
-                    os.unlink(entry, dir_fd=directory)
-        try:
+            with closing(os.open(name, _DIRECTORY | os.O_NOFOLLOW, dir_fd=laila)) as directory:
+                for entry in sorted(os.listdir(directory)):  # noqa: PTH208  # it is a descriptor
+                    with contextlib.suppress(FileNotFoundError):
+                        os.unlink(entry, dir_fd=directory)
             os.rmdir(name, dir_fd=laila)
             return
         except FileNotFoundError:
