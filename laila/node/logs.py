@@ -99,12 +99,6 @@ def _short(value: Any) -> Any:
     return value[:MAX_FIELD] + "…" if isinstance(value, str) and len(value) > MAX_FIELD else value
 
 
-def _stamp(record: logging.LogRecord) -> str:
-    return (
-        datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    )
-
-
 class LineFormatter(logging.Formatter):
     """Formats a record as `{"time": …, "level": "info", "event": "…", "node": NAME, field: value, …}`.
 
@@ -119,14 +113,16 @@ class LineFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         fields = _fields(record)
+        created = datetime.fromtimestamp(record.created, UTC)
+        stamp = created.isoformat(timespec="milliseconds").replace("+00:00", "Z")
         if self._text:
             trace = fields.pop("trace", "")
             tail = "".join(f"  {key}={value}" for key, value in fields.items())
-            line = f"{_stamp(record)[11:23]} {record.levelname:<7} {record.getMessage()}{tail}"
+            line = f"{stamp[11:23]} {record.levelname:<7} {record.getMessage()}{tail}"
             line += f"\n{trace.rstrip()}" if trace else ""
         else:
             own = {
-                "time": _stamp(record),
+                "time": stamp,
                 "level": record.levelname.lower(),
                 "event": record.getMessage(),
                 "node": self._node,

@@ -122,16 +122,12 @@ class NodeStatus:
         if self.discovery is not None:
             found += self.discovery.refusals()
             found += self.discovery.lacking() if self.await_names else []
-        return self._noted(found)
-
-    def _noted(self, reasons: list[str]) -> list[str]:
-        """Log the reasons when they changed, and return them."""
-        before, self._told = self._told, tuple(reasons)
-        if reasons and self._told != before:
-            log.warning("not ready", extra={"reasons": reasons})
-        elif before and not reasons:
+        before, self._told = self._told, tuple(found)  # only changes are logged
+        if found and self._told != before:
+            log.warning("not ready", extra={"reasons": found})
+        elif before and not found:
             log.info("ready again")
-        return reasons
+        return found
 
     def document(self) -> dict[str, Any]:
         """The complete status as plain JSON values. May wait for the disks of the pools."""
