@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from .canonical import MerkleTree, canonical, load_json
-from .layout import NO_HASH, Block, FileHeader, word_of
+from .layout import Block, FileHeader, word_of
 from .reading import ParsedFile
 from .signing import SIGNATURE, did_of, holds, in_parallel, shares
 
@@ -193,8 +193,7 @@ def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tupl
         elif action == "genesis":
             yield from ((position, words) for words in _genesis_faults(entry, document.header))
         elif action == "finalize":
-            root = tree.root if added else NO_HASH
-            if entry["block_hash"] != root.hex() or entry["metadata"].get("block_count") != added:
+            if entry["block_hash"] != tree.root.hex() or entry["metadata"].get("block_count") != added:
                 yield position, "its root or count does not match the blocks before it"
         elif added >= len(blocks) or _mismatch(entry, blocks[added]):
             yield position, f"{action!r} is about another block than the file's block {added}"

@@ -101,10 +101,8 @@ def default_identity() -> Identity:
     return _identity_at((Path(home) if home else Path.home() / ".local" / "state") / "laila")
 
 
-@functools.lru_cache(maxsize=8)
-def _identity_at(directory: Path) -> Identity:
-    return Identity.load_or_create(directory)
-
+_identity_at = functools.lru_cache(maxsize=8)(Identity.load_or_create)
+_public = functools.lru_cache(maxsize=64)(Ed25519PublicKey.from_public_bytes)
 
 _REMEMBERED_UP_TO = 64 << 10
 """The largest message, in bytes, whose verification is cached: hashing it again is faster than verifying."""
@@ -132,11 +130,6 @@ def holds(public_key: bytes, signature: bytes, message: Any) -> bool:
             _valid.clear()
         _valid.add(mark)
     return True
-
-
-@functools.lru_cache(maxsize=64)
-def _public(raw: bytes) -> Ed25519PublicKey:
-    return Ed25519PublicKey.from_public_bytes(raw)
 
 
 def did_of(agent_id: str) -> str:
