@@ -36,7 +36,9 @@ def _action(name: str, text: str, view: Callable[[Artifact, bool, str], View]) -
 
 
 def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namespace) -> int:
-    trust = _trust(arguments)
+    trust = trust_set(arguments)
+    if trust is not None:
+        trust = trust.reading(CertificateFile(Path(arguments.file).parent).read)
     try:
         artifact = load_maif(arguments.file)
         findings = artifact.check(trust)
@@ -55,11 +57,6 @@ def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namesp
         said[0] = f"{'BAD ' if findings else 'GOOD'}  {said[0]}"
     tell(arguments, {**_facts(artifact, findings, whole), **more}, "\n".join(said))
     return 1 if findings else 0
-
-
-def _trust(arguments: argparse.Namespace) -> TrustSet | None:
-    trust = trust_set(arguments)
-    return trust and trust.reading(CertificateFile(Path(arguments.file).parent).read)
 
 
 def _broken(arguments: argparse.Namespace, error: ArtifactError) -> int:
@@ -82,7 +79,6 @@ def _verdict(artifact: Artifact, findings: list[Finding], trust: TrustSet | None
 
 
 def _facts(artifact: Artifact, findings: list[Finding], whole: bool) -> dict[str, Any]:
-    version = artifact.version if whole else None
     return {
         "file": artifact.path,
         "good": not findings,
@@ -91,8 +87,8 @@ def _facts(artifact: Artifact, findings: list[Finding], whole: bool) -> dict[str
         "agent_id": artifact.agent_id,
         "signer_id": artifact.signer_id,
         "signer": artifact.signer,
-        "name": None if version is None else version.name,
-        "sequence": 0 if version is None else version.sequence,
+        "name": artifact.name if whole else None,
+        "sequence": artifact.sequence if whole else 0,
         "root": artifact.root,
         "digest": artifact.digest,
         "created": artifact.created,
@@ -143,11 +139,10 @@ def _log(artifact: Artifact, whole: bool, verdict: str) -> View:
         lines = ["its history is not shown, because the artifact is damaged"]
         return {"provenance": [], "versions": []}, "", lines
     entries, versions = artifact.provenance, artifact.history
-    texts = [[plain(entry[key]) for key in ("agent_id", "action", "block_hash")] for entry in entries]
-    rows = [
-        [when(entry["timestamp"] // 1_000_000), who, what, digest[:16]]
-        for entry, (who, what, digest) in zip(entries, texts, strict=True)
-    ]
+    rows = []
+    for entry in entries:
+        who, what, digest = (plain(entry[key]) for key in ("agent_id", "action", "block_hash"))
+        rows.append([when(entry["timestamp"] // 1_000_000), who, what, digest[:16]])
     lines = [table(["when", "who", "what", "hash"], rows)]
     if versions:
         rows = [
