@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 from laila.common.closable import Closable
 from laila.errors import BadConfig, BadValue
@@ -120,17 +120,15 @@ class ProgressBar(Closable):
     A context manager, which clears the line at the end.
     """
 
-    def __init__(self, what: str, stream: IO[str] | None = None) -> None:
+    def __init__(self, what: str) -> None:
         self._what = what
-        self._stream = sys.stderr if stream is None else stream
-        self._live = self._stream.isatty() and os.environ.get("TERM") != "dumb"
+        self._live = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
         self._began = time.monotonic()
         self._drawn = 0.0
 
     def close(self) -> None:
         if self._live and self._drawn:
-            self._stream.write("\r\x1b[K")
-            self._stream.flush()
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
 
     def turn(self, done: int, of: int | None, moved: int = 0) -> None:
         """Show that `done` of `of` names are finished (None: the total is unknown) and `moved` bytes were
@@ -140,10 +138,9 @@ class ProgressBar(Closable):
         if not self._live or (now - self._drawn < EVERY and done != of):
             return
         self._drawn = now
-        room = os.get_terminal_size(self._stream.fileno()).columns or 80  # 0: the width is unknown
+        room = os.get_terminal_size(sys.stderr.fileno()).columns or 80  # 0: the width is unknown
         line = self._line(done, of, moved, max(0.001, now - self._began))
-        self._stream.write("\r" + line[: max(1, room - 1)] + "\x1b[K")
-        self._stream.flush()
+        print("\r" + line[: max(1, room - 1)] + "\x1b[K", end="", file=sys.stderr, flush=True)
 
     def _line(self, done: int, of: int | None, moved: int, seconds: float) -> str:
         words = [self._what]

@@ -6,6 +6,7 @@ import json
 import os
 import re
 from collections.abc import Iterator
+from contextlib import redirect_stderr
 from pathlib import Path
 from typing import Any
 
@@ -354,7 +355,7 @@ def test_replicas_on_nodes(nodes: Nodes, tmp_path: Path) -> None:
 def test_the_bar_is_for_terminals(tmp_path: Path) -> None:
     """On one it is drawn, and wiped at the end; elsewhere there is not a byte."""
     master, slave = os.openpty()
-    with os.fdopen(slave, "w") as terminal, ProgressBar("repairing", terminal) as bar:
+    with os.fdopen(slave, "w") as terminal, redirect_stderr(terminal), ProgressBar("repairing") as bar:
         bar.turn(5, 10, 1 << 20)
         drawn = os.read(master, 4096).decode()
         bar.turn(10, 10)
@@ -362,6 +363,6 @@ def test_the_bar_is_for_terminals(tmp_path: Path) -> None:
     while not drawn.endswith("\r\x1b[K"):  # a terminal gives what it has
         drawn += os.read(master, 4096).decode()
     os.close(master)
-    with (tmp_path / "file").open("w") as file, ProgressBar("repairing", file) as bar:
+    with (tmp_path / "file").open("w") as file, redirect_stderr(file), ProgressBar("repairing") as bar:
         bar.turn(5, 10)
     assert (tmp_path / "file").read_text() == ""
