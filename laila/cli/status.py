@@ -153,7 +153,7 @@ def get(address: ListenAddress, path: str, *, timeout: float) -> HttpAnswer:
     try:
         with socket.create_connection((host, target.port), timeout) as sock:  # type: ignore[arg-type]
             sock.sendall(f"GET {path} HTTP/1.1\r\nHost: {target}\r\nConnection: close\r\n\r\n".encode())
-            return _parse(_receive(sock, deadline))
+            return _receive(sock, deadline)
     except TimeoutError as error:
         raise DeadlineExceeded(f"{target} did not answer {path} within {timeout:g} s") from error
     except OSError as error:
@@ -163,7 +163,7 @@ def get(address: ListenAddress, path: str, *, timeout: float) -> HttpAnswer:
         ) from error
 
 
-def _receive(sock: socket.socket, deadline: float) -> bytes:
+def _receive(sock: socket.socket, deadline: float) -> HttpAnswer:
     received = bytearray()
     while True:
         left = deadline - time.monotonic()
@@ -172,14 +172,11 @@ def _receive(sock: socket.socket, deadline: float) -> bytes:
         sock.settimeout(left)
         data = sock.recv(65_536)
         if not data:
-            return bytes(received)
+            break
         received += data
         if len(received) > MAX_ANSWER:
             raise ProtocolError(f"the status port sent more than {MAX_ANSWER} bytes; is it a laila node?")
-
-
-def _parse(received: bytes) -> HttpAnswer:
-    head, _, body = received.partition(b"\r\n\r\n")
+    head, _, body = bytes(received).partition(b"\r\n\r\n")
     words = head.split(b"\r\n")[0].split(b" ", 2)
     if len(words) < 2 or not words[0].startswith(b"HTTP/1.") or not words[1].isdigit():
         raise ProtocolError("the status port does not speak HTTP; is it a laila node?")
