@@ -188,7 +188,8 @@ class Lock:
         """`acquire` for coroutines: never blocks the event loop. Cancelling ends the wait and leaks no hold."""
         owner = current_owner()
         self._refuse(owner, purpose, False)
-        wait = Deadline(timeout, abandonable=True)
+        given_up = threading.Event()
+        wait = Deadline(timeout, given_up)
 
         def work() -> Hold:
             hold = self.service._take(self, wait, shared, purpose)
@@ -196,7 +197,7 @@ class Lock:
                 raise self._timed_out(timeout)
             return hold
 
-        return self._keep(await in_thread(work, give_up=wait.give_up, unwanted=Hold.release), owner)
+        return self._keep(await in_thread(work, give_up=given_up.set, unwanted=Hold.release), owner)
 
     def hold(
         self, timeout: float | EllipsisType | None = ..., *, shared: bool = False, purpose: str = ""

@@ -88,12 +88,13 @@ def shares_thread(owner: object) -> bool:
 class Deadline:
     """The time that a caller has left: `timeout` in seconds, None = no limit, 0 = one attempt without waiting.
 
+    Any thread may set `given_up` when the caller went away: pauses end then, and `over` is True.
     Raises BadValue for a timeout that is negative or not a number.
     """
 
     __slots__ = ("_given_up", "deadline", "timeout")
 
-    def __init__(self, timeout: float | None, *, abandonable: bool = False) -> None:
+    def __init__(self, timeout: float | None, given_up: threading.Event | None = None) -> None:
         if timeout is not None:
             if not timeout >= 0:
                 raise BadValue(f"a timeout is None or a number of seconds from 0, not {timeout!r}")
@@ -101,20 +102,11 @@ class Deadline:
                 timeout = None
         self.timeout = timeout
         self.deadline = None if timeout is None else time.monotonic() + timeout
-        self._given_up = threading.Event() if abandonable else None
-
-    def give_up(self) -> None:
-        """End the wait, because the caller went away: pauses end now, and `over` is True.
-
-        Can be called from any thread; only for a Deadline made with `abandonable`.
-        """
-        if self._given_up is None:
-            raise BadValue("this wait was not made abandonable")
-        self._given_up.set()
+        self._given_up = given_up
 
     @property
     def endless(self) -> bool:
-        """Whether only success can end this wait: it has no timeout and is not abandonable."""
+        """Whether only success can end this wait: it has no timeout and cannot be given up."""
         return self.deadline is None and self._given_up is None
 
     @property

@@ -249,14 +249,13 @@ class TestWait:
         assert Deadline(0).over
 
     def test_given_up(self) -> None:
-        """Another thread ends a pause; only a wait that was made for it."""
-        wait = Deadline(None, abandonable=True)
-        threading.Timer(0.05, wait.give_up).start()
+        """Another thread ends a pause."""
+        given_up = threading.Event()
+        wait = Deadline(None, given_up)
+        threading.Timer(0.05, given_up.set).start()
         assert not wait.pause(SOON)
         assert wait.over
         assert wait.given_up
-        with pytest.raises(BadValue):
-            Deadline(None).give_up()
 
 
 class TestInThread:
