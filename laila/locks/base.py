@@ -379,6 +379,3 @@ class LockService(Closable):
             hold._orphan()
         self._holds.clear()
         self._after_fork()
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__}{' closed' if self.closed else ''}>"

@@ -130,8 +130,6 @@ class QueueState:
         return dataclasses.replace(self, queue=(*self.queue, member))
 
     def without(self, whos: Collection[str]) -> QueueState:
-        if not whos:
-            return self
         return dataclasses.replace(self, queue=tuple(each for each in self.queue if each.who not in whos))
 
     def beaten(self, beats: Mapping[str, int]) -> QueueState:

@@ -209,8 +209,7 @@ class LeaseCache:
                     self.look(POLL)
             except LockUnavailable:
                 with self.changed:  # meanwhile the waiters read the object, and report the error
-                    if not self._closed:
-                        self.changed.wait_for(lambda: self._closed, BLIND)
+                    self.changed.wait_for(lambda: self._closed, BLIND)
 
     def _follow(self, version: int) -> None:
         answer = self._gateway.watch(POLL, self.name, version, WATCH)

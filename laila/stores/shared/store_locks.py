@@ -32,7 +32,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 from ...common.durable_files import make_directory, replace_durably, told
-from ...errors import LockTimeout, LockUnavailable
+from ...errors import LockUnavailable
 from .store_directory import StoreDirectory
 
 if TYPE_CHECKING:
@@ -132,8 +132,6 @@ class StoreLocks:
             return contextlib.nullcontext()
         try:
             return self._flock.lock(name, timeout=self._timeout).acquire(self._timeout, purpose="publishing")
-        except LockTimeout:
-            raise
         except LockUnavailable as error:
             if not self._told:
                 log.warning(
