@@ -187,11 +187,11 @@ class PostgresHold(Hold):
 
     _asking: threading.Lock
     _service: PostgresService
-    _session: PostgresSession | None
+    _session: PostgresSession
 
     def _find_loss(self) -> str:
         with self._asking:
-            if self._session is None:
+            if self._once.locked():  # the session may serve another hold by now
                 return "it was released"
             try:
                 answer = self._session.ask(
@@ -210,10 +210,8 @@ class PostgresHold(Hold):
             return "another client took it since" if (token or 0) > self.token else ""
 
     def _give_back(self) -> None:
-        with self._asking:
-            session, self._session = self._session, None
-        if session is None:
-            return
+        with self._asking:  # waits for a question in progress; later ones see the release
+            session = self._session
         form = "_shared" if self.shared else ""
         if not session.broken:
             try:
