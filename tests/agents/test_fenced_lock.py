@@ -13,11 +13,13 @@ from laila.errors import LockLost, LockTimeout
 from laila.locks import FlockService
 from laila.peering.transport.identity import Identity
 from laila.stores.agents.signed_files import AgentFiles
+from laila.stores.shared.store_locks import StoreLocks
 
 
 def opened(directory: Path, timeout: float) -> AgentFiles:
     files = AgentFiles(directory, TrustSet())
-    files.may_write(Signer(Identity.ephemeral()), timeout=timeout)
+    locking = StoreLocks(files, None, timeout=timeout, node="")
+    files.may_write(Signer(Identity.ephemeral()), locking, lambda: 0)
     return files
 
 

@@ -38,6 +38,7 @@ from ...errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Deni
 from ...peering.transport.identity import Identity
 from ..shared.publisher import agent_id_of
 from ..shared.store_directory import admit
+from ..shared.store_locks import StoreLocks
 from .liveness import Heartbeat, HeartbeatThread, VolumeClock, note
 from .records import (
     ACTIVE,
@@ -234,7 +235,8 @@ class DistributedAgent(AgentDirectory, Closable):
         self.shared_path, self.node = str(self._files.root), node_name(node)
         example = 'DistributedAgent(id, path, locks="redis://HOST")'
         admit(self._files.root, serviced=locks is not None, example=example)
-        self._files.may_write(identity, locks, timeout=self.timeout, node=node, now=self._clock.now)
+        locking = StoreLocks(self._files, locks, timeout=self.timeout, node=node)
+        self._files.may_write(identity, locking, self._clock.now)
         self._registry.own_beat = weakref.WeakMethod(self._beat_if_registered)
         self._entering, self._mutex = threading.Lock(), threading.RLock()
         self._beat = Heartbeat(uuid.uuid4().hex, 0, 0)

@@ -71,7 +71,7 @@ from ..shared.store_locks import StoreLocks
 from ..shared.version_reader import head_of, settled
 
 if TYPE_CHECKING:
-    from ...locks import Hold, LockService
+    from ...locks import Hold
 
 log = logging.getLogger("laila.stores.agents")
 ABANDONED = 3_600_000
@@ -157,22 +157,9 @@ class AgentFiles(StoreDirectory):
         self.trust = trust.reading(CertificateFile(self.root).read)
         self._known: dict[bytes, SignedFile] = {}
 
-    def may_write(
-        self,
-        signer: Signer,
-        locks: LockService | str | None = None,
-        *,
-        timeout: float,
-        node: str = "",
-        now: Callable[[], int] = lambda: 0,
-    ) -> None:
-        """Open the locks. `now` returns milliseconds by the volume's clock.
-
-        `locks`: a lock service, which stays open when `locking` is closed, or the address of one; None is flock on the
-        volume.
-        """
-        self.signer, self._now = signer, now
-        self.locking = StoreLocks(self, locks, timeout=timeout, node=node)
+    def may_write(self, signer: Signer, locking: StoreLocks, now: Callable[[], int]) -> None:
+        """Allow the methods that write. `now` returns milliseconds by the volume's clock."""
+        self.signer, self.locking, self._now = signer, locking, now
 
     @property
     def own_key(self) -> str:
