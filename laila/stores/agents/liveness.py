@@ -110,7 +110,9 @@ class VolumeClock:
             if self._listed and now < self._listed + GRAIN:
                 return now
             with reported(f"advance the clock {self._directory}"):
-                self._create(f"{now:015d}")
+                make_directory(self._directory)
+                flags = os.O_RDONLY | os.O_NOFOLLOW  # another node may be making the same value now
+                os.close(open_shared(self._directory / f"{now:015d}", flags))
             self._sweep(self._top)
             self._top = self._listed = max(now, self._top)
         return now
@@ -162,14 +164,6 @@ class VolumeClock:
                 return max((_value_of(entry.name) for entry in entries), default=0)
         except FileNotFoundError:
             return 0
-
-    def _create(self, name: str) -> None:
-        flags = os.O_RDONLY | os.O_NOFOLLOW  # another node may be making the same value now
-        try:
-            os.close(open_shared(self._directory / name, flags))
-        except FileNotFoundError:
-            make_directory(self._directory)
-            os.close(open_shared(self._directory / name, flags))
 
     def _volume_time(self) -> int:
         with tempfile.NamedTemporaryFile(prefix="probe-", dir=self._directory) as probe:
