@@ -80,7 +80,9 @@ class KubernetesHold(LeasedHold):
             if mine is None:
                 if not turn and not queue:
                     return None
-                living = living.joined(self._entry())
+                described = told(self.service.node, time.time(), self.purpose)
+                entry = QueueEntry(self.who, self.shared, self.beat(), self.service.ttl, 0, *described)
+                living = living.joined(entry)
             elif turn and self.shared and self.term.left < self.term.ttl / 4:
                 living = living.beaten({self.who: self.beat()})
             if turn and not self.shared and not (mine and mine.token):
@@ -98,10 +100,6 @@ class KubernetesHold(LeasedHold):
             return None
         self.since = time.time()
         return mine.token or state.token
-
-    def _entry(self) -> QueueEntry:
-        described = told(self.service.node, time.time(), self.purpose)
-        return QueueEntry(self.who, self.shared, self.beat(), self.service.ttl, 0, *described)
 
     def doze(self, wait: Deadline) -> None:
         """Wait until the object has changed, or an entry before this one may be dead."""

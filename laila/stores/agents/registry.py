@@ -235,7 +235,7 @@ class AgentRegistry:
         parent, fence = "" if before is None else before.signed.root, 0 if turn is None else turn.fence
         artifact.name_as(agent_id, sequence=wanted.sequence, parent=parent, fence=fence)
         path, data = files.registration(agent_id), artifact.to_bytes(key=files.signer)
-        marker = files.marker(agent_id, wanted.sequence)  # it is pending, for the summary
+        marker = files.pending / f"{agent_id}.{wanted.sequence}"  # for the summary; the id was checked above
         files.make(files.pending)
         note(marker)
         if before is not None:

@@ -226,12 +226,8 @@ def _same_file(path: Path, other: Path) -> bool:
 
 
 def _require_same(found: ResultFile, result: Result) -> None:
-    if _text(found.result) != _text(result):
+    if json.dumps(found.result.result, sort_keys=True) != json.dumps(result.result, sort_keys=True):
         raise AlreadyPublished(
             f"agent {result.agent_id!r} published another result for task {result.task_id!r} at "
             f"{found.result.timestamp}; results are written once: use another task id"
         )
-
-
-def _text(result: Result) -> str:
-    return json.dumps(result.result, sort_keys=True)

@@ -178,9 +178,6 @@ class AgentFiles(StoreDirectory):
     def beat(self, agent_id: str) -> Path:
         return self.agents / f"{check_name('agent', agent_id)}{BEAT_SUFFIX}"
 
-    def marker(self, agent_id: str, sequence: int) -> Path:
-        return self.pending / f"{check_name('agent', agent_id)}.{sequence}"
-
     def first_result(self, task_id: str) -> Path:
         return self.results / f"{check_name('task', task_id)}{SUFFIX}"
 
