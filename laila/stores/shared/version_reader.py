@@ -198,11 +198,11 @@ class VersionReader:
         try:
             return self._settled(name, lambda: attempt(name))
         except ArtifactError:
-            with contextlib.ExitStack() as stack:
-                try:
-                    hold = stack.enter_context(self._locking.shared(name, "reading"))
-                except (LockReentered, LockUnavailable):  # this thread is writing it, or there is no lock
-                    hold = None
+            try:
+                locked = self._locking.shared(name, "reading")
+            except (LockReentered, LockUnavailable):  # this thread is writing it, or there is no lock
+                locked = contextlib.nullcontext()
+            with locked as hold:
                 if hold is None:
                     raise
                 return self._settled(name, lambda: attempt(name))
@@ -239,15 +239,14 @@ def settled(attempt: Callable[[], T], *, one_kernel: bool, missing: bool = True)
 
     `one_kernel`: of the volume's mount; there no error is. `missing`: whether a missing file may be.
     """
-    pauses = iter(() if one_kernel else _PAUSES)
-    while True:
+    for pause in () if one_kernel else _PAUSES:
         try:
             return attempt()
         except (OSError, RolledBack) as error:
-            pause = next(pauses, None) if _passing(error, missing) else None
-            if pause is None:
+            if not _passing(error, missing):
                 raise
         time.sleep(pause)
+    return attempt()
 
 
 def _passing(error: Exception, missing: bool) -> bool:
