@@ -18,9 +18,8 @@ from lab_support import until
 from laila.errors import BadConfig, LabError
 from laila.lab import client_connection, drivers, faults, workloads
 from laila.lab.client_connection import Outcome, RemoteClient
-from laila.lab.drivers import local_programs
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.drivers.compose import ComposeDriver
+from laila.lab.drivers.compose import FILES_DIR, ComposeDriver, read_files
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext, FaultSpec
 from laila.lab.topology import BESIDE, HERE, ClientSpec, replicated
@@ -211,7 +210,7 @@ def test_a_client_is_told_where_its_node_is(driver: Driver, tmp_path: Path) -> N
     argv = ("python3", "-c", program, "{node}", "{number}", "{address}", "{files}", "{x} {}")
     for where, address, files in [
         (HERE, str(driver.address(REDIS)), str(tmp_path)),
-        (BESIDE, "127.0.0.1:6379", local_programs.FILES_DIR),
+        (BESIDE, "127.0.0.1:6379", FILES_DIR),
     ]:
         other = elsewhere(driver, where=where, argv=argv, directory=str(tmp_path))
         channel = other.open_client(REDIS, 3)
@@ -355,4 +354,4 @@ def test_two_files_of_one_name(tmp_path: Path) -> None:
         (tmp_path / folder / "x").write_text("")
     spec = ClientSpec(("x",), files=("a/x", "b/x"), directory=str(tmp_path))
     with pytest.raises(BadConfig, match="two of the client's files are named x"):
-        local_programs.read_files(spec)
+        read_files(spec)

@@ -25,7 +25,7 @@ from laila.lab.checkers.operations import OK, UNKNOWN
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import NodeState
-from laila.lab.drivers.local_programs import LocalPrograms
+from laila.lab.drivers.compose import LocalPrograms
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.history import History
 from laila.lab.trials import trial as trials

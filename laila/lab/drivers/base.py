@@ -28,6 +28,7 @@ from laila.lab.topology import PLAIN, NodeSpec, Topology, VolumeSpec
 if TYPE_CHECKING:
     from laila.lab.drivers.proxy.control import ProxyControlClient
 
+LOOPBACK = "127.0.0.1"
 PEER_PORT = 7400
 STATUS_PORT = 7480
 

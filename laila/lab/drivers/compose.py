@@ -6,22 +6,27 @@ dependencies are ready, and are not touched afterwards.
 
 A project that runs already (`attach`) is left as it was found: the lab starts and resumes what this run stopped or
 paused, and removes nothing.
+
+A topology's `[client]` names the client of a system that is not laila (docs/lab-clients.md). It runs in the node's
+container or on this machine, and gets the node in its arguments and in LAB_NODE, LAB_NUMBER and LAB_ADDRESS.
 """
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, ClassVar
 
 import laila.lab.drivers.compose_file as compose_file
 import laila.lab.drivers.containers as containers
 import laila.lab.drivers.disks as disks
 import laila.lab.drivers.engine as engine
-from laila.common.line_channel import LineChannel
+from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.drivers.base import DOWN, DriverCapabilities, Inside, NodeAddress, NodeState
+from laila.lab.drivers.base import DOWN, LOOPBACK, DriverCapabilities, Inside, NodeAddress, NodeState
 from laila.lab.drivers.compose_file import COMPLETED, HEALTHY, STARTED, last_words
 from laila.lab.drivers.compose_project import (
     STRANGER,
@@ -32,11 +37,11 @@ from laila.lab.drivers.compose_project import (
     shipped_file,
 )
 from laila.lab.drivers.docker import CLOCKS_DIR, SECRET_FILE, STATE_DIR
-from laila.lab.drivers.local_programs import FILES_DIR, LOOPBACK, LocalPrograms, client_call, read_files
 from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
-from laila.lab.topology import HERE, Topology
+from laila.lab.topology import HERE, ClientSpec, Topology
 
+FILES_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
 _LOG_LINES = 5
 
 
@@ -365,3 +370,58 @@ class ComposeDriver(ComposeProject):
         if self.topology.foreign:
             return (0 if self.topology.client is None else self.topology.client.port), 0
         return ports_of(self._settings(name))
+
+
+def read_files(spec: ClientSpec) -> dict[str, bytes]:
+    """The contents of the client's files, by plain name. Raises BadConfig when a file cannot be read, and when two have
+    the same name.
+    """
+    found: dict[str, bytes] = {}
+    for file in spec.files:
+        path = Path(spec.directory) / file
+        if path.name in found:
+            raise BadConfig(f"two of the client's files are named {path.name}")
+        try:
+            found[path.name] = path.read_bytes()
+        except OSError as error:
+            raise BadConfig(f"the client's file {path} cannot be read: {error.strerror}") from error
+    return found
+
+
+def client_call(
+    spec: ClientSpec, node: str, number: int, address: str, files: str
+) -> tuple[list[str], dict[str, str]]:
+    """The client's arguments, with their placeholders replaced (other braces stay as they are), and its environment."""
+    known = {"node": node, "number": str(number), "address": address, "files": files}
+    words = list(spec.argv)
+    for name, value in known.items():
+        words = [word.replace(f"{{{name}}}", value) for word in words]
+    return words, {f"LAB_{name.upper()}": known[name] for name in ("node", "number", "address")}
+
+
+class LocalPrograms:
+    """Clients on this machine. One ends when its node is killed or stopped, like a client beside the node, because a
+    restarted node may have another address. The run's id is in their environment, where `laila lab gc` finds it.
+    """
+
+    def __init__(self, run_id: str) -> None:
+        self._run_id = run_id
+        self._open: dict[str, list[LocalProgram]] = {}
+
+    def open(
+        self, node: str, argv: Sequence[str], environment: Mapping[str, str], directory: str = ""
+    ) -> LineChannel:
+        more = {supervisor.RUN: self._run_id, "PYTHONUNBUFFERED": "1"}
+        program = LocalProgram(argv, {**os.environ, **environment, **more}, directory)
+        alive = [one for one in self._open.get(node, []) if one.process.poll() is None]
+        self._open[node] = [*alive, program]
+        return LineChannel(program)
+
+    def end(self, node: str) -> None:
+        """SIGKILL all that work on this node."""
+        for program in self._open.pop(node, []):
+            program.end()
+
+    def end_all(self) -> None:
+        for node in list(self._open):
+            self.end(node)

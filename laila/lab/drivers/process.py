@@ -24,6 +24,7 @@ from laila.lab import supervisor
 from laila.lab.drivers.base import (
     ALIVE,
     DOWN,
+    LOOPBACK,
     DriverCapabilities,
     Ending,
     FaultCapability,
@@ -31,7 +32,6 @@ from laila.lab.drivers.base import (
     NodeState,
 )
 from laila.lab.drivers.cgroups import Usage
-from laila.lab.drivers.local_programs import LOOPBACK
 from laila.lab.drivers.proxy.control import CONTROL, ProxyControlClient, start_proxy
 from laila.lab.drivers.supervised import HostedDriver, programs
 from laila.lab.process_id import ProcessId
