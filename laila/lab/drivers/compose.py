@@ -69,20 +69,14 @@ def wait(container: Any, condition: str, timeout: float, what: str) -> None:
     if not supervisor.until(lambda: met(container, condition, what), timeout, every=0.1):
         state = container.attrs["State"]
         how = " and ".join(word for word in (state["Status"], _health(container)) if word)
-        raise LabError(
-            f"waited {timeout:g} s for {what} to be ready: it is {how}{_checked(state)}{_said(container)}"
-        )
+        checks = (state.get("Health") or {}).get("Log") or [{}]
+        if said := last_words(checks[-1].get("Output", "")):
+            how += f"; its health check said: {said}"
+        raise LabError(f"waited {timeout:g} s for {what} to be ready: it is {how}{_said(container)}")
 
 
 def _health(container: Any) -> str:
     return str((container.attrs["State"].get("Health") or {}).get("Status", ""))
-
-
-def _checked(state: dict[str, Any]) -> str:
-    """The last output of its health check."""
-    checks = (state.get("Health") or {}).get("Log") or []
-    said = last_words(checks[-1].get("Output", "")) if checks else ""
-    return f"; its health check said: {said}" if said else ""
 
 
 def _said(container: Any) -> str:

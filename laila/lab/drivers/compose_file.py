@@ -113,10 +113,9 @@ def in_order(services: Mapping[str, Any]) -> list[str]:
     found: list[str] = []
 
     def add(name: str) -> None:
-        for other in sorted(needs(services[name])):
-            if other in services and other not in found:
+        if name in services and name not in found:
+            for other in sorted(needs(services[name])):
                 add(other)
-        if name not in found:
             found.append(name)
 
     for name in sorted(services):
