@@ -199,7 +199,9 @@ class DockerDriver(Driver):
 
     def _launch(self, name: str, container: Any) -> None:
         self._asking(f"start {name}", container.start)
-        if not self._on_its_disk(name):
+        if self.lever(FaultCapability.DISK) or self.state(name) is not NodeState.RUNNING:
+            return  # there are no disks, or the node has ended already
+        if not self.disks.holds(name, self.outside(name)):
             again = "if this machine was rebooted, start a new run"
             raise LabError(f"the state of {name} does not lie on its disk; {again}")
 
@@ -292,12 +294,6 @@ class DockerDriver(Driver):
         if disks.awaited(self.run, self.topology) and self._elsewhere:
             return self._elsewhere
         return disks.missing(self.run, self.topology)
-
-    def _on_its_disk(self, name: str) -> bool:
-        """Whether the node's state is on its disk. True also when there are no disks or the node does not run."""
-        if self.lever(FaultCapability.DISK) or self.state(name) is not NodeState.RUNNING:
-            return True
-        return self.disks.holds(name, self.outside(name))
 
     @cached_property
     def _elsewhere(self) -> str:

@@ -126,17 +126,16 @@ class ContainerAgents:
             return start_here(pid, self._run_id)
         if self._choice == "host":
             raise LabError(f"no fault agent for {node}: {not_here}")
-        return self._open_beside(node, container)
+        side = self._side_container(node, container)
+        return LineChannel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
 
-    def _open_beside(self, node: str, container: Any) -> LineChannel:
-        """Start an agent in a side container. The side container is replaced when the node was restarted, because a
-        restarted node has a new network.
-        """
+    def _side_container(self, node: str, container: Any) -> Any:
+        """The running side container of a node. It is replaced when the node was restarted and has a new network."""
         side_name, started = self._name(f"agent-{node}"), str(container.attrs["State"]["StartedAt"])
         found = self._engine.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
         for old in found:
             if old.labels.get(AGENT_LABEL) == started and old.status == "running":
-                return self._start_in(old)
+                return old
             old.remove(force=True)
         if not self._engine.images.list(name=IMAGE):
             raise LabError(f"no fault agent for {node}: {absent(IMAGE)}")
@@ -153,10 +152,7 @@ class ContainerAgents:
         )
         made.put_archive("/", tar_of(AGENT.name, AGENT.read_bytes(), 0o444, 0))
         made.start()
-        return self._start_in(made)
-
-    def _start_in(self, side: Any) -> LineChannel:
-        return LineChannel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
+        return made
 
 
 def _belongs_to(pid: int, container: str) -> bool:
