@@ -99,8 +99,7 @@ class Disks:
         try:
             self.below.mkdir(mode=0o700, parents=True, exist_ok=True)
             for name in names:
-                self._format(name)
-                self._own(name, uid, gid, mode)
+                self._format(name, uid, gid, mode)
         except (LabError, OSError) as error:
             self.remove()
             return str(error)
@@ -230,7 +229,7 @@ class Disks:
     def _file(self, name: str) -> Path:
         return self.below / f"{name}.ext4"
 
-    def _format(self, name: str) -> None:
+    def _format(self, name: str, uid: int, gid: int, mode: int) -> None:
         with self._file(name).open("xb") as file:
             file.truncate((VOLUME_MIB if "." in name else self.size_mib) << 20)
         # No blocks kept for root. Tables are written now, so that nothing but the node's own writes comes later; the
@@ -239,8 +238,6 @@ class Disks:
         words = ["-q", "-F", "-b", "4096", "-m", "0", "-E", extended, str(self._file(name))]
         if why := mounts.run("mkfs.ext4", *words):
             raise LabError(f"cannot format the disk of {name}: {why}")
-
-    def _own(self, name: str, uid: int, gid: int, mode: int) -> None:
         with self.opened(name) as place:
             (place / "lost+found").rmdir()  # only root could read it
             os.chown(place, uid, gid)
@@ -265,19 +262,15 @@ class Disks:
                 mounts.run("nsenter", f"--mount={process}/ns/mnt", "umount", str(place))
 
     def _attached(self) -> Mapping[Path, str]:
-        """This run's attached files, and their devices."""
-        below = self.below.resolve()
-        return {path: device for path, device in _loops() if path.parent == below}
-
-
-def _loops() -> Iterator[tuple[Path, str]]:
-    """Every loop device of this machine: the file, also one that is deleted, and the device."""
-    for backing in sorted(_BLOCKS.glob("loop*/loop/backing_file")):
-        try:
-            path = backing.read_text(encoding="utf-8", errors="surrogateescape").removesuffix("\n")
-        except OSError:
-            continue  # detached just now
-        yield Path(path.removesuffix(" (deleted)")), f"/dev/{backing.parent.parent.name}"
+        """This run's attached files, also those that are deleted, and their devices."""
+        below, found = self.below.resolve(), {}
+        for backing in sorted(_BLOCKS.glob("loop*/loop/backing_file")):
+            with suppress(OSError):  # detached just now
+                text = backing.read_text(encoding="utf-8", errors="surrogateescape")
+                path = Path(text.removesuffix("\n").removesuffix(" (deleted)"))
+                if path.parent == below:
+                    found[path] = f"/dev/{backing.parent.parent.name}"
+        return found
 
 
 def _goes_by_itself(device: str) -> bool:
