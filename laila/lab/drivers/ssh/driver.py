@@ -187,7 +187,8 @@ class SshDriver(HostedDriver):
     # -- beside a node
 
     def _beside(self, name: str, marks: Mapping[str, str], argv: Sequence[str], stdin: bool) -> Program:
-        return started(self._hosts.of(name).beside(marks, ["beside", name, *argv], self._root(name)))
+        program = f"{self._root(name)}/supervisor.py"
+        return started(self._hosts.of(name).python(marks, program, "beside", name, *argv))
 
     def volume_path(self, name: str, volume: str) -> str:
         return self._volumes.place(self.volume(name, volume), self._root(name))

@@ -13,7 +13,7 @@ import secrets
 import shlex
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, ClassVar, TypeVar
@@ -110,7 +110,7 @@ class SshHost:
     def _supervise(self) -> Program:
         text = programs()["supervisor.py"].encode()
         marks = {RUN: self._run, HELPER: "1"}
-        program = self._python(marks, "-c", _BOOT, str(len(text)), "serve", self.spec.home)
+        program = self.python(marks, "-c", _BOOT, str(len(text)), "serve", self.spec.home)
         with contextlib.suppress(OSError):  # it ended first; its stderr says why
             program.send(text)
         return program
@@ -136,10 +136,6 @@ class SshHost:
 
     # -- other programs
 
-    def beside(self, marks: Mapping[str, str], words: Sequence[str], root: str) -> Program:
-        """Start the supervisor's program for a program beside a node."""
-        return self._python(marks, f"{root}/supervisor.py", *words)
-
     def agent(self, root: str, *, mounts: bool) -> Program:
         """Start a fault agent with root rights on the host, with a lease of AGENT_LEASE seconds. No fault affects the
         controller's connections to sshd, and the names of all faults are written down for `tidy`.
@@ -155,7 +151,7 @@ class SshHost:
         sudo = ["sudo", "-n"] if powers["sudo"] else []  # it removes the environment, so `env` is below it
         return self._execute(shlex.join([*sudo, *with_marks(marks, ["/bin/sh", "-c", script])]), marks[TOKEN])
 
-    def _python(self, marks: Mapping[str, str], *words: str) -> Program:
+    def python(self, marks: Mapping[str, str], *words: str) -> Program:
         """Start Python below a shell, whose exit code for a signal is 128 and the signal's number."""
         argv = with_marks(marks, [self.spec.python, _PYTHON, *words])
         return self._execute(f"{shlex.join(argv)}; exit $?", marks.get(TOKEN, ""))
