@@ -230,19 +230,14 @@ class _MountFault(_WriteFault):
                 )
 
     def _facts(self) -> dict[str, Any]:
-        paths = {name: self._place(name) for name in self.nodes}
-        return {
-            "fault": self.id,
-            "places": {
-                name: {"path": path, "depth": self._depth(name, path)} for name, path in paths.items()
-            },
-        }
+        return {"fault": self.id, "places": {name: self._uncovered(name) for name in self.nodes}}
 
-    def _depth(self, name: str, path: str) -> int:
-        """How many mounts lie there now."""
+    def _uncovered(self, name: str) -> dict[str, Any]:
+        """The directory, and the number of mounts that lie there now."""
+        path = self._place(name)
         if not self.driver.capabilities.isolated:
-            return volume_mounts.depth(Path(path))
-        return int(self.context.agent(name).must("mounts", path=path)["depth"])
+            return {"path": path, "depth": volume_mounts.depth(Path(path))}
+        return {"path": path, "depth": self.context.agent(name).must("mounts", path=path)["depth"]}
 
     def _strike(self, name: str) -> None:
         path = self._place(name)

@@ -115,7 +115,10 @@ class NetworkFault(Fault):
             undo_by_agents(driver, "clear", {node: {"fault": facts["id"]} for node in facts["nodes"]})
 
     def prove(self) -> str:
-        return f"{self._seen()}, {self._hits()}; others: {self._others_work()}"
+        seen = self._seen()
+        if not (count := self.wires.hits()):
+            raise FaultHadNoEffect(f"{self.spec}: none of the {self.wires.unit} was affected")
+        return f"{seen}, {count} {self.wires.unit} affected; others: {self._others_work()}"
 
     def _seen(self) -> str:
         """Measure the effect on the affected ways. Raises FaultHadNoEffect."""
@@ -213,12 +216,6 @@ class NetworkFault(Fault):
         wanted = f"{least:g} to {most:g}{unit}"
         found = self._until_all(ways, number, lambda one: least <= one <= most, wanted, error)
         return ", ".join(f"{shown([way])} {one:.1f}{unit}" for way, one in found.items()) or "there are none"
-
-    def _hits(self) -> str:
-        """How much the fault has affected so far. Raises FaultHadNoEffect when that is nothing."""
-        if not (count := self.wires.hits()):
-            raise FaultHadNoEffect(f"{self.spec}: none of the {self.wires.unit} was affected")
-        return f"{count} {self.wires.unit} affected"
 
 
 def _counted(found: Mapping[Way, object]) -> str:
