@@ -11,7 +11,7 @@ import json
 import secrets
 import socket
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
@@ -152,7 +152,7 @@ class PeerProbe:
     host: str
     port: int
     asker: str
-    before: float
+    before: float = 0.0
     """Seconds in which it answered when this probe was created."""
 
     @classmethod
@@ -162,14 +162,15 @@ class PeerProbe:
         port = address.port if driver.topology.foreign else address.status_port
         others = [name for name in driver.topology.names if name != node]
         for asker in (_HERE, *others) if driver.near else others:
-            answer = _connect_from(driver, asker, address.host, port, patience)
+            probe = cls(driver, address.host, port, asker)
+            answer = probe._connect(patience)
             if answer is not None and not answer[1]:
-                return cls(driver, address.host, port, asker, answer[0])
+                return replace(probe, before=answer[0])
         return None
 
     def silence(self) -> str:
         """How the port does not answer now; empty when it answers."""
-        answer = _connect_from(self.driver, self.asker, self.host, self.port, _SILENCE)
+        answer = self._connect(_SILENCE)
         if answer is None:
             return "no node is left to probe it"
         return answer[1] and f"now it {answer[1]}"
@@ -178,28 +179,25 @@ class PeerProbe:
         beside = f", asked from {self.asker}" if self.asker else ""
         return f"{self.host}:{self.port}{beside}"
 
-
-def _connect_from(
-    driver: Driver, asker: str, host: str, port: int, patience: float
-) -> tuple[float, str] | None:
-    """Call `connect_probe` here or beside another node. None when that is not possible."""
-    if not port:
-        return None
-    if asker == _HERE:
-        return connect_probe(host, port, patience)
-    if driver.state(asker) is not NodeState.RUNNING:
-        return None
-    ask = "print(json.dumps(connect_probe(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))))"
-    program = f"import json, socket, sys, time\n{inspect.getsource(connect_probe)}\n{ask}"
-    try:
-        words = ["python3", "-c", program, host, str(port), str(patience)]
-        told = driver.exec(asker, words, timeout=patience + PATIENCE)
-    except LailaError:
-        return None  # it has no Python
-    if told.code:
-        return None
-    seconds, why = json.loads(told.stdout)
-    return seconds, why
+    def _connect(self, patience: float) -> tuple[float, str] | None:
+        """Call `connect_probe` here or beside another node. None when that is not possible."""
+        if not self.port:
+            return None
+        if self.asker == _HERE:
+            return connect_probe(self.host, self.port, patience)
+        if self.driver.state(self.asker) is not NodeState.RUNNING:
+            return None
+        ask = "print(json.dumps(connect_probe(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))))"
+        program = f"import json, socket, sys, time\n{inspect.getsource(connect_probe)}\n{ask}"
+        try:
+            words = ["python3", "-c", program, self.host, str(self.port), str(patience)]
+            told = self.driver.exec(self.asker, words, timeout=patience + PATIENCE)
+        except LailaError:
+            return None  # it has no Python
+        if told.code:
+            return None
+        seconds, why = json.loads(told.stdout)
+        return seconds, why
 
 
 # -- disks
