@@ -8,6 +8,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
+from laila.common.host_port import format_address
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry, topology_file
 from laila.lab.drivers.base import Driver, NodeState
@@ -52,7 +53,8 @@ def view(driver: Driver) -> list[dict[str, Any]]:
         if state is not NodeState.ABSENT:
             address = driver.address(name)
             node["address"] = str(address) if address.port else address.host
-            node["page"] = f"http://{address.host}:{address.status_port}/" if address.status_port else ""
+            page = format_address(address.host, address.status_port)
+            node["page"] = f"http://{page}/" if address.status_port else ""
             node["peers"] = _peers(driver, name) if state is NodeState.RUNNING else ()
         found.append(node)
     return found

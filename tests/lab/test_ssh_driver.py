@@ -553,3 +553,16 @@ def test_a_topology_file_names_hosts() -> None:
     assert left.host == HostSpec("10.0.0.5", user="admin", inner="192.168.0.5")
     assert right.host == HostSpec("vm.example", 2222)
     assert drivers.choose("auto", topology_file.from_toml(text)).name == "ssh"
+
+
+def test_sockets_take_the_address_of_a_host_with_ipv6() -> None:
+    """Faults of processes probe a node's port there. Only the text of an address has brackets."""
+    shape = replicated(3)
+    for name in shape.names:
+        shape = with_host(shape, name, HostSpec("fd00::5", user="root"))
+    run = run_registry.Run("unsaved", "ssh", shape.to_dict(), "check", ProcessId.of(os.getpid()))
+    driver = drivers.make(run, shape)
+    driver.run = replace(run, facts={"places": {"node1": "/run"}, "ports": {"node1": [7400, 7480]}})
+    address = driver.address("node1")
+    assert socket.getaddrinfo(address.host, address.status_port, flags=socket.AI_NUMERICHOST)
+    assert str(address) == driver.door("node1") == driver.reach("node1", 7400) == "[fd00::5]:7400"

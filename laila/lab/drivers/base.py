@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import laila.lab.drivers.cgroups as cgroups
+from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output, Program, run_to_end
 from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
@@ -88,14 +89,14 @@ DOWN = (NodeState.ABSENT, NodeState.EXITED)
 
 @dataclass(frozen=True, slots=True)
 class NodeAddress:
-    """The address at which peers reach a node, and the port of its status page."""
+    """The address at which peers reach a node, and the port of its status page. `host` has no brackets."""
 
     host: str
     port: int
     status_port: int
 
     def __str__(self) -> str:
-        return f"{self.host}:{self.port}"
+        return format_address(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -220,7 +221,7 @@ class Driver(abc.ABC):
         address = self.address(name)
         # The process driver chooses other ports.
         own = {PEER_PORT: address.port, STATUS_PORT: address.status_port}
-        return f"{address.host}:{own.get(port, port)}"
+        return format_address(address.host, own.get(port, port))
 
     # -- for faults
 

@@ -13,6 +13,7 @@ import socket
 import time
 from dataclasses import dataclass, field, replace
 
+from laila.common.host_port import format_address
 from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
@@ -177,7 +178,7 @@ class PeerProbe:
 
     def __str__(self) -> str:
         beside = f", asked from {self.asker}" if self.asker else ""
-        return f"{self.host}:{self.port}{beside}"
+        return f"{format_address(self.host, self.port)}{beside}"
 
     def _connect(self, patience: float) -> tuple[float, str] | None:
         """Call `connect_probe` here or beside another node. None when that is not possible."""

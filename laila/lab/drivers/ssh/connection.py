@@ -14,6 +14,7 @@ import socket
 from pathlib import Path
 from typing import Any
 
+from laila.common.host_port import format_address
 from laila.errors import LabError
 from laila.lab.topology import HostSpec
 
@@ -38,13 +39,8 @@ def library() -> Any:
 
 def where(spec: HostSpec) -> str:
     """The name of a host in messages: `root@10.0.0.5`, with the port when it is not 22."""
-    host = spec.address if spec.port == 22 else f"{bracketed(spec.address)}:{spec.port}"
+    host = spec.address if spec.port == 22 else format_address(spec.address, spec.port)
     return f"{spec.user}@{host}"
-
-
-def bracketed(address: str) -> str:
-    """An address as it stands before a port: one of IPv6 is in brackets."""
-    return f"[{address}]" if ":" in address else address
 
 
 def name_of(spec: HostSpec) -> str:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 import laila.lab.drivers.clock_shift as clock_shift
+from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Program, started
 from laila.errors import LabError
 from laila.lab.drivers.base import DriverCapabilities, FaultCapability, NodeAddress, NodeState
@@ -111,10 +112,10 @@ class SshDriver(HostedDriver):
 
     def address(self, name: str) -> NodeAddress:
         """See Driver.address. The address for this machine; `door` returns the one for peers."""
-        return NodeAddress(connection.bracketed(self._hosts.spec(name).address), *self._ports(name))
+        return NodeAddress(self._hosts.spec(name).address, *self._ports(name))
 
     def door(self, name: str, seen_from: str = "") -> str:
-        return f"{connection.bracketed(self._hosts.dialed(name))}:{self._ports(name)[0]}"
+        return format_address(self._hosts.dialed(name), self._ports(name)[0])
 
     # -- for faults
 
