@@ -127,7 +127,7 @@ class SshDriver(HostedDriver):
     def _levers(self) -> Mapping[FaultCapability, str | Callable[[], str]]:
         return {
             FaultCapability.PACKETS: lambda: self.lacks("drop"),
-            FaultCapability.MOUNTS: lambda: self._hindered(_no_mounts),
+            FaultCapability.MOUNTS: lambda: self._hindered("mounts"),
             FaultCapability.CLOCK: lambda: clock_shift.lever(self),
             FaultCapability.DISK: _NO_DISKS,
             FaultCapability.LIMITS: _NO_LIMITS,
@@ -139,10 +139,10 @@ class SshDriver(HostedDriver):
             if len(names) > 1:
                 both = " and ".join(names)
                 return f"{both} are on one machine, {host.where}: packets between them cannot be told apart"
-        return self._hindered(lambda powers: str(powers["lacks"].get(feature, "")))
+        return self._hindered(feature)
 
-    def _hindered(self, why: Callable[[dict[str, Any]], str]) -> str:
-        """Why faults cannot be done, with the first host that prevents them; empty when they can."""
+    def _hindered(self, feature: str) -> str:
+        """Why agents lack `mounts` or a packet feature, with the first such host; empty when they have it."""
         nodes_hosts = dict.fromkeys(self._hosts.of(name) for name in self.topology.names)
         for host, powers in self._hosts.tried(lambda host: host.powers(), nodes_hosts).items():
             if isinstance(powers, LabError):
@@ -153,7 +153,8 @@ class SshDriver(HostedDriver):
                     f"{host.where} is not root, and sudo is absent or asks for a password: log in as root, or let "
                     f"{user} use sudo without one (`{user} ALL=(ALL) NOPASSWD: ALL` in /etc/sudoers.d/{user})"
                 )
-            if said := why(powers):
+            lacks = {**powers["lacks"], "mounts": "" if powers["mounts"] else "root may not mount there"}
+            if said := lacks.get(feature):
                 return f"{host.where}: {said}"
         return ""
 
@@ -237,10 +238,6 @@ def _version(host: SshHost) -> str:
             f"install it there (pip install laila-kit=={VERSION}), or name the Python that has it by `python`"
         )
         raise LabError(f"{error}; {how}") from error
-
-
-def _no_mounts(powers: dict[str, Any]) -> str:
-    return "" if powers["mounts"] else "root may not mount there"
 
 
 def _left(told: dict[SshHost, Any], word: str) -> list[str]:
