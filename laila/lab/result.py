@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import json
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 
@@ -111,9 +109,6 @@ class RunResult:
     def to_dict(self) -> dict[str, Any]:
         fields = dataclasses.asdict(self)
         return {"verdict": self.verdict.value, "sentence": self.sentence, **fields}
-
-    def save(self, path: Path) -> None:
-        path.write_text(json.dumps(self.to_dict(), indent=1, default=str) + "\n", encoding="utf-8")
 
 
 def counted(kinds: Iterable[str]) -> str:

@@ -51,16 +51,11 @@ class Folder:
         return self.path / HISTORY
 
     @property
-    def result(self) -> Path:
-        return self.path / RESULT
-
-    @property
     def report(self) -> Path:
         return self.path / REPORT
 
-    def write_environment(self, facts: dict[str, Any]) -> None:
-        text = json.dumps(facts, indent=1, default=str) + "\n"
-        (self.path / ENVIRONMENT).write_text(text, encoding="utf-8")
+    def write_json(self, name: str, facts: dict[str, Any]) -> None:
+        (self.path / name).write_text(json.dumps(facts, indent=1, default=str) + "\n", encoding="utf-8")
 
     def save_logs(self, driver: Driver) -> None:
         """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""

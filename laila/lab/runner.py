@@ -29,7 +29,7 @@ from laila.lab.history import History
 from laila.lab.process_id import ProcessId
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import RunResult, StepResult
-from laila.lab.run_folder import HISTORY, Folder, SavedRun, environment
+from laila.lab.run_folder import ENVIRONMENT, HISTORY, RESULT, Folder, SavedRun, environment
 from laila.lab.topology import Topology
 
 SHOWN = 8
@@ -175,7 +175,7 @@ def write_result(
         facts={**facts, "operations": dict(context.history.counts)},
         left_behind=tuple(left),
     )
-    result.save(folder.result)
+    folder.write_json(RESULT, result.to_dict())
     report.publish(SavedRun(folder.path, result, context.history, environment))
     return result
 
@@ -220,7 +220,7 @@ class _Work:
     def _prepare(self, context: CheckContext) -> str:
         self.environment = environment(self.driver, self.order.seed, self.order.command)
         if self.folder is not None:
-            self.folder.write_environment(self.environment)
+            self.folder.write_json(ENVIRONMENT, self.environment)
         self.driver.prepare()
         if self.plan.trial is not None:
             trials.foresee(context, self.plan.trial)

@@ -24,7 +24,7 @@ from laila.lab.faults.base import FaultContext, FaultSpec, schedule
 from laila.lab.history import History
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import StepResult
-from laila.lab.run_folder import HISTORY, Folder, environment
+from laila.lab.run_folder import ENVIRONMENT, HISTORY, Folder, environment
 from laila.lab.runner import attempt, begin, undisturbed, write_result
 from laila.lab.topology import Topology
 from laila.lab.trials.client import Client, ObjectClient
@@ -305,7 +305,7 @@ class Lab:
     def _write(self, folder: Folder, context: CheckContext, steps: Sequence[StepResult]) -> None:
         """Write report, result, junit.xml, environment and logs beside the history, as a check does."""
         facts = environment(self.driver, self.seed, self._repeat)
-        folder.write_environment(facts)
+        folder.write_json(ENVIRONMENT, facts)
         folder.save_logs(self.driver)
         write_result(folder, context, steps, facts, "a test")
 

@@ -52,7 +52,7 @@ def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Pa
     files = {str(path.relative_to(folder.path)) for path in folder.path.rglob("*") if path.is_file()}
     logs = {f"logs/{name}.log" for name in ("node1", "node2", "node3", "stranger")}
     assert files == {"report.html", "junit.xml", "history.jsonl", "result.json", "environment.json", *logs}
-    assert json.loads(folder.result.read_text())["verdict"] == "ok"
+    assert json.loads((folder.path / "result.json").read_text())["verdict"] == "ok"
     records = [json.loads(line) for line in folder.history.read_text().splitlines()]
     assert {"op", "link", "lost", "healed", "kill", "refused", "up"} <= {record["what"] for record in records}
     worked = {(r["client"], r["at"]) for r in records if r["what"] == "op" and r["op"] == "remember"}
