@@ -185,7 +185,7 @@ def test_a_contradiction_after_thousands_of_operations_is_told_in_three() -> Non
     assert len(found.why.operations) <= 3
 
 
-def test_the_time_for_a_small_explanation_is_bounded() -> None:
+def test_the_time_for_a_small_explanation_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """With no time at all the explanation is still a contradiction, only not small."""
     ops = [*(write(f"v{n}", n, n + 0.5) for n in range(40)), read("v3", 50, 51)]
     calls = [call for op in ops if (call := swaps.call_of(op)) is not None]
@@ -196,7 +196,8 @@ def test_the_time_for_a_small_explanation_is_bounded() -> None:
         raise AssertionError("there is no time to ask")
 
     own = next(call for call in calls if call.op is blocked.op)
-    left = wing_gong.smallest([(call,) for call in calls], own, judge, lambda unit: False, seconds=0.0)
+    monkeypatch.setattr(wing_gong, "SECONDS", 0.0)
+    left = wing_gong.smallest([(call,) for call in calls], own, judge, lambda unit: False)
     assert len(left) == len(calls)
 
 

@@ -125,13 +125,6 @@ def told_apart(calls: Sequence[ModelCall]) -> list[ModelCall]:
     return found
 
 
-def weakened(call: ModelCall) -> ModelCall | None:
-    """Return the call without any claim: it may take effect after its start, or never. None if it changes nothing."""
-    if call.looks:
-        return None
-    return call if call.open else ModelCall(call.what, call.start, math.inf, call.op)
-
-
 # -- explanations: the few operations that contradict each other, in words
 
 
@@ -150,7 +143,7 @@ def explained(calls: Sequence[ModelCall], blocked: ModelCall, ops: Sequence[Op])
 
 
 class _Parts:
-    """Searches for an order of a few calls, while all others may take effect late or never."""
+    """Searches for an order of a few calls, while all others are weakened: they may take effect late or never."""
 
     def __init__(self, calls: Iterable[ModelCall]) -> None:
         self.to: dict[Hashable, list[ModelCall]] = defaultdict(list)
@@ -160,7 +153,8 @@ class _Parts:
         self.writes: list[ModelCall] = []
         """Weakened writes, sorted by start."""
         for call in sorted(calls, key=lambda call: call.start):
-            if (weak := weakened(call)) is not None:
+            if not call.looks:
+                weak = ModelCall(call.what, call.start, math.inf, call.op)
                 self.to[weak.what[-1]].append(weak)
                 if weak.what[0] == SWAP:
                     self.away[weak.what[1]].append(weak)

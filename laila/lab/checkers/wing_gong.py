@@ -295,17 +295,13 @@ FIRST = 4
 
 
 def smallest(
-    units: Sequence[Unit],
-    blocked: ModelCall,
-    judge: Judge,
-    related: Callable[[Unit], bool],
-    seconds: float = SECONDS,
+    units: Sequence[Unit], blocked: ModelCall, judge: Judge, related: Callable[[Unit], bool]
 ) -> list[Unit]:
     """Return units that contradict each other, from units without an order; each is needed, unless time ran out.
 
     `related` marks the units that the blocked call most likely contradicts: they are tried first, wherever they are.
     """
-    end = time.thread_time() + seconds
+    end = time.thread_time() + SECONDS
 
     def illegal(kept: Sequence[Unit]) -> bool:
         left = min(STEP.seconds, end - time.thread_time())
