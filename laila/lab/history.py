@@ -168,7 +168,6 @@ class History(Told, Closable):
         """The same moment as `began`, in seconds since the epoch."""
         self._file = path.open("wb", buffering=1 << 16)
         self._lock = threading.Lock()
-        self._unflushed = False
         self._failure: OSError | None = None
         self._closing = threading.Event()
         self._flusher = threading.Thread(target=self._flush_often, name="history", daemon=True)
@@ -227,16 +226,14 @@ class History(Told, Closable):
         if self._file.closed:
             return False
         self._file.write(line)
-        self._unflushed = True
         return True
 
     def _flush_often(self) -> None:
         while not self._closing.wait(FLUSHED):
             with self._lock:
-                if self._unflushed and not self._file.closed:
-                    self._unflushed = False
+                if not self._file.closed:
                     try:
-                        self._file.flush()
+                        self._file.flush()  # no system call when the buffer is empty
                     except OSError as error:  # raised by the next write
                         self._failure = error
                         return
