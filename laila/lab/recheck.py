@@ -45,27 +45,24 @@ def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
     BadConfig for a folder that is not the folder of a run.
     """
     with run_folder.trusting(folder):
-        return _recheck(run_folder.read(folder, history=write), write)
-
-
-def _recheck(run: run_folder.SavedRun, write: bool) -> Rechecked:
-    judged = saved_history.judge_history(run_folder.lines(run.path))
-    found = tuple(one for one in judged if one.operations or one.name or one.check != saved_history.CHECK)
-    if run.interrupted:
-        why = "operations under way when the run ended are missing; without them"
-        found = tuple(saved_history.doubted(one, why) for one in found)
-    if not found:
-        text = (
-            "unknown: nothing in this history can be judged again; "
-            f"the run said {run.result.verdict.value}: {run.result.sentence}"
-        )
-        return Rechecked(RunVerdict.UNKNOWN, (), False, text)
-    result = _again(run, found)
-    differing = _differences(run.result, found)
-    if write:
-        report.publish(replace(run, result=result))
-    same = not differing and not run.interrupted and result.verdict is run.result.verdict
-    return Rechecked(result.verdict, found, same, _text(run, result, found, differing))
+        run = run_folder.read(folder, history=write)
+        judged = saved_history.judge_history(run_folder.lines(run.path))
+        found = tuple(one for one in judged if one.operations or one.name or one.check != saved_history.CHECK)
+        if run.interrupted:
+            why = "operations under way when the run ended are missing; without them"
+            found = tuple(saved_history.doubted(one, why) for one in found)
+        if not found:
+            text = (
+                "unknown: nothing in this history can be judged again; "
+                f"the run said {run.result.verdict.value}: {run.result.sentence}"
+            )
+            return Rechecked(RunVerdict.UNKNOWN, (), False, text)
+        result = _again(run, found)
+        differing = _differences(run.result, found)
+        if write:
+            report.publish(replace(run, result=result))
+        same = not differing and not run.interrupted and result.verdict is run.result.verdict
+        return Rechecked(result.verdict, found, same, _text(run, result, found, differing))
 
 
 # -- comparison with the run --------------------------------------------------------------------------------

@@ -34,7 +34,7 @@ TOLD = 8
 class SavedHistory:
     """The contents of a history: operations and options by workload, and the unreadable lines with their reasons."""
 
-    ops: dict[str, list[Op]] = field(default_factory=dict)
+    ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     options: dict[str, dict[str, Any]] = field(default_factory=dict)
     older: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     """The operations of an older run, by step."""
@@ -105,11 +105,8 @@ def _keep(record: Any, saved: SavedHistory) -> None:
         op = Op.from_record(record)
         if wrong := misfit(op):
             raise ValueError(wrong)
-        ops = saved.ops.get(workload)
-        if ops is None:
-            ops = saved.ops[workload] = []
-            saved.options.setdefault(workload, {})
-        ops.append(op)
+        saved.options.setdefault(workload, {})
+        saved.ops[workload].append(op)
     elif what == WORKLOAD:
         options = record.get("options") or {}
         if not isinstance(record["workload"], str) or not isinstance(options, dict):
