@@ -36,17 +36,19 @@ class ProgressDisplay:
 
     def __init__(self) -> None:
         self.rows: dict[str, Row] = {}
+        self._running = Row("")
 
     def plan(self, steps: dict[str, str]) -> None:
         """All steps, key to title, before the first begins."""
         self.rows = {key: Row(title) for key, title in steps.items()}
 
     def begin(self, key: str) -> None:
-        self.rows[key].state, self.rows[key].began = "working", time.monotonic()
+        self._running = self.rows[key]
+        self._running.state, self._running.began = "working", time.monotonic()
 
-    def tell(self, key: str, detail: str) -> None:
-        """Set a detail of a step that still runs. Only a live display shows it."""
-        self.rows[key].detail = detail
+    def tell(self, detail: str) -> None:
+        """Set a detail of the step that runs. Only a live display shows it."""
+        self._running.detail = detail
 
     def end(self, key: str, state: str, detail: str) -> None:
         row = self.rows[key]

@@ -35,7 +35,6 @@ from laila.testing.node import Node, TrialResult
 ClientFactory = Callable[[Node], Any]
 """Makes a client of a node: an object with `invoke(op)`, and `close()` if it needs that."""
 OUT = "lab-runs"
-PLAYED = "work while faults strike"
 RAN = "ran when the test began"
 
 
@@ -263,7 +262,7 @@ class Lab:
             start = partial(self._client, client) if client else partial(context.programs.start, subjects)
             return trials.play(context, order, made, start)
 
-        self.runs.append(self._played(Step("trial", PLAYED, work), folder))
+        self.runs.append(self._played(Step("trial", "work while faults strike", work), folder))
         return self.runs[-1]
 
     def _workloads(
@@ -314,9 +313,7 @@ class Lab:
         return self.command or f"the same test with seed={self.seed}"
 
     def _check_context(self, history: History) -> CheckContext:
-        quiet = ProgressDisplay()
-        quiet.plan({"trial": PLAYED})
-        context = CheckContext(self.driver, history, quiet, seed=self.seed)
+        context = CheckContext(self.driver, history, ProgressDisplay(), seed=self.seed)
         context.step = "trial"
         return context
 

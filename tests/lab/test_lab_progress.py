@@ -17,7 +17,7 @@ class Terminal(io.StringIO):
 def drive(shown: ProgressDisplay) -> None:
     shown.plan({"one": "first step", "two": "second step"})
     shown.begin("one")
-    shown.tell("one", "half way")
+    shown.tell("half way")
     shown.end("one", "ok", "6 of 6")
     shown.begin("two")
     shown.end("two", "failed", "it broke")

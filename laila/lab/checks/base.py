@@ -125,7 +125,7 @@ class CheckContext:
         self.driver = driver
         self.topology: Topology = driver.topology
         self.history = history
-        self.progress = progress
+        self.progress, self.tell = progress, progress.tell
         self.thresholds = thresholds or thresholds_for(self.topology)
         self.random = random.Random(seed)  # noqa: S311  repeatable on purpose
         self.watch = LinkMonitor(history)
@@ -156,9 +156,6 @@ class CheckContext:
         """Raise Unsupported when the volume is known to be UNSAFE, because stores refuse to work on it."""
         if "unsafe" in self.facts:
             raise Unsupported("the volume is UNSAFE, and stores refuse to work on it")
-
-    def tell(self, text: str) -> None:
-        self.progress.tell(self.step, text)
 
     def op(
         self,
