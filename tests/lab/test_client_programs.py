@@ -42,7 +42,7 @@ def test_any_text_is_a_name_and_back(text: str) -> None:
 
 
 def test_every_operation_that_workloads_ask_for_has_a_subject() -> None:
-    offered = {op for name in clients.names() for op in clients.kind(name).ops}
+    offered = {op for name in clients.MODULES for op in clients.kind(name).ops}
     assert {op for workload in WORKLOADS.values() for op in workload.ops} <= offered
 
 

@@ -173,7 +173,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     ],
     "worker": [option("--volume DIR", "the volume, as this node sees it", required=True)],
     "subject": [
-        option("SUBJECT", ", ".join(clients.names())),
+        option("SUBJECT", ", ".join(clients.MODULES)),
         option("--set", "an option of the subject", action="append", default=[], metavar="NAME=VALUE"),
     ],
 }

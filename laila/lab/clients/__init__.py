@@ -7,7 +7,7 @@ from importlib import import_module
 from laila.errors import BadConfig
 from laila.lab.clients.base import ClientBase
 
-_MODULES = {
+MODULES = {
     "memory": "node",
     "replicas": "replicas",
     "shared": "volume",
@@ -17,13 +17,9 @@ _MODULES = {
 }
 
 
-def names() -> tuple[str, ...]:
-    return tuple(_MODULES)
-
-
 def kind(name: str) -> type[ClientBase]:
     """The class of a client program. Imports only its own module. Raises BadConfig, which lists the known names."""
-    if name not in _MODULES:
-        raise BadConfig(f"unknown subject {name!r}; there are {', '.join(_MODULES)}")
-    found: type[ClientBase] = getattr(import_module(f"laila.lab.clients.{_MODULES[name]}"), name.capitalize())
+    if name not in MODULES:
+        raise BadConfig(f"unknown subject {name!r}; there are {', '.join(MODULES)}")
+    found: type[ClientBase] = getattr(import_module(f"laila.lab.clients.{MODULES[name]}"), name.capitalize())
     return found

@@ -20,6 +20,7 @@ from contextlib import ExitStack
 from typing import IO, Any, ClassVar
 
 from laila.common import startup
+from laila.common.closable import Closable
 from laila.errors import BadConfig, BadValue, DeadlineExceeded, LailaError
 
 DEFAULT_TIMEOUT = 10.0
@@ -35,7 +36,7 @@ class RequestRefused(LailaError):
     executed = "no"
 
 
-class ClientBase:
+class ClientBase(Closable):
     """The base class of client programs. Each operation is a method that takes the request and its timeout in seconds,
     and returns the result as plain JSON.
     """
@@ -111,10 +112,8 @@ def run(make: Callable[[Mapping[str, str]], ClientBase], options: Mapping[str, s
         print(f"laila lab: {type(error).__name__}: {error}", file=sys.stderr)
         return 2
     startup.end()
-    try:
+    with client:
         client.serve(sys.stdin, sys.stdout)
-    finally:
-        client.close()
     return 0
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import create_maif
+from laila.common.durable_files import closing
 from laila.errors import ArtifactError, ArtifactNotFound, LockTimeout
 from laila.lab.clients.base import ClientBase, RequestRefused, Words, named, option, text, valued
 from laila.locks import Hold, connect
@@ -117,11 +118,9 @@ class Locks(ClientBase):
     def write(self, words: Words, timeout: float) -> dict[str, Any]:
         """Write as an ordinary program does: open, write, close. No temporary file, no rename, no fsync."""
         data = json.dumps(words.get("value")).encode().ljust(_LENGTH)
-        file = os.open(self._values / named(text(words, "key")), os.O_WRONLY | os.O_CREAT, 0o666)
-        try:
+        path = self._values / named(text(words, "key"))
+        with closing(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)) as file:
             os.write(file, data)
-        finally:
-            os.close(file)
         return {}
 
     def _release_all(self) -> None:
