@@ -26,15 +26,14 @@ PROGRAMS: Mapping[str, str] = {
     "mkfs.ext4": "disks that can be full or lose power (Debian: e2fsprogs)",
     "cc": "clocks that jump (Debian: gcc and libc6-dev)",
 }
-MODULES: Mapping[str, str] = {
-    "docker": "the drivers docker and compose",
-    "paramiko": "the driver ssh",
-    "kubernetes": "the driver kubernetes",
-    "rich": "live progress",
-    "pytest": "the pytest plugin laila.testing",
+MODULES: Mapping[str, tuple[str, str]] = {
+    "docker": ("the drivers docker and compose", "lab"),
+    "paramiko": ("the driver ssh", "lab"),
+    "kubernetes": ("the driver kubernetes", "kubernetes"),
+    "rich": ("live progress", "lab"),
+    "pytest": ("the pytest plugin laila.testing", "test"),
 }
-EXTRAS: Mapping[str, str] = {"pytest": "test", "kubernetes": "kubernetes"}
-"""The extras of packages that are not in the extra `lab`."""
+"""The purpose of each package, and the extra that has it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,9 +84,8 @@ def _tools() -> Iterator[Diagnosis]:
     for program, purpose in PROGRAMS.items():
         found = shutil.which(program, path=path)
         yield Diagnosis("program", program, found is not None, found or "absent", f"needed for {purpose}")
-    for module, purpose in MODULES.items():
+    for module, (purpose, extra) in MODULES.items():
         there = util.find_spec(module) is not None
-        extra = EXTRAS.get(module, "lab")
         remedy = f"needed for {purpose}: pip install 'laila-kit[{extra}]'"
         yield Diagnosis("package", module, there, "installed" if there else "absent", remedy)
 
