@@ -88,11 +88,6 @@ class Labs:
         if lab is not None:
             lab.close()
 
-    def keep(self, test: str) -> None:
-        lab, self.lab = self.lab, None
-        if lab is not None:
-            self.said.append(f"{test}: its nodes go on running; {lab.keep()}")
-
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
@@ -160,7 +155,10 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     if failure:
         left = [*(ran.folder for ran in found.runs), found.leave(failure)]
         labs.said += [f"{request.node.nodeid}: {folder / 'report.html'}" for folder in left if folder]
-        labs.keep(request.node.nodeid) if config.getoption("--lab-keep") == "failed" else labs.drop()
+        if config.getoption("--lab-keep") == "failed":
+            labs.lab = None
+            labs.said.append(f"{request.node.nodeid}: its nodes go on running; {found.keep()}")
+        labs.drop()
         return
     _clean(found)
     try:
