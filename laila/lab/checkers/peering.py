@@ -24,19 +24,11 @@ DURING, CLOSING = "during", "closing"
 
 @dataclass(frozen=True, slots=True)
 class TrueSpan:
-    """Successive equal answers of one node about another node."""
+    """Successive equal answers of one node about another node: from the end of `first` to the start of `last`."""
 
     up: bool
     first: Op
     last: Op
-
-    @property
-    def since(self) -> float:
-        return self.first.end
-
-    @property
-    def until(self) -> float:
-        return self.last.start
 
 
 def judge(ops: Iterable[Op], grace: float) -> list[Judgement]:
@@ -56,11 +48,10 @@ def _during(asked: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgemen
     shared = dict.fromkeys(itertools.combinations(nodes, 2), 0.0)
     for one, other in shared:
         ends = [*_runs(by_node[one], other, grace)], [*_runs(by_node[other], one, grace)]
-        for here, there in _together(*ends):
-            both = min(here.until, there.until) - max(here.since, there.since)
-            shared[one, other] += both
-            if here.up != there.up and both > grace:
-                found.append(_one_sided(here, there, both, grace))
+        for here, there, since, until in _together(*ends):
+            shared[one, other] += until - since
+            if here.up != there.up and until - since > grace:
+                found.append(_one_sided(here, there, since, until, grace))
     found.sort(key=lambda why: why.offender.end)
     few = [
         f"the two ends of {one} and {other} were seen together for {seconds:.1f} s, and may differ for {grace:g} s"
@@ -99,24 +90,27 @@ def _runs(asked: Sequence[Op], other: str, longest: float) -> Iterator[TrueSpan]
         yield span
 
 
-def _together(one: Sequence[TrueSpan], other: Sequence[TrueSpan]) -> Iterator[tuple[TrueSpan, TrueSpan]]:
-    """Return the pairs of spans of the two ends that overlap in time."""
+def _together(
+    one: list[TrueSpan], other: list[TrueSpan]
+) -> Iterator[tuple[TrueSpan, TrueSpan, float, float]]:
+    """Return the pairs of spans of the two ends that overlap in time, and since and until when they do."""
     here = there = 0
     while here < len(one) and there < len(other):
-        if min(one[here].until, other[there].until) > max(one[here].since, other[there].since):
-            yield one[here], other[there]
-        if one[here].until <= other[there].until:
+        pair = one[here], other[there]
+        since, until = max(span.first.end for span in pair), min(span.last.start for span in pair)
+        if since < until:
+            yield *pair, since, until
+        if one[here].last.start == until:
             here += 1
         else:
             there += 1
 
 
-def _one_sided(here: TrueSpan, there: TrueSpan, both: float, grace: float) -> Explanation:
+def _one_sided(here: TrueSpan, there: TrueSpan, since: float, until: float, grace: float) -> Explanation:
     up, down = (here, there) if here.up else (there, here)
-    since, until = max(here.since, there.since), min(here.until, there.until)
     one, other = up.first.node, down.first.node
     text = (
-        f"{one} listed {other} from {since:.2f} to {until:.2f} s, and {other} did not list {one}: {both:.1f} s, of "
-        f"{grace:g} s that are allowed"
+        f"{one} listed {other} from {since:.2f} to {until:.2f} s, and {other} did not list {one}: "
+        f"{until - since:.1f} s, of {grace:g} s that are allowed"
     )
     return Explanation.of(ONE_SIDED, text, (up.first, up.last, down.first, down.last), down.last)
