@@ -188,7 +188,7 @@ def _vacuous(taken: LockTaken, waits: int) -> str:
     """Return why a correct history proves nothing; empty when it proves something."""
     if len(taken.tenures) < 2:
         return f"the lock was acquired {len(taken.tenures)} times, and mutual exclusion needs two"
-    sure = sorted((one for one in taken.tenures if one.sure), key=lambda one: one.got)
+    sure = sorted((one for one in taken.tenures if one.got <= one.until), key=lambda one: one.got)
     starts, waited = [one.got for one in sure], 0
     for one in taken.tenures:
         turn = bisect.bisect_left(starts, one.got) - 1
@@ -227,10 +227,6 @@ class LockInterval:
     @property
     def got(self) -> float:
         return self.acquired.end
-
-    @property
-    def sure(self) -> bool:
-        return self.got <= self.until
 
     @property
     def shared(self) -> bool:

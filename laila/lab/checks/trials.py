@@ -12,7 +12,7 @@ from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import faults, workloads
-from laila.lab.checkers.verdict import Verdict, worst
+from laila.lab.checkers.verdict import Verdict
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Unsupported
 from laila.lab.checks.links import all_up
 from laila.lab.drivers.base import Driver
@@ -331,9 +331,7 @@ def verdict_of(workload: str, context: CheckContext) -> str:
     if not found:
         context.need_safe()
         raise LabError("nothing was judged")
-    verdict = worst(found)
-    if verdict is Verdict.ILLEGAL:
-        bad = [one for one in found if one.verdict is Verdict.ILLEGAL]
+    if bad := [one for one in found if one.verdict is Verdict.ILLEGAL]:
         first = min(bad, key=lambda one: one.why.offender.end if one.why else 0.0)
         kind = first.why.kind if first.why else "illegal"
         context.fail(
@@ -341,8 +339,8 @@ def verdict_of(workload: str, context: CheckContext) -> str:
             f"first {kind}",
             [str(one) for one in bad],
         )
-    if verdict is Verdict.UNKNOWN:
-        raise LabError("; ".join(str(one) for one in found if one.verdict is Verdict.UNKNOWN)[:500])
+    if undecided := [str(one) for one in found if one.verdict is Verdict.UNKNOWN]:
+        raise LabError("; ".join(undecided)[:500])
     names = ", ".join(dict.fromkeys(one.check for one in found))
     return f"{sum(one.operations for one in found)} operations judged: {names}"
 
