@@ -29,42 +29,30 @@ HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json
 REPORT, JUNIT = "report.html", "junit.xml"
 
 
-@dataclass(frozen=True, slots=True)
-class Folder:
-    """The folder `<out>/<run-id>/`. It is made at the start, and filled during the run."""
+def make(out: str | Path, run_id: str) -> Path:
+    """Make the folder `<out>/<run-id>/`, at the start of a run."""
+    path = Path(out) / run_id
+    try:
+        (path / "logs").mkdir(parents=True)
+    except OSError as error:
+        raise BadConfig(
+            f"cannot write the run's folder {path}: {error.strerror}; choose another with --out"
+        ) from error
+    return path
 
-    path: Path
 
-    @classmethod
-    def make(cls, out: str, run_id: str) -> Folder:
-        path = Path(out) / run_id
+def write_json(path: Path, facts: dict[str, Any]) -> None:
+    path.write_text(json.dumps(facts, indent=1, default=str) + "\n", encoding="utf-8")
+
+
+def save_logs(folder: Path, driver: Driver) -> None:
+    """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""
+    for node in driver.topology.all_nodes:
         try:
-            (path / "logs").mkdir(parents=True)
-        except OSError as error:
-            raise BadConfig(
-                f"cannot write the run's folder {path}: {error.strerror}; choose another with --out"
-            ) from error
-        return cls(path)
-
-    @property
-    def history(self) -> Path:
-        return self.path / HISTORY
-
-    @property
-    def report(self) -> Path:
-        return self.path / REPORT
-
-    def write_json(self, name: str, facts: dict[str, Any]) -> None:
-        (self.path / name).write_text(json.dumps(facts, indent=1, default=str) + "\n", encoding="utf-8")
-
-    def save_logs(self, driver: Driver) -> None:
-        """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""
-        for node in driver.topology.all_nodes:
-            try:
-                text = driver.logs(node.name)
-            except Exception as error:
-                text = f"no log: {error}\n".encode()
-            (self.path / "logs" / f"{node.name}.log").write_bytes(text)
+            text = driver.logs(node.name)
+        except Exception as error:
+            text = f"no log: {error}\n".encode()
+        (folder / "logs" / f"{node.name}.log").write_bytes(text)
 
 
 def environment(driver: Driver, seed: int, command: str) -> dict[str, Any]:

@@ -15,11 +15,12 @@ import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from laila.errors import LabError, LailaError
-from laila.lab import drivers, report, run_registry
+from laila.lab import drivers, report, run_folder, run_registry
 from laila.lab.checks import CheckPlan, starting_steps, trials
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Thresholds, Unsupported
 from laila.lab.drivers import Choice
@@ -29,7 +30,7 @@ from laila.lab.history import History
 from laila.lab.process_id import ProcessId
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import RunResult, StepResult
-from laila.lab.run_folder import ENVIRONMENT, HISTORY, RESULT, Folder, SavedRun, environment
+from laila.lab.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun, environment
 from laila.lab.topology import Topology
 
 SHOWN = 8
@@ -93,19 +94,19 @@ def begin(topology: Topology, choice: Choice, mode: str) -> Driver:
         raise
 
 
-def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Folder]:
+def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Path]:
     """Run the steps and judge. Nothing keeps running afterwards, unless `keep` is set."""
     plan = order.plan
     driver = begin(plan.topology, order.choice, "check")
     try:
         if plan.trial is not None:
             trials.well_written(driver, plan.trial)
-        folder = Folder.make(order.out, driver.run.run_id)
+        folder = run_folder.make(order.out, driver.run.run_id)
     except BaseException:
         driver.close()
         driver.run.forget()
         raise
-    with closing(driver), History(folder.history) as history:
+    with closing(driver), History(folder / HISTORY) as history:
         context = CheckContext(driver, history, progress, seed=order.seed, thresholds=order.thresholds)
         work = _Work(order, context, folder)
         with interruptible():
@@ -152,7 +153,7 @@ def attempt(step: Step, context: CheckContext) -> StepResult:
 
 
 def write_result(
-    folder: Folder,
+    folder: Path,
     context: CheckContext,
     steps: Sequence[StepResult],
     environment: Mapping[str, Any],
@@ -175,15 +176,15 @@ def write_result(
         facts={**facts, "operations": dict(context.history.counts)},
         left_behind=tuple(left),
     )
-    folder.write_json(RESULT, result.to_dict())
-    report.publish(SavedRun(folder.path, result, context.history, environment))
+    run_folder.write_json(folder / RESULT, result.to_dict())
+    report.publish(SavedRun(folder, result, context.history, environment))
     return result
 
 
 class _Work:
     """Runs a plan, and keeps the results. `folder` is None for a lab that stays: it leaves no evidence."""
 
-    def __init__(self, order: CheckOptions, context: CheckContext, folder: Folder | None = None) -> None:
+    def __init__(self, order: CheckOptions, context: CheckContext, folder: Path | None = None) -> None:
         self.plan, self.order, self.context, self.folder = order.plan, order, context, folder
         self.driver, self.history, self.progress = context.driver, context.history, context.progress
         self.results: list[StepResult] = []
@@ -220,7 +221,7 @@ class _Work:
     def _prepare(self, context: CheckContext) -> str:
         self.environment = environment(self.driver, self.order.seed, self.order.command)
         if self.folder is not None:
-            self.folder.write_json(ENVIRONMENT, self.environment)
+            run_folder.write_json(self.folder / ENVIRONMENT, self.environment)
         self.driver.prepare()
         if self.plan.trial is not None:
             trials.foresee(context, self.plan.trial)
@@ -258,7 +259,7 @@ class _Work:
         try:
             context.close()
             if self.folder is not None:
-                self.folder.save_logs(self.driver)
+                run_folder.save_logs(self.folder, self.driver)
             needed = "start" if self.folder is not None else self.plan.steps[-1].key
             if self.order.keep and any((one.key, one.state) == (needed, "ok") for one in self.results):
                 self.driver.run = run_registry.stand(self.driver.run)

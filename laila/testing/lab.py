@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import drivers, run_registry, topology_file, workloads
+from laila.lab import drivers, run_folder, run_registry, topology_file, workloads
 from laila.lab.checks import for_faults, links, starting_steps, trials
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, thresholds_for
 from laila.lab.checks.trials import TrialOptions
@@ -24,7 +24,7 @@ from laila.lab.faults.base import FaultContext, FaultSpec, schedule
 from laila.lab.history import History
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import StepResult
-from laila.lab.run_folder import ENVIRONMENT, HISTORY, Folder, environment
+from laila.lab.run_folder import ENVIRONMENT, HISTORY, environment
 from laila.lab.runner import attempt, begin, undisturbed, write_result
 from laila.lab.topology import Topology
 from laila.lab.trials.client import Client, ObjectClient
@@ -253,7 +253,7 @@ class Lab:
             self._need(turn)
         self._count += 1
         subjects, made = self._workloads(names, client)
-        folder = Folder.make(str(self.out), f"{self.name or self.driver.run.run_id}-{self._count}")
+        folder = run_folder.make(self.out, f"{self.name or self.driver.run.run_id}-{self._count}")
 
         def work(context: CheckContext) -> str:
             if not self.topology.foreign:
@@ -287,8 +287,8 @@ class Lab:
         except Exception as error:  # whatever the user's class raises
             raise LabError(f"no client of {who.node}: {type(error).__name__}: {error}") from error
 
-    def _played(self, trial: Step, folder: Folder) -> TrialResult:
-        with History(folder.history) as history, closing(self._check_context(history)) as context:
+    def _played(self, trial: Step, folder: Path) -> TrialResult:
+        with History(folder / HISTORY) as history, closing(self._check_context(history)) as context:
             done = attempt(trial, context)
             judged = [
                 attempt(Step(f"judge-{name}", f"{name}: judged", partial(trials.verdict_of, name)), context)
@@ -299,13 +299,13 @@ class Lab:
         if done.state != "ok":
             said, trouble = "", "; ".join((done.detail, *done.evidence[:3]))
         records = tuple(context.facts.get("bites", ()))
-        return TrialResult(said, tuple(context.judged), records, folder.path, self._repeat, trouble)
+        return TrialResult(said, tuple(context.judged), records, folder, self._repeat, trouble)
 
-    def _write(self, folder: Folder, context: CheckContext, steps: Sequence[StepResult]) -> None:
+    def _write(self, folder: Path, context: CheckContext, steps: Sequence[StepResult]) -> None:
         """Write report, result, junit.xml, environment and logs beside the history, as a check does."""
         facts = environment(self.driver, self.seed, self._repeat)
-        folder.write_json(ENVIRONMENT, facts)
-        folder.save_logs(self.driver)
+        run_folder.write_json(folder / ENVIRONMENT, facts)
+        run_folder.save_logs(folder, self.driver)
         write_result(folder, context, steps, facts, "a test")
 
     @property
@@ -333,13 +333,13 @@ class Lab:
         step = StepResult("test", "the test", "failed", trouble, seconds=now - began)
         with suppress(LailaError, OSError):
             name = self.name or f"{self.topology.name}-{self.driver.run.run_id}"
-            folder = Folder.make(str(self.out), name)
+            folder = run_folder.make(self.out, name)
             context = self._check_context(self._history)
             context.facts["bites"] = [turn.to_dict(began) for turn in turns]
             self._history.close()
-            shutil.copyfile(self.driver.run.path / HISTORY, folder.history)
+            shutil.copyfile(self.driver.run.path / HISTORY, folder / HISTORY)
             self._write(folder, context, [step])
-            return folder.path
+            return folder
         return None
 
     def leave_for(self, error: Exception) -> Path | None:

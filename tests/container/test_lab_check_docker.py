@@ -45,8 +45,8 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
     assert {one["verdict"] for one in facts["judgements"]} == {"ok"}
     assert facts["replica_damage"]["served"] == 0
     assert left(engine, result.run_id) == []
-    assert folder.report.stat().st_size > 10_000
-    assert b'"ready"' in (folder.path / "logs" / "node1.log").read_bytes()
+    assert (folder / "report.html").stat().st_size > 10_000
+    assert b'"ready"' in (folder / "logs" / "node1.log").read_bytes()
 
 
 @collects

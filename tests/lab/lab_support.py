@@ -26,7 +26,6 @@ from laila.lab.checks.base import Step, Thresholds
 from laila.lab.drivers import Choice
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import RunResult
-from laila.lab.run_folder import Folder
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import PoolSpec, Topology, replicated
 from laila.lab.trials.exits import ExitWatch
@@ -58,7 +57,7 @@ def break_nodes(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
 
 def run_check(
     topology: Topology, driver: str, out: Path, steps: Sequence[Step] = (), **changes: object
-) -> tuple[RunResult, Folder]:
+) -> tuple[RunResult, Path]:
     """A small check in this process; without `steps` the standard check."""
     plan = CheckPlan(with_requirements(topology), tuple(steps)) if steps else CheckPlan.of(topology)
     order = CheckOptions(

@@ -19,7 +19,7 @@ from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.faults.base import FaultRecord
 from laila.lab.history import History
 from laila.lab.result import RunResult, StepResult
-from laila.lab.run_folder import Folder, SavedRun
+from laila.lab.run_folder import SavedRun, write_json
 from laila.lab.workloads import make
 
 sys.path.append(
@@ -150,7 +150,7 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
         environment = {"topology": {"name": "replicated", "nodes": [{"name": name} for name in NODES]}}
         environment |= {"seed": 7, "command": command, "driver": {"name": "docker"}}
         (path / "environment.json").write_text(json.dumps(environment))
-    Folder(path).write_json("result.json", result.to_dict())
+    write_json(path / "result.json", result.to_dict())
     report.publish(SavedRun(path, result, history, environment))
     return Made(path, list(ops), judgements, result)
 

@@ -49,11 +49,11 @@ def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Pa
     assert result.verdict is RunVerdict.OK
     assert run_registry.runs() == []
     assert processes_of(result.run_id) == []
-    files = {str(path.relative_to(folder.path)) for path in folder.path.rglob("*") if path.is_file()}
+    files = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
     logs = {f"logs/{name}.log" for name in ("node1", "node2", "node3", "stranger")}
     assert files == {"report.html", "junit.xml", "history.jsonl", "result.json", "environment.json", *logs}
-    assert json.loads((folder.path / "result.json").read_text())["verdict"] == "ok"
-    records = [json.loads(line) for line in folder.history.read_text().splitlines()]
+    assert json.loads((folder / "result.json").read_text())["verdict"] == "ok"
+    records = [json.loads(line) for line in (folder / "history.jsonl").read_text().splitlines()]
     assert {"op", "link", "lost", "healed", "kill", "refused", "up"} <= {record["what"] for record in records}
     worked = {(r["client"], r["at"]) for r in records if r["what"] == "op" and r["op"] == "remember"}
     assert worked >= set(replicated().directed_links())
@@ -121,7 +121,7 @@ def test_a_durable_pool_that_forgets_is_caught(tmp_path: Path) -> None:
     assert result.verdict is RunVerdict.FAILED
     assert states(result)["durable"] == "failed"
     assert "acknowledged durable writes are lost" in evidence(result, "durable")
-    assert "FAILED" in folder.report.read_text()
+    assert "FAILED" in (folder / "report.html").read_text()
     assert run_registry.runs() == []
 
 

@@ -32,7 +32,6 @@ from laila.lab.drivers.base import Driver
 from laila.lab.process_id import ProcessId
 from laila.lab.progress import LineProgress
 from laila.lab.result import RunResult, RunVerdict
-from laila.lab.run_folder import Folder
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import HostSpec, NodeSpec, Topology, replicated, shared_volume
 from laila.testing.lab import Lab
@@ -185,7 +184,7 @@ def unprepared(topology: Topology) -> Driver:
     return drivers.make(run, topology)
 
 
-def tried(order: TrialOptions, out: Path) -> tuple[RunResult, Folder, list[str]]:
+def tried(order: TrialOptions, out: Path) -> tuple[RunResult, Path, list[str]]:
     """A check in this process, and what its progress said."""
     said = io.StringIO()
     done, folder = check(

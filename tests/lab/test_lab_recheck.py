@@ -20,7 +20,7 @@ from laila.lab.history import History
 from laila.lab.recheck import recheck
 from laila.lab.report import from_folder
 from laila.lab.result import RunResult, RunVerdict, StepResult
-from laila.lab.run_folder import Folder
+from laila.lab.run_folder import write_json
 
 ILLEGAL = verdicts.Verdict.ILLEGAL
 
@@ -168,7 +168,7 @@ def test_a_run_without_anything_to_judge_says_so(tmp_path: Path) -> None:
         history.event("note", "nothing happened")
     step = StepResult("links", "every link", "ok", "")
     result = RunResult("r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (step,))
-    Folder(tmp_path).write_json("result.json", result.to_dict())
+    write_json(tmp_path / "result.json", result.to_dict())
     found = recheck(tmp_path)
     assert (found.verdict, found.same, found.judgements) == (RunVerdict.UNKNOWN, False, ())
     assert found.text.startswith("unknown: nothing in this history can be judged again; the run said ok")
@@ -281,7 +281,7 @@ def check_folder(path: Path, damaged: str = "", said: str = "ok", detail: str = 
     steps = [StepResult(phase.split()[0], f"step {phase}", "ok", "fine") for phase in RECORDS]
     steps = [replace(s, state=said, detail=detail) if s.key == damaged.split(" ")[0] else s for s in steps]
     result = RunResult("r", "t", "process", "", ("a", "b"), 1, "", 0.0, 1.0, tuple(steps))
-    Folder(path).write_json("result.json", result.to_dict())
+    write_json(path / "result.json", result.to_dict())
     return path
 
 

@@ -32,7 +32,9 @@ def test_reads_never_go_back_and_damaged_replicas_are_repaired(tmp_path: Path) -
     assert result.verdict is RunVerdict.OK
     assert "their replicas answer as one store" in result.sentence
     assert result.facts["replica_damage"]["served"] == 0
-    assert "damaged files, never served, good again in" in folder.report.read_text(encoding="utf-8")
+    assert "damaged files, never served, good again in" in (folder / "report.html").read_text(
+        encoding="utf-8"
+    )
     assert (processes_of(result.run_id), run_registry.runs()) == ([], [])
 
 
@@ -46,7 +48,7 @@ def test_a_store_that_takes_one_replica_for_a_quorum_is_caught(
     said = evidence(result, "judge-register")
     kinds = (atomic.STALE, atomic.BACK, atomic.LOST)
     assert any(kind in said for kind in kinds)
-    assert any(kind in folder.report.read_text(encoding="utf-8") for kind in kinds)
+    assert any(kind in (folder / "report.html").read_text(encoding="utf-8") for kind in kinds)
 
 
 def test_replicas_are_checked_where_three_nodes_serve_them() -> None:

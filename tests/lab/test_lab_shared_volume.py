@@ -22,7 +22,6 @@ from laila.lab.checks.base import Step
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers.process import ProcessDriver
 from laila.lab.result import RunResult, RunVerdict
-from laila.lab.run_folder import Folder
 from laila.lab.topology import shared_volume
 from laila.lab.trials.client_programs import PLACE
 
@@ -42,7 +41,7 @@ def trial(workload: str, faults: str = "none") -> tuple[Step, ...]:
     return CheckPlan.of(shared_volume(2), TrialOptions((workload,), faults)).steps
 
 
-def check_volume(out: Path, steps: Sequence[Step], nodes: int = 2) -> tuple[RunResult, Folder]:
+def check_volume(out: Path, steps: Sequence[Step], nodes: int = 2) -> tuple[RunResult, Path]:
     return run_check(shared_volume(nodes), "process", out, thresholds=SWIFT, steps=tuple(steps))
 
 
@@ -62,7 +61,7 @@ def test_everything_on_a_volume_passes(tmp_path: Path) -> None:
     assert facts["volume"]["answer"] == "SAFE"
     assert facts["volume"]["one_kernel"] is True
     assert {len(case["said"]) for case in facts["damage"]["cases"]} == {3}
-    ops = {json.loads(line).get("op") for line in folder.history.read_text().splitlines()}
+    ops = {json.loads(line).get("op") for line in (folder / "history.jsonl").read_text().splitlines()}
     assert {"probe", "create", "load", "flip", "cut", "forge", "copy"} <= ops
 
 
@@ -118,7 +117,7 @@ def test_a_node_that_is_wrong_is_caught(
     assert states(result)[failed] == "failed"
     told = evidence(result, failed)
     assert re.search(said, told), told
-    assert "FAILED" in folder.report.read_text(encoding="utf-8")
+    assert "FAILED" in (folder / "report.html").read_text(encoding="utf-8")
 
 
 class Apart(ProcessDriver):

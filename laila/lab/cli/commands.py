@@ -60,10 +60,10 @@ def check(options: argparse.Namespace) -> int:
         if missing := drivers.capabilities(choice.name).lines():
             shown.say(f"not shown by the {choice.name} driver: {'; '.join(missing)}")
         result, folder = runner.check(order, shown)
-    text = f"\n{result.verdict.value.upper()}: {result.sentence}\nreport: {folder.report}"
+    text = f"\n{result.verdict.value.upper()}: {result.sentence}\nreport: {folder / run_folder.REPORT}"
     if result.verdict.exit_code:
         text += f"\nrepeat: {result.command}"
-    tell(options, {**result.to_dict(), "folder": str(folder.path)}, text)
+    tell(options, {**result.to_dict(), "folder": str(folder)}, text)
     return result.verdict.exit_code
 
 
