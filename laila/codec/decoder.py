@@ -228,8 +228,7 @@ def _dataclass(decoder: Decoder, node: list[Any]) -> Any:
 def _custom(decoder: Decoder, node: list[Any]) -> Any:
     name, part = _parts(node, 2)
     registration = _find(name, ("custom",))
-    if registration.decode is None:
-        raise Corrupt(f"{registration.name} has no decode function")
+    assert registration.decode is not None
     try:
         return registration.decode(part)
     except Exception as error:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 import reprlib
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -91,7 +92,7 @@ def _find_handler(kind: type) -> Handler:
     """The handler of a type that is not in the table: a registered one, or one of a module that is imported late."""
     registration = type_registry.by_class.get(kind)
     if registration is not None:
-        return _REGISTERED[registration.kind]
+        return partial(_REGISTERED[registration.kind], registration)
     scalar = find_scalar(kind)
     if scalar is not None:
         return _scalar(*scalar)
@@ -200,16 +201,8 @@ def _numpy_scalar(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     return [tags.NPSCALAR.packed, *arrays.describe_scalar(value)]
 
 
-def _registration(kind: type) -> RegisteredClass:
-    try:
-        return type_registry.by_class[kind]
-    except KeyError:  # another thread has unregistered it in the meantime
-        raise _unsupported(kind) from None
-
-
-def _enum(encoder: Encoder, value: enum.Enum, depth: int) -> list[Any]:
+def _enum(registration: RegisteredClass, encoder: Encoder, value: enum.Enum, depth: int) -> list[Any]:
     encoder.enter(depth, 3)
-    registration = _registration(type(value))
     return [
         tags.ENUM.packed,
         registration.name,
@@ -217,8 +210,7 @@ def _enum(encoder: Encoder, value: enum.Enum, depth: int) -> list[Any]:
     ]
 
 
-def _dataclass(encoder: Encoder, value: Any, depth: int) -> list[Any]:
-    registration = _registration(type(value))
+def _dataclass(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:
     names = registration.fields
     inner = encoder.enter(depth, 2 + 2 * len(names))
     try:
@@ -233,11 +225,9 @@ def _dataclass(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     ]
 
 
-def _custom(encoder: Encoder, value: Any, depth: int) -> list[Any]:
-    registration = _registration(type(value))
+def _custom(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:
     inner = encoder.enter(depth, 3)
-    if registration.encode is None:
-        raise _unsupported(type(value))
+    assert registration.encode is not None
     try:
         part = registration.encode(value)
     except Exception as error:
@@ -257,7 +247,12 @@ _HANDLERS: dict[type, Handler] = {
     slice: _bounds(tags.SLICE),
     **{kind: _scalar(*scalar) for kind, scalar in SCALARS.items()},
 }
-_REGISTERED: dict[str, Handler] = {"enum": _enum, "flag": _enum, "dataclass": _dataclass, "custom": _custom}
+_REGISTERED: dict[str, Callable[..., Any]] = {
+    "enum": _enum,
+    "flag": _enum,
+    "dataclass": _dataclass,
+    "custom": _custom,
+}
 
 
 def is_native(kind: type) -> bool:
