@@ -25,7 +25,7 @@ from laila.codec.msgpack_head import (
     too_deep,
 )
 from laila.codec.scalars import decode_scalar
-from laila.codec.type_registry import Convert
+from laila.codec.type_registry import Convert, unregister
 from laila.errors import BadValue, Corrupt, LimitExceeded, UnsupportedType
 
 __all__ = [
@@ -176,8 +176,3 @@ def register(
         raise BadValue(f"{cls.__qualname__} is supported already and cannot be registered")
     type_registry.add(type_registry.describe(cls, name, encode, decode))
     return cls
-
-
-def unregister(cls: type) -> None:
-    """Remove a registered class, for example to define it again. Raises BadValue when it is not registered."""
-    type_registry.remove(cls)

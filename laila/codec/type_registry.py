@@ -54,12 +54,11 @@ def add(new: RegisteredClass) -> None:
         by_name = {**by_name, new.name: new}
 
 
-def remove(cls: type) -> None:
-    """Remove a class. Raises BadValue when it is not registered."""
+def unregister(cls: type) -> None:
+    """Remove a registered class, for example to define it again. Raises BadValue when it is not registered."""
     global by_class, by_name
     with _lock:
-        known = by_class.get(cls)
-        if known is None:
+        if cls not in by_class:
             raise BadValue(f"{_describe(cls)} is not registered")
         by_class = {key: value for key, value in by_class.items() if key is not cls}
         by_name = {key: value for key, value in by_name.items() if value.cls is not cls}
@@ -68,7 +67,7 @@ def remove(cls: type) -> None:
 def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> RegisteredClass:
     """Find how a class can be encoded. Raises BadValue when it needs functions that are missing."""
     if name is None:
-        name = f"{cls.__module__}.{cls.__qualname__}"
+        name = _describe(cls)
     if not isinstance(name, str) or not name:
         raise BadValue("a registered name is a str that is not empty")
     if (encode is None) != (decode is None):
