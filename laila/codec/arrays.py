@@ -72,7 +72,8 @@ def describe_dtype(dtype: Any) -> str | bytes:
     """
     description = _describe(dtype, 0)
     again = _build(numpy(), description, 0)
-    if again != dtype or again.type is not dtype.type:
+    # A view of some fields may have objects in the bytes between them, which its description does not show.
+    if dtype.hasobject or again != dtype or again.type is not dtype.type:
         raise _refuse(dtype, "has no codec")
     return description if isinstance(description, str) else msgpack_head.pack(description)
 
@@ -192,10 +193,8 @@ def _check_shape(shape: Any) -> tuple[int, ...]:
 
 def block_of(array: Any) -> tuple[str, memoryview]:
     """The order ("C" or "F") and the bytes of an array: a view of it, or of a C-ordered copy when it is not
-    contiguous.
+    contiguous. Only for a dtype that `describe_dtype` has accepted.
     """
-    if array.dtype.hasobject:
-        raise _refuse(array.dtype, "has no codec")
     if array.nbytes == 0:
         return ("F" if array.flags.fnc else "C"), memoryview(b"")
     order = "C"
@@ -231,8 +230,6 @@ def describe_scalar(value: Any) -> tuple[str | bytes, str | bytes]:
         return "U", str.__str__(value)  # np.str_.__str__ drops trailing zeros
     if kind is np.bytes_:
         return "S", bytes(value)
-    if value.dtype.hasobject:
-        raise _refuse(value.dtype, "has no codec")
     return describe_dtype(value.dtype), value.tobytes()
 
 
