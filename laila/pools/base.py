@@ -73,6 +73,8 @@ class Pool(Closable):
     capabilities: ClassVar[PoolCapabilities]
     kind: ClassVar[str]
     """Short name of the store, such as "memory", for configuration and status pages."""
+    _where = ""
+    """The place of the records, such as a path; empty when they are in memory."""
 
     def __init__(self) -> None:
         self.global_id = str(uuid.uuid4())
@@ -191,16 +193,13 @@ class Pool(Closable):
         return True  # an empty pool is true, so that `if pool:` tests for None
 
     def __repr__(self) -> str:
-        state = " closed" if self._closed else ""
-        return f"<{type(self).__name__}{self._where()} {self.global_id[:8]}{state}>"
+        words = (type(self).__name__, self._where, self.global_id[:8], "closed" if self._closed else "")
+        return f"<{' '.join(filter(None, words))}>"
 
     @property
     def place(self) -> str:
         """The kind of the pool and the place of its records, equal in every process; its id when they are in memory."""
-        return f"{self.kind}:{self._where().strip() or self.global_id}"
-
-    def _where(self) -> str:
-        return ""
+        return f"{self.kind}:{self._where.strip() or self.global_id}"
 
     # -- closing -----------------------------------------------------------------------------------------
 

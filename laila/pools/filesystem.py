@@ -76,6 +76,7 @@ class FilesystemPool(StoredPool):
     def __init__(self, path: str | os.PathLike[str]) -> None:
         super().__init__()
         self.path = Path(path).absolute()
+        self._where = str(self.path)
         self._opening = threading.Lock()
         self._alive: BinaryIO | None = None
         """The empty file of this writer, made at the first write."""
@@ -344,9 +345,6 @@ class FilesystemPool(StoredPool):
                     Path(alive.name).unlink()
             with contextlib.suppress(OSError):
                 alive.close()
-
-    def _where(self) -> str:
-        return f" {self.path}"
 
 
 def _lock_within(descriptor: int, kind: int, path: Path) -> None:

@@ -52,6 +52,7 @@ class ServerPool(StoredPool):
                 f"{self.name!r} is no name of a pool in a server; use up to 63 letters, digits, '.', '_' and '-'"
             )
         self.server = self._connect(url, said)
+        self._where = f"{self.server.where} {self.name}"
 
     @abstractmethod
     def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
@@ -68,9 +69,6 @@ class ServerPool(StoredPool):
 
     def _place(self, key: bytes) -> str:
         return f"entry {key[:80].decode(errors='replace')!r} of pool {self.name!r} in {self.server}"
-
-    def _where(self) -> str:
-        return f" {self.server.where} {self.name}"
 
 
 def system_reason(error: BaseException | None) -> str:

@@ -52,6 +52,7 @@ class SqlitePool(StoredPool):
     def __init__(self, path: str | os.PathLike[str]) -> None:
         super().__init__()
         self.path = Path(path).absolute()
+        self._where = str(self.path)
         self._database = Database(self.path)
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
@@ -170,9 +171,6 @@ class SqlitePool(StoredPool):
 
     def _close(self) -> None:
         self._database.close()
-
-    def _where(self) -> str:
-        return f" {self.path}"
 
 
 def _at_one_instant(connection: sqlite3.Connection, operation: Callable[[], _Result]) -> _Result:

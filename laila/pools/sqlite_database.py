@@ -102,6 +102,7 @@ class Database:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._log = path.parent / f"{path.name}-wal"
         self._writing = threading.Lock()
         self._idle: list[_Connection] = []
         self._opened_as = (0, 0, False)
@@ -253,9 +254,9 @@ class Database:
         try:
             self._try_open(Mode.READ_ONLY)
         except sqlite3.Error as error:
-            if self._log().exists():
+            if self._log.exists():
                 raise StorageError(
-                    f"cannot read {self.path}: its last writes are in {self._log().name}, and only a "
+                    f"cannot read {self.path}: its last writes are in {self._log.name}, and only a "
                     f"process that may write can put them back; open it once where it is writable (EROFS)",
                     reason="EROFS",
                 ) from error
@@ -294,9 +295,6 @@ class Database:
         self._drop_idle()
         self._open()
 
-    def _log(self) -> Path:
-        return self.path.with_name(self.path.name + "-wal")
-
     def _unchanged(self) -> bool:
         """Whether an immutable file is unchanged; in other modes SQLite itself detects changes."""
         return self.mode is not Mode.IMMUTABLE or self._stamp() == self._opened_as
@@ -305,7 +303,7 @@ class Database:
         """Return values that differ after another process has written."""
         with reported(f"read {self.path}"):
             status = self.path.stat()
-            return status.st_mtime_ns, status.st_size, self._log().exists()
+            return status.st_mtime_ns, status.st_size, self._log.exists()
 
     def _check_file(self) -> None:
         """Raise if the file went away; SQLite would continue with a deleted file."""
