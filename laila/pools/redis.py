@@ -66,15 +66,13 @@ class RedisPool(ServerPool):
         return redis_server(self._again)
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
-        if replace:
-            values = {key: _packed(key, record) for key, record in batch.items()}
-            with self._asking("write"):
-                for part in _parts(values):
-                    self._again.hset(self._hash, items=[each for pair in part.items() for each in pair])
-            return
         with self._asking("write"):
-            for key, record in batch.items():
-                self._again.hsetnx(self._hash, key, _packed(key, record))
+            if replace:
+                for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
+                    self._again.hset(self._hash, items=[each for pair in part.items() for each in pair])
+            else:
+                for key, record in batch.items():
+                    self._again.hsetnx(self._hash, key, _packed(key, record))
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         expected = b"" if before is None else _packed(key, before)

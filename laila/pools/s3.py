@@ -19,6 +19,7 @@ import io
 import secrets
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
 from urllib.parse import unquote, urlsplit
@@ -182,8 +183,8 @@ class S3Pool(ServerPool):
         from botocore.exceptions import BotoCoreError, HTTPClientError
 
         whole = memoryview(b"")
-        for again in range(_TRIES - 1, -1, -1):
-            with self._asking("read", absent_is_none=True):
+        with self._asking("read", absent_is_none=True):
+            for again in range(_TRIES - 1, -1, -1):
                 found = self._client().get_object(Bucket=self.bucket, Key=self._name(key))
                 with contextlib.closing(found["Body"]) as body:
                     if len(whole) != found["ContentLength"]:
@@ -197,10 +198,7 @@ class S3Pool(ServerPool):
                             raise
                 if at == len(whole):
                     return unpack(whole, key, self._place(key))
-                if again:
-                    continue
-                raise Corrupt(f"{self._place(key)} ended after {at} of {len(whole)} bytes; try again")
-            return None
+            raise Corrupt(f"{self._place(key)} ended after {at} of {len(whole)} bytes; try again")
         return None
 
     def _head(self, raw: bytes) -> Mapping[str, Any] | None:
@@ -332,8 +330,6 @@ class S3Pool(ServerPool):
         """Return `operation` of each item, run in parallel; the first error is raised when all have ended."""
         if len(items) < 2:
             return [operation(item) for item in items]
-        from concurrent.futures import ThreadPoolExecutor
-
         context = contextvars.copy_context()  # for `buffers.counted`
         with ThreadPoolExecutor(min(AT_ONCE, len(items)), "laila-s3") as threads:
             return list(threads.map(lambda item: context.copy().run(operation, item), items))
