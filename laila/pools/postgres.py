@@ -258,19 +258,10 @@ class PostgresPool(ServerPool):
     def _prepare(self) -> None:
         """Create the tables, unless they exist."""
         self._check_open()
-        if self._prepared:
-            return
         with self._preparing:
-            if self._prepared:
-                return
-
-            def make(session: PostgresSession) -> None:
-                there = "SELECT 1::bigint WHERE to_regclass('laila_chunks') IS NOT NULL"
-                if not session.ask(there).rows:
-                    session.ask(f"BEGIN; {_SCHEMA}; COMMIT")
-
-            self._use("prepare", make)
-            self._prepared = True
+            if not self._prepared:
+                self._use("prepare", _create_tables)
+                self._prepared = True
 
     def _use(
         self, doing: str, operation: Callable[[PostgresSession], Result], *, repeatable: bool = True
@@ -291,6 +282,11 @@ class PostgresPool(ServerPool):
     def leave_to_parent(self) -> None:
         """Make a new lock in a forked child: a thread of the parent may have held it."""
         self._preparing = threading.Lock()
+
+
+def _create_tables(session: PostgresSession) -> None:
+    if not session.ask("SELECT 1::bigint WHERE to_regclass('laila_chunks') IS NOT NULL").rows:
+        session.ask(f"BEGIN; {_SCHEMA}; COMMIT")
 
 
 def _reason(failed: Failed) -> str:
