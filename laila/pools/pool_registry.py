@@ -34,18 +34,15 @@ class PoolRegistry:
 
     def __init__(self) -> None:
         self._changing = threading.Lock()
-        self._alpha: Pool = MemoryPool()
-        self._pools: dict[str, Pool] = {ALPHA: self._alpha}
-        self._owned: dict[Pool, None] = {self._alpha: None}
+        self._pools: dict[str, Pool] = {ALPHA: MemoryPool()}
+        self._owned: dict[Pool, None] = {self.alpha_pool: None}
         """The pools to close, also those whose nicknames were given to others."""
         self._closed = False
 
     def pool(self, nickname: str | None = None) -> Pool:
         """Return the pool called `nickname`; the alpha pool for None. Raises UnknownPool, which lists the pools."""
-        if nickname is None:
-            return self._alpha
         try:
-            return self._pools[nickname]
+            return self._pools[ALPHA if nickname is None else nickname]
         except (KeyError, TypeError):
             raise self._unknown(nickname) from None
 
@@ -69,7 +66,6 @@ class PoolRegistry:
                     f"the nickname {nickname!r} already means {known!r}; choose another, or say replace=True"
                 )
             self._pools = {**self._pools, nickname: pool}
-            self._alpha = self._pools[ALPHA]
             if own:
                 self._owned[pool] = None
         return pool
@@ -96,7 +92,7 @@ class PoolRegistry:
     @property
     def alpha_pool(self) -> Pool:
         """The default pool. Assign another to replace it; the previous one stays open until `close()`."""
-        return self._alpha
+        return self._pools[ALPHA]
 
     @alpha_pool.setter
     def alpha_pool(self, pool: Pool) -> None:
