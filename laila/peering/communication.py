@@ -25,7 +25,6 @@ from ..errors import (
     Closed,
     LailaError,
     PeerLost,
-    ProtocolError,
     SelfPeer,
     UnknownPeer,
 )
@@ -376,17 +375,13 @@ class Communication:
     def requested(self, link: Link, request: wire.Request) -> None:
         assert link.peer is not None
         call = unpack_call(request.envelope)
-        asker = Caller(link.peer_id, link.peer.name)
-        if call.route is not None:
-            if call.route[0] == "to":
-                self._relay(link, request, call.route[1], call)
-                return
-            if call.route[0] != "from" or len(call.route) != 3:
-                raise ProtocolError("the other side sent a route that cannot be read")
-            asker = Caller(link.peer_id, link.peer.name, (call.route[1], call.route[2]))
-        if call.op is Opcode.PEERS:
+        if call.route is not None and call.route[0] == "to":
+            self._relay(link, request, call.route[1], call)
+        elif call.op is Opcode.PEERS:
             link.reply(request.request_id, pack([info.as_dict() for info in self.links()]))
         else:
+            origin = None if call.route is None else (call.route[1], call.route[2])
+            asker = Caller(link.peer_id, link.peer.name, origin)
             self._server.serve(call, request.buffers, asker, PeerReply(link, request.request_id))
 
     # ---- inside ----

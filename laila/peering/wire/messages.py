@@ -147,11 +147,10 @@ def unpack_call(envelope: bytes) -> Call:
     pool, route = value[1], value[2]
     if pool is not None and type(pool) is not str:
         raise ProtocolError("the other side named a pool by something that is no text")
-    if route is not None and not (
-        type(route) is list and 2 <= len(route) <= 3 and all(type(part) is str for part in route)
-    ):
-        raise ProtocolError("the other side sent a route that cannot be read")
-    return Call(op, pool, route, value[3])
+    match route:
+        case None | ["to", str()] | ["to" | "from", str(), str()]:
+            return Call(op, pool, route, value[3])
+    raise ProtocolError("the other side sent a route that cannot be read")
 
 
 def arguments_of(call: Call, buffers: Sequence[Buffer]) -> Any:
