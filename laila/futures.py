@@ -127,11 +127,10 @@ class Future:
     def block(self, deadline: float | None) -> None:
         """Wait until another thread completes this future, or until the monotonic deadline."""
         with _making:
-            event = self._event
-            if event is None:
-                event = self._event = threading.Event()
+            if self._event is None:
+                self._event = threading.Event()
         if not self.done:
-            event.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
+            self._event.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
 
     def add_done_callback(self, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` at the end, at once if it has ended; it must be quick and must not raise."""
@@ -224,8 +223,7 @@ class FutureGroup(Sequence[Future]):
         """Wait until each has ended, with or without an error. Raises DeadlineExceeded."""
         deadline = None if timeout is None else time.monotonic() + timeout
         for future in self._futures:
-            if not future.done:
-                future.finish(None if deadline is None else max(0.0, deadline - time.monotonic()))
+            future.finish(None if deadline is None else max(0.0, deadline - time.monotonic()))
 
     @property
     def data(self) -> list[Any]:

@@ -203,7 +203,7 @@ class Peer(RemoteMemory):
     @property
     def last_contact(self) -> float | None:
         """Time of the last bytes from the peer, seconds of the epoch."""
-        return self.info().last_contact if self.link or self.last_link else None
+        return self.info().last_contact if self.last_link else None
 
     def at(self, peer: str) -> RelayedPeer:
         """A proxy for a peer of this peer, by id or name; calls are relayed. The target's access rules apply to both
@@ -215,7 +215,7 @@ class Peer(RemoteMemory):
 
     def info(self) -> LinkInfo:
         """The current state of the link."""
-        link = self.link or self.last_link
+        link = self.last_link
         offset = time.time() - time.monotonic()
         return LinkInfo(
             peer_id=self.global_id,

@@ -359,9 +359,7 @@ class Link(Channel):
 
     def _on_goodbye(self, event: wire.Goodbye) -> None:
         error = goodbye_error(event, self.where())
-        if self.state is LinkState.HELLO:
-            self.fail(error, event.code)
-        elif event.code in {"closing", "duplicate", Closed.__name__}:
+        if self.state is not LinkState.HELLO and event.code in {"closing", "duplicate", Closed.__name__}:
             self.retired_as, self.retired_at = event.code, time.monotonic()
             self.error = error
             self.part_when_idle()
