@@ -122,10 +122,11 @@ def test_large_bytes_are_bytes_whatever_the_buffer_is() -> None:
     [
         np.array([object()]),
         np.zeros(2, [("a", "i4"), ("b", object)]),
+        np.zeros(2, [("a", "i4"), ("b", object)])[["a"]],
         np.array(["a"], np.dtypes.StringDType()),
         np.zeros(1, np.dtype([((1, "a"), "i4")])),
     ],
-    ids=["object", "structured with object", "StringDType", "title that is no str"],
+    ids=["object", "structured with object", "view beside an object", "StringDType", "title that is no str"],
 )
 def test_a_dtype_without_a_codec_is_refused(array: np.ndarray) -> None:
     with pytest.raises(UnsupportedType) as caught:
