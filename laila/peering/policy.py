@@ -226,11 +226,6 @@ def get() -> MemoryApi:
         return _active or DefaultPolicy()
 
 
-def present() -> DefaultPolicy | None:
-    """The first policy of this process that is not closed, or None."""
-    return next(iter(policies()), None)
-
-
 def assign(policy: MemoryApi) -> None:
     """Make `policy` the active policy of the process, as `laila.active_policy = policy` does."""
     global _active

@@ -37,7 +37,7 @@ from ...errors import (
     StorageError,
 )
 from ...locks.callers import in_thread
-from ...peering.policy import present
+from ...peering.policy import policies
 from .anti_entropy import AntiEntropyWorker, scrub
 from .bootstrap import Bootstrap
 from .configuration import NAME, Configuration, Member, Quorums
@@ -133,7 +133,7 @@ class ReplicatedStore(Closable):
         self._own_state: Path | None = None
         self._closed = False
         self._locations = ReplicaAddresses(
-            self._trust, policy=policy or present(), secret=secret, timeout=self._timeout
+            self._trust, policy=policy or next(iter(policies()), None), secret=secret, timeout=self._timeout
         )
         opened: list[Replica] = []
         try:
