@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar, overload
 import msgpack
 
 from laila.codec import msgpack_head, type_registry
-from laila.codec.decoder import MARK, Decoder, extension, is_deeper
+from laila.codec.decoder import FLAT, MARK, Decoder, extension, is_deeper
 from laila.codec.encoder import BYTES_OUT_OF_BAND, Encoder, is_native
 from laila.codec.msgpack_head import (
     ATOMS,
@@ -40,7 +40,6 @@ __all__ = [
 
 T = TypeVar("T", bound=type)
 
-_FLAT = ATOMS | {bytes}
 _SHORT = 1024  # items; longer containers go to the encoder, so that they are packed only once
 _ROW = 8  # items
 _SMALL = 4096  # bytes; for shorter heads the containers are counted, for longer ones the depth is measured
@@ -83,7 +82,7 @@ def _is_flat(value: Any, kind: type) -> bool:
 
 def _are_flat(values: Collection[Any]) -> bool:
     return ATOMS.issuperset(map(type, values)) or (
-        _FLAT.issuperset(map(type, values))
+        FLAT.issuperset(map(type, values))
         and not any(type(one) is bytes and len(one) >= BYTES_OUT_OF_BAND for one in values)
     )
 
@@ -94,7 +93,7 @@ def _is_flat_within(value: list[Any]) -> bool:
         return False
     for item in value:
         kind = type(item)
-        if kind not in _FLAT and not _is_flat(item, kind):
+        if kind not in FLAT and not _is_flat(item, kind):
             return False
         if kind is bytes and len(item) >= BYTES_OUT_OF_BAND:
             return False  # msgpack would copy it, and no other thread could run meanwhile

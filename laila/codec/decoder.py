@@ -22,7 +22,7 @@ from laila.codec.scalars import decode_scalar
 from laila.codec.type_registry import RegisteredClass
 from laila.errors import Corrupt
 
-_FLAT = ATOMS | {bytes}
+FLAT = ATOMS | {bytes}
 _CODE = 0
 MARK = b"\xd4\x00"  # the first bytes of a mark in a head
 
@@ -64,7 +64,7 @@ def is_deeper(tree: Any, allowed: int) -> bool:
                 parts = node.values()
             else:
                 continue
-            if not _FLAT.issuperset(map(type, parts)):
+            if not FLAT.issuperset(map(type, parts)):
                 inner += [part for part in parts if type(part) is list or type(part) is dict]
         if not inner:
             return False
@@ -102,7 +102,7 @@ class Decoder:
         elif kind is dict:
             if depth >= msgpack_head.MAX_DEPTH:
                 raise too_deep()
-            if not _FLAT.issuperset(map(type, node.values())):
+            if not FLAT.issuperset(map(type, node.values())):
                 for key, part in node.items():
                     if type(part) in _TREES:
                         node[key] = self.build(part, depth + 1)
@@ -112,7 +112,7 @@ class Decoder:
 
     def each(self, nodes: list[Any], start: int, depth: int) -> None:
         """Decode the nodes of a list from `start` on, in place."""
-        if start == 0 and _FLAT.issuperset(map(type, nodes)):
+        if start == 0 and FLAT.issuperset(map(type, nodes)):
             return
         for index in range(start, len(nodes)):
             if type(nodes[index]) in _TREES:

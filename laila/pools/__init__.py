@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from laila.common.deprecation import warn_renamed
@@ -34,7 +35,5 @@ def __getattr__(name: str) -> type[Pool | PoolCapabilities]:
         return PoolCapabilities
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from importlib import import_module
-
     found: type[Pool] = getattr(import_module(f".{name.removesuffix('Pool').lower()}", __name__), name)
     return found
