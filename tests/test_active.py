@@ -126,3 +126,12 @@ def test_it_works_on_a_read_only_file_system() -> None:
         capture_output=True, text=True, timeout=60, check=False, env={**os.environ, "HOME": "/nonexistent"},
     )  # fmt: skip
     assert (done.returncode, done.stdout.strip(), done.stderr) == (0, "1", "")
+
+
+def test_closing_another_policy_does_not_make_the_active_one_load_tls() -> None:
+    code = (
+        "import sys; from laila.peering.policy import DefaultPolicy\n"
+        "active, other = DefaultPolicy(), DefaultPolicy()\n"
+        "other.close(); print('ssl' in sys.modules)"
+    )
+    assert run(code) == "False"

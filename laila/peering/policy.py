@@ -139,7 +139,7 @@ class DefaultPolicy(MemoryApi, Closable):
         with _lock:
             if self in _policies:
                 _policies.remove(self)
-            if _active is self or self.owns(getattr(_active, "communication", None)):
+            if self.owns(_active):
                 _active = _policies[0] if _policies else None
         if self._communication is not None:
             self._communication.stop(grace)
@@ -155,8 +155,11 @@ class DefaultPolicy(MemoryApi, Closable):
         if self._communication is not None:
             self._communication.abandon()
 
-    def owns(self, communication: object) -> bool:
-        """Whether `communication`, as found on a peer, belongs to this policy."""
+    def owns(self, chosen: MemoryApi | None) -> bool:
+        """Whether `chosen` is this policy or one of its peers."""
+        if isinstance(chosen, DefaultPolicy):  # reading its `communication` would create it and load TLS
+            return chosen is self
+        communication = getattr(chosen, "communication", None)
         return communication is not None and communication is self._communication
 
     def __repr__(self) -> str:
@@ -251,9 +254,8 @@ def local() -> DefaultPolicy:
     chosen = get()
     if isinstance(chosen, DefaultPolicy):
         return chosen
-    communication = getattr(chosen, "communication", None)
     for policy in policies():
-        if policy.owns(communication):
+        if policy.owns(chosen):
             return policy
     raise Closed("the active policy belongs to a policy that was closed; assign laila.active_policy")
 
