@@ -124,7 +124,9 @@ def _token_size(head: bytes, position: int) -> int:
         return 1 + (first & 0x1F)
     if first in _FIXEXT:
         return _FIXEXT[first]
-    width = _LENGTH[first]
+    width = _LENGTH.get(first)
+    if width is None:
+        raise Corrupt(f"byte 0x{first:02x} begins no value")
     type_byte = 1 if 0xC7 <= first <= 0xC9 else 0
     return 1 + width + type_byte + int.from_bytes(head[position + 1 : position + 1 + width], "big")
 
