@@ -10,6 +10,7 @@ import os
 import tempfile
 import threading
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
@@ -27,46 +28,44 @@ SMALL = 4 << 20
 """Maximum bytes of a copy that is kept in memory."""
 
 
+@dataclass(eq=False, repr=False)
 class VersionFile(Closable):
     """The bytes of one version. Its file is closed when nothing refers to it any more, or by `close`.
 
     So calls to replicas that continue in the background still have it.
     """
 
-    def __init__(
-        self, name: str, stand: VersionInfo, data: Buffer | None = None, descriptor: int = -1
-    ) -> None:
+    name: str
+    stand: VersionInfo
+    _data: bytes | memoryview | None = None
+    descriptor: int = -1
+    """The descriptor of its file; -1 when it is in memory."""
+    _verified_by: TrustSet | None = None
+    _verified: Artifact | None = None  # the artifact from the verification, for the first caller
+    home: Path | None = None
+    """The directory of its file, if that has no name yet and may be given one there."""
+
+    def __post_init__(self) -> None:
         self._mutex = threading.Lock()
-        self.descriptor = descriptor
-        """The descriptor of its file; -1 when it is in memory."""
-        self.name = name
-        self.stand = stand
-        self._data = None if data is None else memoryview(data).cast("B").toreadonly()
-        self.home: Path | None = None
-        """The directory of its file, if that has no name yet and may be given one there."""
-        self._verified_by: TrustSet | None = None
-        self._verified: Artifact | None = None  # the artifact from the verification, for the first caller
+        self._data = None if self._data is None else memoryview(self._data).cast("B").toreadonly()
 
     @classmethod
     def of_bytes(cls, name: str, data: Buffer, trust: TrustSet) -> Self:
         """Make a copy. Raises ArtifactError unless the bytes are a trusted version of `name`."""
         view = memoryview(data).cast("B").toreadonly()
         artifact = Artifact.from_bytes(view, trust=trust, path=name)
-        copy = cls(name, stand_of(artifact, len(view), name), view)
-        copy._verified_by, copy._verified = trust, artifact
-        return copy
+        return cls(name, stand_of(artifact, len(view), name), view, _verified_by=trust, _verified=artifact)
 
     @classmethod
     def of_descriptor(cls, name: str, descriptor: int, trust: TrustSet) -> Self:
         """As `of_bytes`, from an open file. The copy owns the descriptor, and closes it also when this raises."""
         try:
             artifact = _load(descriptor, trust)
-            copy = cls(name, stand_of(artifact, os.fstat(descriptor).st_size, name), descriptor=descriptor)
+            stand = stand_of(artifact, os.fstat(descriptor).st_size, name)
         except BaseException:
             os.close(descriptor)
             raise
-        copy._verified_by, copy._verified = trust, artifact
-        return copy
+        return cls(name, stand, descriptor=descriptor, _verified_by=trust, _verified=artifact)
 
     @classmethod
     def encode(cls, name: str, artifact: Artifact, signer: Signer, trust: TrustSet) -> Self:
@@ -83,12 +82,10 @@ class VersionFile(Closable):
             )
         if artifact.weight <= SMALL:
             data = artifact.to_bytes(key=signer)
-            copy = cls(name, stand_of(artifact, len(data), name), data)
-        else:
-            descriptor = _spool(artifact, signer)
-            copy = cls(name, stand_of(artifact, os.fstat(descriptor).st_size, name), descriptor=descriptor)
-        copy._verified_by = trust
-        return copy
+            return cls(name, stand_of(artifact, len(data), name), data, _verified_by=trust)
+        descriptor = _spool(artifact, signer)
+        stand = stand_of(artifact, os.fstat(descriptor).st_size, name)
+        return cls(name, stand, descriptor=descriptor, _verified_by=trust)
 
     @property
     def size(self) -> int:
