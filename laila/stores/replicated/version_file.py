@@ -163,7 +163,9 @@ class IncomingVersion:
         self.size = size
         self._home = home
         self._memory = bytearray(size) if size <= SMALL else None
-        self._descriptor = -1 if self._memory is not None else _unnamed(size, home)
+        if self._memory is None:
+            self._descriptor = _unnamed(home)
+            os.ftruncate(self._descriptor, size)
         self._came = 0
         self._mutex = threading.Lock()
 
@@ -229,17 +231,10 @@ def _load(descriptor: int, trust: TrustSet | None = None) -> Artifact:
     return Artifact.load(f"/proc/self/fd/{descriptor}", trust=trust, read_up_to=limit)
 
 
-def _unnamed(size: int, home: Path | None) -> int:
+def _unnamed(home: Path | None) -> int:
+    """Open a new file without a name. Unlike a `TemporaryFile` it can get one later, where O_TMPFILE is supported."""
     try:
-        flags = os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC
-        descriptor, path = os.open(home or tempfile.gettempdir(), flags, 0o666), ""
+        return os.open(home or tempfile.gettempdir(), os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o666)
     except OSError:  # not every file system supports O_TMPFILE
-        descriptor, path = tempfile.mkstemp(prefix="laila-", dir=home)
-    try:
-        if path:
-            Path(path).unlink()
-        os.ftruncate(descriptor, size)
-    except BaseException:
-        os.close(descriptor)
-        raise
-    return descriptor
+        with tempfile.TemporaryFile(prefix="laila-", dir=home) as file:
+            return os.dup(file.fileno())
