@@ -14,7 +14,7 @@ def _passed_on(what: str) -> Callable[..., Any]:
 
 
 _PassesOn: Any = type(
-    "_PassesOn", (Replica,), {what: _passed_on(what) for what in Replica.__abstractmethods__}
+    "_PassesOn", (Replica,), {what: _passed_on(what) for what in (*Replica.__abstractmethods__, "close")}
 )
 
 

@@ -127,7 +127,6 @@ class PeerReplica(Replica):
     timeout: float = 30.0
 
     def __post_init__(self) -> None:
-        self._closed = False
         self._book: tuple[str, list[Pair]] = ("", [])
         self._their_book: str | None = None
         """The digest of the peer's key certificates, by its last stamp; None for a node of a version without them."""
@@ -235,12 +234,6 @@ class PeerReplica(Replica):
                 answer = self._ask("scrub", token)
                 done = self._required(answer, "done")
                 yield from self._required(answer, "healths")
-
-    def close(self) -> None:
-        self._closed = True
-
-    def __repr__(self) -> str:
-        return f"<PeerReplica {self.where}>"
 
     # ---- copies ----
 

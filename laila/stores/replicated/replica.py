@@ -106,6 +106,7 @@ class Replica(ABC):
     where: str
     remote: bool = False
     """Whether its bytes travel over a network."""
+    _closed = False
 
     # -- identity and membership --
 
@@ -209,6 +210,9 @@ class Replica(ABC):
         """Return the names with files in quarantine, sorted."""
         return []
 
-    @abstractmethod
     def close(self) -> None:
-        """Release files and links. Idempotent."""
+        """Refuse further calls, and release files. Idempotent."""
+        self._closed = True
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.where!r}{' closed' if self._closed else ''}>"

@@ -43,7 +43,6 @@ class StoredRecords(Replica):
     def __init__(self, where: str, trust: TrustSet) -> None:
         self.where = where
         self._trust = trust
-        self._closed = False
         self._know_nothing()
 
     def _know_nothing(self) -> None:
@@ -132,12 +131,6 @@ class StoredRecords(Replica):
 
         self._change(VOUCHERS, "keep key certificates", decide)
         self._trust.learn(believed)
-
-    def close(self) -> None:
-        self._closed = True
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.where!r}{' closed' if self._closed else ''}>"
 
     # -- records --
 
