@@ -15,7 +15,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
 from dataclasses import replace
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -130,7 +130,6 @@ class ReplicatedStore(Closable):
         self._maintain = frozenset(maintain)
         self._lock = threading.Lock()
         self._anti_entropy: AntiEntropyWorker | None = None
-        self._own_state: Path | None = None
         self._closed = False
         self._locations = ReplicaAddresses(
             self._trust, policy=policy or next(iter(policies()), None), secret=secret, timeout=self._timeout
@@ -376,7 +375,7 @@ class ReplicatedStore(Closable):
             self._check()
             if self._anti_entropy is None:
                 self._anti_entropy = AntiEntropyWorker(
-                    self._repair, self._hints(), mine=self._maintain, state=self._private()
+                    self._repair, self._hints, mine=self._maintain, state=self._hints.directory.parent
                 )
             return self._anti_entropy
 
@@ -531,7 +530,7 @@ class ReplicatedStore(Closable):
     def _deliver_hints(self) -> None:
         """Start the background thread if an earlier program left hints. Without a directory for them there is none."""
         try:
-            owed = self._hints().pending()
+            owed = self._hints.pending()
         except (StorageError, BadConfig) as error:
             if self._state is not None:
                 raise
@@ -541,15 +540,10 @@ class ReplicatedStore(Closable):
             if owed:
                 self.anti_entropy.wake()
 
-    def _private(self) -> Path:
-        """The directory for this program's hints."""
-        if self._own_state is None:
-            base = self._state if self._state is not None else cache_home()
-            self._own_state = private_directory(base, f"replicas-{self.view.store}")
-        return self._own_state
-
+    @cached_property
     def _hints(self) -> Hints:
-        return Hints(self._private() / "owed")
+        """This program's hints, inside the private directory for its state. Raises StorageError, BadConfig."""
+        return Hints(private_directory(self._state or cache_home(), f"replicas-{self.view.store}") / "owed")
 
     def _changes(self, progress: Steps) -> Reconfiguration:
         self._check()
