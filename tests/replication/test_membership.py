@@ -34,7 +34,6 @@ from laila.stores.replicated.configuration import (
     Member,
     Quorums,
     SignedMembership,
-    decode,
     encode,
     place,
 )
@@ -69,13 +68,13 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_document_says_what_was_signed(author: Author) -> None:
     for view in (VIEW, replace(VIEW, next=(), quorums=Quorums(1, 1, True)), Configuration(STORE, 1, (A,))):
         data = encode(view, author.signer, author.trust, by="me", change="add /d", parent="ab" * 32)
-        assert decode(data, author.trust) == view
+        assert SignedMembership.read(data, author.trust).view == view
         document = SignedMembership.read(data, author.trust)
         assert (document.by, document.change, document.data) == ("me", "add /d", data)
         again = encode(
             replace(view, number=view.number + 1), author.signer, author.trust, parent=document.root
         )
-        assert decode(again, author.trust).number == view.number + 1
+        assert SignedMembership.read(again, author.trust).view.number == view.number + 1
 
 
 def test_a_document_is_a_version_like_any_other(author: Author) -> None:
@@ -92,14 +91,14 @@ def test_a_document_is_a_version_like_any_other(author: Author) -> None:
 def test_who_is_not_trusted_says_nothing(author: Author, stranger: Author) -> None:
     forged = encode(VIEW, stranger.signer, stranger.trust)
     with pytest.raises(UntrustedSigner):
-        decode(forged, author.trust)
+        SignedMembership.read(forged, author.trust)
     with pytest.raises(UntrustedSigner, match="which its own trust set does not hold"):
         encode(VIEW, stranger.signer, author.trust)
     with pytest.raises(Unsigned), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         artifact = create_maif("x")
         artifact.name_as(NAME, sequence=1)
-        decode(artifact.to_bytes(sign=False), author.trust)
+        SignedMembership.read(artifact.to_bytes(sign=False), author.trust)
 
 
 def test_every_turned_bit_is_found(author: Author) -> None:
@@ -108,7 +107,7 @@ def test_every_turned_bit_is_found(author: Author) -> None:
         bad = bytearray(good)
         bad[at] ^= 16
         with pytest.raises(ArtifactError):
-            decode(bytes(bad), author.trust)
+            SignedMembership.read(bytes(bad), author.trust)
 
 
 GOOD: dict[str, Any] = {
@@ -162,9 +161,9 @@ def signed(author: Author, words: Any, sequence: int = 7, name: str = NAME) -> b
     ids=lambda wrong: str(wrong)[:50],
 )
 def test_a_trusted_signer_cannot_say_everything(author: Author, wrong: dict[str, Any]) -> None:
-    assert decode(signed(author, GOOD), author.trust).number == 7
+    assert SignedMembership.read(signed(author, GOOD), author.trust).view.number == 7
     with pytest.raises(ArtifactCorrupt, match="no membership of a store"):
-        decode(signed(author, GOOD | wrong), author.trust)
+        SignedMembership.read(signed(author, GOOD | wrong), author.trust)
 
 
 def test_another_artifact_is_no_membership(author: Author) -> None:
@@ -176,11 +175,11 @@ def test_another_artifact_is_no_membership(author: Author) -> None:
         author.unnamed(),
     ):
         with pytest.raises(ArtifactCorrupt, match="no membership of a store"):
-            decode(data, author.trust)
+            SignedMembership.read(data, author.trust)
     with pytest.raises(ArtifactError):
-        decode(b"nothing", author.trust)
+        SignedMembership.read(b"nothing", author.trust)
     with pytest.raises(ArtifactCorrupt, match="at most"):
-        decode(bytes(2 << 20), author.trust)
+        SignedMembership.read(bytes(2 << 20), author.trust)
 
 
 def test_what_cannot_be_read_is_not_written(author: Author) -> None:

@@ -178,11 +178,6 @@ def encode(
     return bytes(copy.read(0, copy.size))
 
 
-def decode(data: bytes, trust: TrustSet) -> Configuration:
-    """Return the view in a document. Raises ArtifactError."""
-    return SignedMembership.read(data, trust).view
-
-
 def verify_identity(
     view: Configuration, id: str, replica: Replica, *, blank: bool = False
 ) -> ReplicaIdentity:

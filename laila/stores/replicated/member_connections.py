@@ -242,8 +242,7 @@ def enrol(
         claim(replica, id)
         if state.number == 0:
             replica.cast(raw, Acceptor(1, id).encode())  # this fails if it has voted meanwhile
-    known = replica.membership()
-    if known is None or known != document.data:
+    if replica.membership() != document.data:
         replica.learn(document.data)
     return stamp
 

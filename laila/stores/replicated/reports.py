@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...errors import MixedReplicas
 from .clones import is_probe
-from .configuration import READ, WRITE, Configuration, Member, decode
+from .configuration import READ, WRITE, Configuration, Member, SignedMembership
 from .merkle_tree import TreeWalk
 from .quorum_call import Responses
 from .replica import Health, Replica
@@ -201,7 +201,7 @@ def describe(
 
     def call(id: str, replica: Replica) -> tuple[bool, int, int]:
         document = replica.membership()
-        number = 0 if document is None else decode(document, members.trust).number
+        number = 0 if document is None else SignedMembership.read(document, members.trust).view.number
         return members.rebuilding(id), len(replica.quarantined()), number
 
     view = members.view

@@ -25,7 +25,7 @@ from ...errors import (
     UntrustedSigner,
 )
 from .clones import stamp_in, stamp_record
-from .configuration import NAME, decode
+from .configuration import NAME, SignedMembership
 from .known_names import KnownNames
 from .replica import RESTORED, Replica, ReplicaIdentity
 from .version_file import VersionFile
@@ -86,7 +86,7 @@ class StoredRecords(Replica):
 
     def learn(self, document: bytes) -> None:
         self._require()
-        view = decode(document, self._trust)
+        view = SignedMembership.read(document, self._trust).view
         if self.membership() == document:
             return  # without a change, which needs write permission
         stamp = self._identity()
@@ -95,7 +95,7 @@ class StoredRecords(Replica):
             stores = {stamp.store}
             if known is not None:
                 with contextlib.suppress(ArtifactError):  # an unreadable document names no store
-                    stores.add(decode(known, self._trust).store)
+                    stores.add(SignedMembership.read(known, self._trust).view.store)
             for store in stores - {"", view.store}:
                 raise MixedReplicas(
                     f"{self.where} belongs to store {store[:8]}…, and was given the membership of store "
