@@ -72,7 +72,7 @@ def test_a_tree_does_not_show_how_it_came_to_be(
     prefixes = ["", *(f"{byte:02x}" for byte in range(256))]
     built = NameTree(expected.items())
     assert [tree.branch(prefix) for prefix in prefixes] == [built.branch(prefix) for prefix in prefixes]
-    assert dict(tree.entries()) == expected
+    assert dict(tree._entries.values()) == expected
     assert tree.branch("").count == len(expected)
 
 

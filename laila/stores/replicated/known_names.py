@@ -57,10 +57,6 @@ class KnownNames(Generic[S]):
         with self._mutex:
             return dict(self._slots)
 
-    def found(self) -> dict[str, Found]:
-        with self._mutex:
-            return dict(self._tree.entries())
-
     def branches(self, prefixes: Iterable[str]) -> list[MerkleNode]:
         """Return parts of the digest tree. Raises BadValue."""
         with self._mutex:

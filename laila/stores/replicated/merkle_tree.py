@@ -93,9 +93,6 @@ class NameTree:
         entries = tuple(self._entries[hash] for hash in self._hashes[start:end])
         return MerkleNode(prefix, self._compute(key), end - start, entries=entries)
 
-    def entries(self) -> list[tuple[str, Found]]:
-        return list(self._entries.values())
-
     def _part(self, key: bytes) -> tuple[int, int]:
         """Return where the hashes with this prefix begin and end."""
         if not self._sorted:

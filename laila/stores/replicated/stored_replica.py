@@ -82,7 +82,7 @@ class StoredReplica(StoredRecords, Generic[S]):
     def names(self, number: int) -> Listing:
         with self._member(number):
             self._refresh()
-            found = self._names.found()
+            found = {name: slot.found for name, slot in self._names.slots().items()}
         live = [name for name, one in found.items() if isinstance(one, VersionInfo) and not one.gone]
         unsure = [name for name, one in found.items() if isinstance(one, Suspect)]
         return Listing(sorted(live), sorted(unsure))
@@ -97,7 +97,7 @@ class StoredReplica(StoredRecords, Generic[S]):
         self._refresh()
         with contextlib.suppress(OSError):  # a read-only replica can still be read
             self._sweep()
-        for name in sorted(self._names.found()):
+        for name in sorted(self._names.slots()):
             health, damaged = self._judge(name)
             if damaged is not None:
                 self._set_aside(name, health.error, damaged)
