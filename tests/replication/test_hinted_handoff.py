@@ -90,7 +90,7 @@ def test_too_many_names_become_everything(tmp_path: Path) -> None:
     hints.record_hint(A, "more")
     assert os.listdir(tmp_path / A) == [EVERYTHING]  # noqa: PTH208  # names are wanted
     [hint] = hints.take(A)
-    assert hint.everything
+    assert hint.name == EVERYTHING
     hints.record_hint(A, "meanwhile")
     hints.hint_delivered(hint)
     assert hints.pending() == {A: ["meanwhile"]}

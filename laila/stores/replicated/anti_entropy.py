@@ -206,12 +206,12 @@ class AntiEntropyWorker:
     def _deliver_all(self, id: str, where: str) -> bool:
         """Deliver all hints of one replica. Return False when some are left."""
         while batch := self.hints.take(id, _AT_ONCE):
-            whole = any(hint.everything for hint in batch)
-            report = self._mend(None if whole else [hint.name for hint in batch], {id})
+            names = [hint.name for hint in batch]
+            report = self._mend(None if EVERYTHING in names else names, {id})
             failed = {one.name for one in report.failed if one.replica == where}
             bad = report.cancelled or where in report.unreachable or report.left.get(where, 0) > len(failed)
             for hint in batch:
-                if bad or hint.name in failed or (hint.everything and failed):
+                if bad or hint.name in failed or (hint.name == EVERYTHING and failed):
                     self.hints.hint_failed(hint)
                 else:
                     self.hints.hint_delivered(hint)

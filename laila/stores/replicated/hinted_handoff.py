@@ -42,10 +42,6 @@ class Hint:
     file: str
     """Its file until it is delivered; empty when it is in memory only."""
 
-    @property
-    def everything(self) -> bool:
-        return self.name == EVERYTHING
-
 
 class Hints:
     """The hints in `directory`, which is created with the first hint. Safe for threads and processes."""
