@@ -354,10 +354,9 @@ def scrubbing(
                     damaged[last] = None
                     if len(report.damaged) < LISTED:
                         report.damaged.append(Problem(last, where[id], health.error))
-        reasons = {id: str(error) for id, error in answers.failed.items()}
-        if not cancel.is_set():
-            reasons |= dict.fromkeys(answers.silent, f"it was at one turn for {PATIENCE:g} s")
-        report.unreachable |= {where[id]: reason for id, reason in reasons.items()}
+        if cancel.is_set():
+            answers.silent.clear()
+        report.unreachable |= answers.reasons(where, f"it was at one turn for {PATIENCE:g} s")
         # A turn that still runs uses its iterator, which nothing else may use then.
         going = {id: going[id] for id in answers.got if going[id] is not None}
         report.bytes += size

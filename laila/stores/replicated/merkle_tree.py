@@ -259,8 +259,7 @@ class TreeWalk:
         )
         self.exchanges.update(asked)
         why = "not waited for" if self.stop() else f"no answer within {self.timeout:g} s"
-        self.unreachable |= {id: str(error) for id, error in answers.failed.items()}
-        self.unreachable |= dict.fromkeys(answers.silent, why)
+        self.unreachable |= answers.reasons({}, why)
         for id, branches in answers.got.items():
             if wrong := wrong_parts(branches, wanted[id]):
                 self.unreachable[id] = wrong

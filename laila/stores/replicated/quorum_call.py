@@ -13,8 +13,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Generic, Self, TypeVar
+from typing import Generic, TypeVar
 
+from ...common.closable import Closable
 from ...errors import Busy, Closed, MembershipStale, QuorumLost
 from .replica import Replica
 
@@ -50,10 +51,10 @@ class Responses(Generic[T]):
         """The error of a replica that knows a newer membership."""
         return next((error for error in self.failed.values() if isinstance(error, MembershipStale)), None)
 
-    def reasons(self, where: Mapping[str, str]) -> dict[str, str]:
-        """Why the failed and silent replicas do not count, in words, by location."""
+    def reasons(self, where: Mapping[str, str], late: str = "") -> dict[str, str]:
+        """Why the failed and silent replicas do not count, in words, by location. `late`: the words for the silent."""
         words = {id: str(error) for id, error in self.failed.items()}
-        words |= {id: f"no answer within {self.waited:.1f} s" for id in self.silent}
+        words |= dict.fromkeys(self.silent, late or f"no answer within {self.waited:.1f} s")
         return {where.get(id, id): text for id, text in sorted(words.items())}
 
 
@@ -72,7 +73,7 @@ def no_quorum(problem: str, reasons: Mapping[str, str], needed: int, advice: str
     return QuorumLost(f"{problem}: {listed(reasons)}{advice}", needed=needed, reasons=reasons)
 
 
-class ReplicaGroup:
+class ReplicaGroup(Closable):
     """Replicas by member id. Safe under threads. Close it; the end of a `with` block does so without waiting."""
 
     def __init__(self, replicas: Mapping[str, Replica]) -> None:
@@ -137,9 +138,6 @@ class ReplicaGroup:
         for thread in threads:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *error: object) -> None:
         self.close(grace=0.0)
