@@ -147,7 +147,7 @@ def test_a_copy_of_any_size_goes_there_and_back(link: Served, size: int) -> None
         assert link.peer.put(copy, 0) == copy.stand
     assert (link.directory / "a.maif").read_bytes() == data
     assert fetched(link, "a") == data
-    assert len(link.service.under_way) == 0
+    assert len(link.service.under_way._items) == 0
     assert link.peer.fetch("b", 0) is None
 
 
@@ -171,7 +171,7 @@ def test_many_copies_go_at_the_same_time_over_one_link(link: Served) -> None:
     for copy in copies:
         copy.close()
     assert failures == []
-    assert len(link.service.under_way) == 0
+    assert len(link.service.under_way._items) == 0
     assert link.peer.names(0).live == sorted(copy.name for copy in copies)
 
 
@@ -277,7 +277,7 @@ def test_damage_is_found_set_aside_and_healed_over_the_link(
     clear_suspect(link.peer, None, "e")
     for copy in copies.values():
         copy.close()
-    until(lambda: len(link.service.under_way) == 0, 60)
+    until(lambda: len(link.service.under_way._items) == 0, 60)
 
 
 def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -287,9 +287,9 @@ def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pyte
             link.replica.put(copy, 0)
     scrub = link.peer.scrub()
     assert next(scrub)[0] == "a"
-    assert len(link.service.under_way) == 1
+    assert len(link.service.under_way._items) == 1
     scrub.close()  # type: ignore[attr-defined]  # a generator
-    until(lambda: len(link.service.under_way) == 0, 60)
+    until(lambda: len(link.service.under_way._items) == 0, 60)
 
 
 # ---- what changes, and what goes away, in the middle ----
@@ -319,7 +319,7 @@ def test_a_file_that_is_rewritten_in_place_during_a_download_is_fetched_again(li
 
         link.answer = answer
         assert fetched(link, "a") == data
-        assert len(link.service.under_way) == 0
+        assert len(link.service.under_way._items) == 0
 
 
 def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
@@ -339,7 +339,7 @@ def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
     with pytest.raises(ArtifactCorrupt):
         link.peer.fetch("a", 0)
     assert begun == TRIES
-    until(lambda: len(link.service.under_way) == 0, 60)
+    until(lambda: len(link.service.under_way._items) == 0, 60)
 
 
 def test_a_copy_that_was_dropped_there_is_begun_again_but_not_for_ever(link: Served) -> None:
@@ -394,12 +394,12 @@ def test_a_peer_that_is_killed_in_the_middle_of_an_upload_leaves_nothing(tmp_pat
         child = subprocess.Popen([sys.executable, "-c", script])
         try:
             assert arrived.wait(150)
-            assert len(link.service.under_way) == 1
+            assert len(link.service.under_way._items) == 1
         finally:
             child.kill()
             child.wait(120)
         go_on.set()
-        until(lambda: len(link.service.under_way) == 0, 120)
+        until(lambda: len(link.service.under_way._items) == 0, 120)
         assert sorted(path for path in link.directory.rglob("*") if path.is_file()) == files
         assert link.replica.stat(["a"], 0) == [None]
 

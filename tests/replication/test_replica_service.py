@@ -153,7 +153,7 @@ def test_a_question_that_makes_no_sense_is_refused_in_words(
     assert len(str(caught.value)) < 600
     assert replica.names(0).live == []
     assert replica.ballot() is None
-    assert len(service.under_way) == 0
+    assert len(service.under_way._items) == 0
     assert not service.counts
 
 
@@ -227,7 +227,7 @@ def test_pieces_may_come_in_any_order(service: ReplicaService, replica: Director
         for at, piece in reversed(list(copy.chunks(CHUNK))):
             ask(service, "piece", bytes(piece), upload=token, at=at)
         assert ask(service, "end", upload=token, number=0) == {"stand": copy.stand.words()}
-        assert len(service.under_way) == 0
+        assert len(service.under_way._items) == 0
         with pytest.raises(Closed):
             ask(service, "end", upload=token, number=0)
         with replica.fetch("a", 0) or pytest.fail("nothing is there") as found:
@@ -250,7 +250,7 @@ def test_an_upload_with_a_hole_or_a_wrong_piece_is_no_version(
                 ask(service, "piece", piece, upload=token, at=at)
             with pytest.raises(ArtifactError):
                 ask(service, "end", upload=token, number=0)
-    assert len(service.under_way) == 0
+    assert len(service.under_way._items) == 0
     assert replica.stat(["a"], 0) == [None]
 
 
@@ -288,7 +288,7 @@ def test_one_peer_has_only_so_many_copies_under_way(service: ReplicaService) -> 
         begun(service, copy, OTHER)
         ask(service, "drop", token=tokens[0])
         begun(service, copy)
-        assert len(service.under_way) == FOR_EACH + 1
+        assert len(service.under_way._items) == FOR_EACH + 1
 
 
 def test_one_peer_has_only_so_many_bytes_under_way(service: ReplicaService) -> None:
@@ -308,7 +308,7 @@ def test_what_nobody_touches_is_dropped_by_itself(replica: DirectoryReplica) -> 
             upload = begun(service, next_)
         loan = ask(service, "fetch", name="a", number=0)["loan"]
         run = ask(service, "scrub")["run"]
-    until(lambda: len(service.under_way) == 0, 120)
+    until(lambda: len(service.under_way._items) == 0, 120)
     for word, token in (("end", {"upload": upload}), ("return", {"loan": loan}), ("scrub", {"run": run})):
         with pytest.raises(Closed, match="begin again"):
             ask(service, word, number=0, **token)
@@ -322,7 +322,7 @@ def test_what_a_peer_leaves_is_dropped_when_it_is_gone(replica: DirectoryReplica
         begun(service, copy)
         token = sent(service, copy, OTHER)
         here.remove(PEER.node_id)
-        until(lambda: len(service.under_way) == 1, 50, "before it is idle for long enough")
+        until(lambda: len(service.under_way._items) == 1, 50, "before it is idle for long enough")
         assert ask(service, "end", asker=OTHER, upload=token, number=0)
     service.close()
 
@@ -348,7 +348,7 @@ def test_a_membership_that_became_newer_during_a_download_is_told_at_its_end(
             ask(service, "return", loan=loan, number=1)
         assert (caught.value.number, caught.value.document) == (3, raw)
         ask(service, "return", loan=loan, number=3)
-        assert len(service.under_way) == 0
+        assert len(service.under_way._items) == 0
 
 
 def test_long_looks_leave_threads_to_others(service: ReplicaService, replica: DirectoryReplica) -> None:
@@ -450,7 +450,7 @@ def test_what_is_used_or_touched_stays() -> None:
         assert [there(token) for token in (slow, left, used)] == [True, False, True]
     clock.now = 500.0
     things.sweep()
-    assert len(things) == 0
+    assert len(things._items) == 0
     things.close()
 
 

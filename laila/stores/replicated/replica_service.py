@@ -318,9 +318,6 @@ class UnderWay:
         self._watched = False
         self._closed = threading.Event()
 
-    def __len__(self) -> int:
-        return len(self._items)
-
     def begin(self, who: Who, kind: str, thing: Any, size: int = 0) -> str:
         """Add an item and return its token.
 
