@@ -19,7 +19,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Generic
 
-from ...artifacts import TrustSet
 from ...common.name_rules import check_name
 from ...errors import ArtifactCorrupt, ArtifactError, StorageError, UntrustedSigner
 from .known_names import KnownNames, S
@@ -37,12 +36,9 @@ class StoredReplica(StoredRecords, Generic[S]):
 
     _names: KnownNames[S]
 
-    def __init__(self, where: str, trust: TrustSet) -> None:
-        super().__init__(where, trust)
-        self._scanning = threading.Lock()
-
     def _know_nothing(self) -> None:
         super()._know_nothing()
+        self._scanning = threading.Lock()
         self._scanned = -FRESH
 
     # -- versions --
