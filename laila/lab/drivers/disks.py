@@ -99,7 +99,8 @@ class Disks:
         try:
             self.below.mkdir(mode=0o700, parents=True, exist_ok=True)
             for name in names:
-                self._format(name, uid, gid, mode)
+                self._format(name)
+                self._own(name, uid, gid, mode)
         except (LabError, OSError) as error:
             self.remove()
             return str(error)
@@ -229,7 +230,7 @@ class Disks:
     def _file(self, name: str) -> Path:
         return self.below / f"{name}.ext4"
 
-    def _format(self, name: str, uid: int, gid: int, mode: int) -> None:
+    def _format(self, name: str) -> None:
         with self._file(name).open("xb") as file:
             file.truncate((VOLUME_MIB if "." in name else self.size_mib) << 20)
         # No blocks kept for root. Tables are written now, so that nothing but the node's own writes comes later; the
@@ -238,6 +239,8 @@ class Disks:
         words = ["-q", "-F", "-b", "4096", "-m", "0", "-E", extended, str(self._file(name))]
         if why := mounts.run("mkfs.ext4", *words):
             raise LabError(f"cannot format the disk of {name}: {why}")
+
+    def _own(self, name: str, uid: int, gid: int, mode: int) -> None:
         with self.opened(name) as place:
             (place / "lost+found").rmdir()  # only root could read it
             os.chown(place, uid, gid)
