@@ -154,7 +154,7 @@ def test_a_check_while_pods_are_replaced(cluster: Cluster, tmp_path: Path, topol
     faults = "evict,drain,rollout,delete-pod,partition"
     with shelf(cluster, 6, shared=topology == "shared-volume") as name:
         words = ["--storage-class", name, "--shared-class", name, "--faults", faults, "--out", str(tmp_path)]
-        done = lab("check", topology, "--driver", "kubernetes", *words, timeout=600)
+        done = lab("check", topology, "--driver", "kubernetes", *words)
     assert done.returncode == 0, done.stdout + done.stderr
     (folder,) = tmp_path.iterdir()
     bites = json.loads((folder / "result.json").read_text())["facts"]["bites"]
