@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from laila.errors import BadConfig
@@ -276,6 +276,14 @@ class Topology:
     """Whether the nodes are foreign though there is no client: a user's test works on them. For a topology file, the
     services show whether they are.
     """
+    faults: str = ""
+    """The schedule of a check that names no faults; empty: the usual ones."""
+    duration: float = 0.0
+    """Seconds of a fault without `for`; 0: see `durations`."""
+    roles: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """By name, a command that exits with 0 beside a node that has this role: a text for `sh -c`, or a list of words."""
+    hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)
+    """By name, the command of an operator's step, in the same forms."""
 
     def __post_init__(self) -> None:
         _check_name("topology", self.name)
@@ -290,7 +298,24 @@ class Topology:
         for node in self.all_nodes:
             if missing := [peer for peer in node.peers if peer not in names or peer == node.name]:
                 raise BadConfig(f"node {node.name!r} cannot dial {', '.join(missing)}")
+        if not 0 <= self.duration <= 86_400:
+            raise BadConfig(f"duration must be 0 to 86400 seconds, not {self.duration}")
+        for name, command in (*self.roles.items(), *self.hooks.items()):
+            _check_name("role or hook", name)
+            if not (isinstance(command, str | list) and command and all(isinstance(w, str) for w in command)):
+                raise BadConfig(f"the command of {name!r} is a text or a list of words, not {command!r}")
+        self.check_roles(self.roles)
         self._check_volumes()
+
+    def check_roles(self, roles: Iterable[str]) -> None:
+        """Raise BadConfig for a role whose name means something else in a schedule."""
+        for role in roles:
+            _check_name("role", role)
+            if role in (*self.names, "most", "healed") or role.startswith(("new-", "every-")):
+                raise BadConfig(
+                    f"give the role {role!r} another name: not that of a node, not most or healed, and not one that "
+                    "begins with new- or every-"
+                )
 
     def _check_volumes(self) -> None:
         if len({volume.name for volume in self.volumes}) != len(self.volumes):
@@ -310,6 +335,16 @@ class Topology:
     def foreign(self) -> bool:
         """Whether the nodes are not laila's."""
         return self.theirs or self.client is not None
+
+    @property
+    def durations(self) -> tuple[float, float]:
+        """The range of seconds of a fault without `for`. Other systems get the time to notice it, and so to fail over;
+        laila's nodes have no leader.
+        """
+        if self.duration:
+            return self.duration, self.duration
+        noticing = self.dead_after if self.foreign else 0.0
+        return noticing + 1.0, noticing + 3.0
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import random
 import shutil
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -19,8 +18,7 @@ from laila.lab.checks.base import CheckContext, CheckFailed, Step, thresholds_fo
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults import healing, known
-from laila.lab.faults.base import FaultContext, FaultSpec, schedule
+from laila.lab.faults import healing
 from laila.lab.history import History
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import StepResult
@@ -30,10 +28,13 @@ from laila.lab.topology import Topology
 from laila.lab.trials.client import Client, ObjectClient
 from laila.lab.trials.client_programs import chosen
 from laila.lab.workloads.base import Who, Workload
+from laila.testing.by_hand import ByHand
 from laila.testing.node import Node, TrialResult
 
 ClientFactory = Callable[[Node], Any]
 """Makes a client of a node: an object with `invoke(op)`, and `close()` if it needs that."""
+OfNode = Callable[[Node], object]
+"""A role: whether the node has it. Or a hook: it does an operator's step on the node."""
 OUT = "lab-runs"
 RAN = "ran when the test began"
 
@@ -45,23 +46,21 @@ class Lab:
     driver: Driver
     seed: int
     out: Path
-    order: TrialOptions = field(default_factory=lambda: TrialOptions(faults="none"))
+    order: TrialOptions = field(default_factory=TrialOptions)
     """The options of a trial unless `run` changes them: from the marker `faults`."""
     name: str = ""
     """The name of the test, for the names of folders."""
     command: str = ""
     """The command that repeats the test."""
     runs: list[TrialResult] = field(default_factory=list)
-    _history: History = field(init=False)
-    """The actions by hand since the test began. They are copied to `out` only if the test fails."""
-    _struck: list[healing.ScheduledFault] = field(default_factory=list)
-    _fault_context: FaultContext = field(init=False)
+    roles: dict[str, OfNode] = field(default_factory=dict)
+    hooks: dict[str, OfNode] = field(default_factory=dict)
+    """Roles and hooks in Python, for this test. They replace those of the topology with their names."""
+    by_hand: ByHand = field(init=False)
     _count: int = 0
 
     def __post_init__(self) -> None:
-        self._history = History(self.driver.run.path / HISTORY)
-        chance = random.Random(self.seed)  # noqa: S311  repeatable on purpose
-        self._fault_context = FaultContext(self.driver, self.topology.names, chance, ready=self.wait_ready)
+        self.by_hand = ByHand(self.driver, self.seed, self.wait_ready)
 
     @classmethod
     def start(
@@ -73,21 +72,25 @@ class Lab:
         seed: int | None = None,
         out: str | Path = OUT,
         faults: str | None = None,
+        roles: Mapping[str, OfNode] | None = None,
+        hooks: Mapping[str, OfNode] | None = None,
     ) -> Lab:
         """Start a topology: a shipped one, a `.toml` file, or a Topology. Returns when every node is ready and, for
         laila's own nodes, every directed link has completed its handshake.
 
         `faults` is a schedule for later: if it needs nodes with disks of their own, or with clocks that can be shifted,
-        they are started so. Raises BadConfig for unknown names, LabError for what this machine cannot do.
+        they are started so. `roles` and `hooks` are functions of a node, by their names in schedules. Raises BadConfig
+        for unknown names, LabError for what this machine cannot do.
         """
         shape = topology_file.load(what, nodes) if isinstance(what, str) else what
         trial = None if faults is None else TrialOptions(faults=faults)
-        shape = for_faults(shape, trial)
+        shape = for_faults(for_faults(shape, TrialOptions(faults=shape.faults)), trial)
         with cls._starting(shape, drivers.choose(driver, shape), seed, out) as lab:
+            lab.roles, lab.hooks = dict(roles or {}), dict(hooks or {})
             if trial is not None:
-                trials.well_written(lab.driver, trial)
+                trials.well_written(lab.driver, lab._with_functions(trial))
             lab.driver.prepare()
-            with closing(lab._check_context(lab._history)) as context:
+            with closing(lab._check_context(lab.by_hand.history)) as context:
                 try:
                     for step in starting_steps(shape):
                         step.run(context)
@@ -137,66 +140,40 @@ class Lab:
     @property
     def nodes(self) -> dict[str, Node]:
         """The nodes by name."""
-        return {name: Node(name, self.driver, self._note, self.wait_ready) for name in self.topology.names}
-
-    def _note(self, what: str, text: str, node: str = "", at: float | None = None) -> None:
-        self._history.event(what, text[:300], node=node, at=at)
+        return {name: Node(name, self.driver, self) for name in self.topology.names}
 
     def begin(self, name: str, command: str, order: TrialOptions) -> None:
         """Prepare for another test on this lab: random choices start again from the seed."""
-        self.name, self.command, self.order = name, command, order
-        self.runs, self._struck = [], []
-        self._end_actions()
-        self._fault_context.chance.seed(self.seed)
-        self._history = History(self.driver.run.path / HISTORY)
+        self.name, self.command, self.order, self.runs = name, command, order, []
+        self.by_hand.close()
+        self.by_hand = ByHand(self.driver, self.seed, self.wait_ready)
         for node in self.topology.names:
-            self._note("up", RAN, node)
+            self.by_hand.note("up", RAN, node)
 
     # -- faults
 
-    @contextmanager
-    def fault(self, text: str) -> Iterator[list[str]]:
+    def fault(self, text: str) -> AbstractContextManager[list[str]]:
         """Break something for the duration of the block: `KIND[:OPTION=VALUE][@NODE]`, several joined by `+`.
 
         The effect is proven before the block begins (the proofs are the value of the `with` statement), and its end is
-        proven after the block. Raises FaultHadNoEffect, NotHealed, BadConfig, and LabError for what this machine cannot
-        do.
+        proven after the block. With `for` or `until`, the end of the block waits for them. A `run` in the block or
+        around it has the fault in its history. Raises FaultHadNoEffect, NotHealed, BadConfig, and LabError for what
+        this machine cannot do.
         """
-        turns = schedule(text)
-        if len(turns) != 1:
-            raise BadConfig(
-                f"one after the other is for lab.run(faults={text!r}); a block has faults joined by +"
-            )
-        self._need(turns[0])
-        begun = len(self._struck)
-        done: list[healing.ScheduledFault] = []
-        try:
-            with healing.broken(self._fault_context, turns[0], self._strikes) as done:
-                yield [turn.proof for turn in done]
-            for turn in done:
-                turn.healed = time.monotonic()
-        except LailaError as error:
-            if not done:  # the block has not begun
-                asked, said = "+".join(map(str, turns[0])), str(error)
-                self._note("note", said if said.startswith(asked) else f"{asked}: {said}")
-            raise
-        finally:
-            for turn in self._struck[begun:]:
-                for node in turn.fault.nodes:
-                    self._note("heal", f"{turn.fault.spec} is over", node, turn.healed or turn.healing)
+        self._with_functions(self.order)
+        return self.by_hand.fault(text)
 
-    def _strikes(self, turn: healing.ScheduledFault) -> None:
-        """Record a fault, unless it could not be injected."""
-        if turn.entry is not None:
-            self._struck.append(turn)
-            for node in turn.fault.nodes:
-                self._note("fault", str(turn.fault.spec), node, turn.injecting)
+    def _with_functions(self, order: TrialOptions) -> TrialOptions:
+        """Give the present roles and hooks to the faults by hand, and return these options with them."""
+        roles, hooks = (
+            {name: partial(self._call, function) for name, function in functions.items()}
+            for functions in (self.roles, self.hooks)
+        )
+        self.by_hand.context.roles, self.by_hand.context.hooks = roles, hooks
+        return replace(order, roles=roles, hooks=hooks)
 
-    def _need(self, specs: Sequence[FaultSpec]) -> None:
-        """Raises LabError for a fault that is not possible here: a test must not continue without it."""
-        for spec in specs:
-            if why := known(spec).hindrance(self.driver, spec):
-                raise LabError(f"{spec} cannot be done here: {why}")
+    def _call(self, function: OfNode, name: str) -> object:
+        return function(self.nodes[name])
 
     def wait_ready(self, name: str) -> None:
         """Wait until a node that was started works: by its health check, and one of laila's also by an answer to a
@@ -206,7 +183,7 @@ class Lab:
         self.driver.wait_ready(name, within)
         if self.topology.foreign:
             return
-        with closing(self._check_context(self._history)) as context:
+        with closing(self._check_context(self.by_hand.history)) as context:
             context.join(name, watch=False)
 
     def mend(self) -> None:
@@ -232,38 +209,53 @@ class Lab:
         faults: str | None = None,
         time: float | None = None,
         clients: int | None = None,
+        duration: float | None = None,
+        during: Callable[[], object] | None = None,
     ) -> TrialResult:
         """Play workloads on all nodes while faults are injected in turns, and judge the operations.
 
         `client(node)` creates a client in Python; without it the topology's own client program is used, or laila's.
         `faults` is a schedule (`kill,partition+latency`), `all` (that are possible here) or `none`. `time` is the
-        minimum duration in seconds. `clients` is the number of clients of each workload beside each node. The defaults
-        are those of the marker, and without one none, 0 and 1.
+        minimum duration of the trial in seconds, `duration` that of each fault without `for`. `clients` is the number
+        of clients of each workload beside each node. The defaults are those of the marker; without one, those of the
+        topology, else no faults, 0 s and 1 client. `during` is called once while the clients work, before the schedule:
+        it may break things by hand, and its error is raised after the trial.
 
         Never raises for errors of the system: see `TrialResult.check`. Raises BadConfig for unknown names, and LabError
         for a fault that is not possible here.
         """
-        order = TrialOptions(
-            (),
-            self.order.faults if faults is None else faults,
-            self.order.seconds if time is None else float(time),
-            self.order.clients if clients is None else clients,
-        )
+        errors: list[BaseException] = []
+        asked: dict[str, Any] = {"faults": faults, "seconds": time, "clients": clients, "duration": duration}
+        order = replace(self.order, **{name: value for name, value in asked.items() if value is not None})
+        if order.faults is None:
+            order = replace(order, faults=self.topology.faults or "none")
+        order = replace(self._with_functions(order), during=during and partial(_keeping, errors, during))
         for turn in order.schedule() or ():
-            self._need(turn)
+            self.by_hand.need(turn)
         self._count += 1
         subjects, made = self._workloads(names, client)
         folder = run_folder.make(self.out, f"{self.name or self.driver.run.run_id}-{self._count}")
 
         def work(context: CheckContext) -> str:
-            if not self.topology.foreign:
-                context.each(context.join)
-                links.shake_hands(context)
+            self._join(context)
             start = partial(self._client, client) if client else partial(context.programs.start, subjects)
-            return trials.play(context, order, made, start)
+            return trials.play(context, order, made, start, self.by_hand.during)
 
         self.runs.append(self._played(Step("trial", "work while faults strike", work), folder))
+        if errors:
+            raise errors[0]
         return self.runs[-1]
+
+    def _join(self, context: CheckContext) -> None:
+        """Connect to laila's nodes, as far as the faults by hand allow it."""
+        lasting = self.by_hand.lasting
+        idle = {node for record in lasting for node in record.idle}
+        context.away |= {node for node in idle if self.driver.state(node) is NodeState.EXITED}
+        if self.topology.foreign or not (able := [name for name in context.names if name not in idle]):
+            return
+        context.each(context.join, able)
+        if not lasting:
+            links.shake_hands(context)
 
     def _workloads(
         self, names: Sequence[str | Workload], client: ClientFactory | None
@@ -324,19 +316,16 @@ class Lab:
         Returns the folder; None if all runs have left their own folders and there were no other actions, and when it
         cannot be written: this must not hide why the test failed.
         """
-        if self.runs and all(event["text"] == RAN for event in self._history.events):
+        history = self.by_hand.history
+        if self.runs and all(event["text"] == RAN for event in history.events):
             return None
-        now, began = time.monotonic(), self._history.began
-        turns = (
-            replace(turn, healing=turn.healing or now, healed=turn.healed or now) for turn in self._struck
-        )
-        step = StepResult("test", "the test", "failed", trouble, seconds=now - began)
+        step = StepResult("test", "the test", "failed", trouble, seconds=history.now())
         with suppress(LailaError, OSError):
             name = self.name or f"{self.topology.name}-{self.driver.run.run_id}"
             folder = run_folder.make(self.out, name)
-            context = self._check_context(self._history)
-            context.facts["bites"] = [turn.to_dict(began) for turn in turns]
-            self._history.close()
+            context = self._check_context(history)
+            context.facts["bites"] = [record.to_dict(history.began) for record in self.by_hand.struck]
+            history.close()
             shutil.copyfile(self.driver.run.path / HISTORY, folder / HISTORY)
             self._write(folder, context, [step])
             return folder
@@ -350,7 +339,7 @@ class Lab:
 
     def keep(self) -> str:
         """Leave the nodes running after this process ends. Returns how to look at them, and how to end them."""
-        self._end_actions()
+        self.by_hand.close()
         self.driver.run = run_registry.stand(self.driver.run)
         run_id = self.driver.run.run_id
         self.driver.close()
@@ -359,16 +348,11 @@ class Lab:
     def close(self) -> None:
         """Heal and remove everything. Raises LabError with what could not be removed."""
         with closing(self.driver):
-            self._end_actions()
+            self.by_hand.close()
             with undisturbed():
                 left = healing.end(self.driver)
         if left:
             raise LabError(f"left behind: {', '.join(left)}; try laila lab gc")
-
-    def _end_actions(self) -> None:
-        """End the fault agents, and close the history of the actions by hand."""
-        self._fault_context.dismiss()
-        self._history.close()
 
     def __repr__(self) -> str:
         return f"<Lab {self.topology.name}, {self.driver.name} driver, run {self.driver.run.run_id}>"
@@ -380,3 +364,13 @@ class Lab:
         if isinstance(error, Exception):
             self.leave_for(error)
         self.close()
+
+
+def _keeping(errors: list[BaseException], function: Callable[[], object]) -> None:
+    """Call a function of the test, and keep its error: the trial goes on, and is judged."""
+    try:
+        function()
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:  # pytest.fail raises no Exception
+        errors.append(error)

@@ -3,15 +3,28 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from laila.common.deprecation import warn_renamed
 from laila.common.line_channel import Output
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
+from laila.testing.by_hand import ByHand
+
+
+class LabOfNode(Protocol):
+    """The part of a `Lab` that clients, roles and hooks use."""
+
+    @property
+    def nodes(self) -> dict[str, Node]: ...
+
+    @property
+    def by_hand(self) -> ByHand: ...
+
+    def fault(self, text: str) -> AbstractContextManager[list[str]]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,13 +33,12 @@ class Node:
 
     name: str
     _driver: Driver
-    _note: Callable[[str, str, str], None]
-    """Records an action: its kind as in a history, a text, and the node."""
-    _wait_ready: Callable[[str], None]
+    lab: LabOfNode
+    """The lab of the node: `node.lab.nodes["primary"]` is another node."""
 
     def exec(self, *argv: str, timeout: float = 30.0) -> Output:
         """Run a program beside the node. Returns its `code`, `stdout` and `stderr`."""
-        self._note("note", f"exec {shlex.join(argv)}", self.name)
+        self.lab.by_hand.ran(self.name, f"exec {shlex.join(argv)}")
         return self._driver.exec(self.name, argv, timeout=timeout)
 
     def address(self, port: int) -> str:
@@ -44,25 +56,19 @@ class Node:
 
     def kill(self) -> None:
         """Kill the node with SIGKILL, and with it every program beside it."""
-        self._note("kill", "killed by the test", self.name)
-        self._driver.kill(self.name)
+        self.lab.by_hand.kill(self.name)
 
     def start(self) -> None:
         """Start it again on the same state, and wait until it is ready."""
-        self._note("note", "is started by the test", self.name)
-        self._driver.start(self.name)
-        self._wait_ready(self.name)
-        self._note("up", "started again on the same state", self.name)
+        self.lab.by_hand.start(self.name)
 
     def pause(self) -> None:
         """Freeze the node."""
-        self._note("note", "paused by the test", self.name)
-        self._driver.pause(self.name)
+        self.lab.by_hand.pause(self.name)
 
     def resume(self) -> None:
         """Continue the node after `pause`."""
-        self._note("note", "goes on, by the test", self.name)
-        self._driver.resume(self.name)
+        self.lab.by_hand.resume(self.name)
 
     def __str__(self) -> str:
         return self.name

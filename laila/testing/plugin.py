@@ -63,7 +63,8 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line(
         "markers",
-        "faults(*schedule, time=0.0, clients=1): the faults in `lab.run`, and their time in seconds",
+        "faults(*schedule, time=0.0, duration=0.0, clients=1, roles={}, hooks={}): the faults in `lab.run`, the least "
+        "seconds of the run and of each fault, and functions of a node for the roles and hooks of the schedule",
     )
     config.stash[_LABS] = Labs()
 
@@ -135,12 +136,12 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     labs, out = config.stash[_LABS], config.invocation_params.dir / config.getoption("--lab-out")
     what, options = _wanted(request)
     try:
-        order = _order(request)
-        needs = order.kinds() & (NEED_DISK | NEED_CLOCKS)
+        order, functions = _order(request)
+        needs = order.kinds() & (NEED_DISK | NEED_CLOCKS) if order.faults else ()
         seed = config.getoption("--lab-seed")
         found = labs.want(
             (what, *sorted(options.items()), *sorted(needs)),
-            lambda: Lab.start(what, seed=seed, out=out, faults=order.faults, **options),
+            lambda: Lab.start(what, seed=seed, out=out, faults=order.faults, **functions, **options),
         )
     except LailaError as error:
         evidence = getattr(error, "__notes__", [])
@@ -148,6 +149,7 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         pytest.fail("\n".join([f"no lab for this test: {error}", *evidence]), pytrace=False)
     name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.driver.run.run_id}")
     found.begin(name, f"pytest '{request.node.nodeid}' --lab-seed {found.seed}", order)
+    found.roles, found.hooks = functions["roles"], functions["hooks"]
     yield found
     if labs.lab is not found:
         return  # the session has ended in the middle of the test
@@ -212,24 +214,33 @@ def _wanted(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
     return what, options
 
 
-def _order(request: pytest.FixtureRequest) -> TrialOptions:
-    """Read the marker `faults`. Raises BadConfig for a time or a number of clients that is out of range."""
+def _order(request: pytest.FixtureRequest) -> tuple[TrialOptions, dict[str, Any]]:
+    """Read the marker `faults`: the options, and `roles` and `hooks`. Raises BadConfig for a number out of range."""
     from laila.lab.checks.trials import TrialOptions
 
     marker = request.node.get_closest_marker("faults")
     if marker is None:
-        return TrialOptions(faults="none")
-    if unknown := sorted(set(marker.kwargs) - {"time", "clients"}):
-        _refuse(f"the marker faults has no {', '.join(unknown)}; it has time and clients")
+        return TrialOptions(), {"roles": {}, "hooks": {}}
+    given = marker.kwargs
+    if unknown := sorted(set(given) - {"time", "duration", "clients", "roles", "hooks"}):
+        _refuse(
+            f"the marker faults has no {', '.join(unknown)}; it has time, duration, clients, roles and hooks"
+        )
     if not marker.args or not all(isinstance(one, str) for one in marker.args):
         _refuse(
             f"the marker faults takes faults as texts, such as 'kill,partition+latency', not {marker.args!r}"
         )
     try:
-        seconds, clients = float(marker.kwargs.get("time", 0.0)), int(marker.kwargs.get("clients", 1))
+        seconds, duration = float(given.get("time", 0.0)), float(given.get("duration", 0.0))
+        clients = int(given.get("clients", 1))
     except (TypeError, ValueError):
-        _refuse(f"time and clients of the marker faults are numbers, not {marker.kwargs!r}")
-    return TrialOptions((), ",".join(marker.args), seconds, clients)
+        _refuse(f"time, duration and clients of the marker faults are numbers, not {given!r}")
+    functions = {name: given.get(name, {}) for name in ("roles", "hooks")}
+    for name, table in functions.items():
+        if not isinstance(table, dict) or not all(map(callable, table.values())):
+            _refuse(f"{name} of the marker faults is a dict of functions of a node, not {table!r}")
+    order = TrialOptions((), ",".join(marker.args), seconds, clients, duration=duration)
+    return order, {name: dict(table) for name, table in functions.items()}
 
 
 def _refuse(text: str) -> NoReturn:

@@ -23,8 +23,9 @@ from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers import disks
 from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import FaultContext, FaultSpec, NotHealed
+from laila.lab.faults.base import FaultContext, NotHealed
 from laila.lab.faults.probes import written
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
 

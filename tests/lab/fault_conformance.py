@@ -34,7 +34,8 @@ from lab_support import processes_of
 from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import fault_journal, healing
-from laila.lab.faults.base import Fault, FaultHadNoEffect, FaultSpec, NotHealed
+from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, replicated
 

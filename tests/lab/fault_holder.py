@@ -19,7 +19,8 @@ from laila.errors import LailaError
 from laila.lab import faults, persistent_labs, run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import Fault, FaultContext, FaultSpec
+from laila.lab.faults.base import Fault, FaultContext
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.polling import wait_until
 from laila.node.settings import ListenAddress
 

@@ -11,13 +11,15 @@ import sys
 from pathlib import Path
 
 import pytest
-from compose_support import ROOT, need_engine
+from compose_support import ROOT, need_engine, redis_image
 
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
+from laila.lab.checks.trials import TrialOptions
 from tests.effort import amount
 
 EXAMPLE = ROOT / "docs" / "examples" / "keyvalue"
+SENTINEL = ROOT / "docs" / "examples" / "sentinel"
 DOCUMENT = ROOT / "docs" / "testing.md"
 IMAGE = "laila-base:3.13"
 
@@ -27,11 +29,15 @@ def run(folder: Path, reads: str) -> subprocess.CompletedProcess[str]:
     shutil.copytree(EXAMPLE, folder / "keyvalue", ignore=shutil.ignore_patterns("__pycache__", "lab-runs"))
     if reads == "leader":  # each fault strikes once in any case
         test = folder / "keyvalue" / "test_app.py"
-        test.write_text(test.read_text().replace("time=20", amount("time=1", "time=20")))
+        test.write_text(test.read_text().replace("time=20", amount("time=1, duration=2", "time=20")))
+    return tested(folder / "keyvalue", PYTHON_IMAGE=IMAGE, READS=reads)
+
+
+def tested(example: Path, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-W", "error", "--rootdir", "."],
-        cwd=folder / "keyvalue",
-        env={**os.environ, "PYTHON_IMAGE": IMAGE, "READS": reads},
+        cwd=example,
+        env={**os.environ, **variables},
         capture_output=True,
         text=True,
         timeout=240,
@@ -70,6 +76,28 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
     assert "illegal" in (folder / "report.html").read_text()
     assert (folder / "logs" / "leader.log").exists()
     assert run_registry.runs() == []
+
+
+@pytest.mark.container
+@pytest.mark.long
+def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> None:
+    """The example of docs/schedules.md. Sentinel waits 2 s here, and 30 s by default."""
+    need_engine(IMAGE)
+    shutil.copytree(SENTINEL, tmp_path, dirs_exist_ok=True)
+    done = tested(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS=amount("2000", "30000"))
+    assert "verdict: illegal" in done.stdout, done.stdout
+    (result,) = tmp_path.glob("lab-runs/*/result.json")
+    (record,) = json.loads(result.read_text())["facts"]["bites"]
+    assert re.search(r"; r\d had the role primary after [\d.]+ s$", record["proof"])
+    assert run_registry.runs() == []
+
+
+def test_the_document_of_schedules_shows_the_topology_and_valid_schedules() -> None:
+    text = (ROOT / "docs" / "schedules.md").read_text(encoding="utf-8")
+    assert f"```toml\n# app.toml\n{(SENTINEL / 'app.toml').read_text(encoding='utf-8')}```" in text
+    shown = re.findall(r"^\| `(.*?)` \|", text.partition("## Options")[0], re.MULTILINE)
+    assert len(shown) > 5
+    assert all(TrialOptions(faults=one).schedule() for one in shown)
 
 
 def test_the_document_shows_the_example_as_it_is() -> None:

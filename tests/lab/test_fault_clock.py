@@ -24,7 +24,8 @@ from laila.errors import BadConfig, LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import Fault, FaultHadNoEffect, FaultSpec
+from laila.lab.faults.base import Fault, FaultHadNoEffect
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, replicated
 
 pytestmark = pytest.mark.real

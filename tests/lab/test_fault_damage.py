@@ -20,7 +20,8 @@ from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import damage, fault_journal, healing
-from laila.lab.faults.base import Fault, FaultHadNoEffect, FaultSpec, NotHealed
+from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, replicated
 
 pytestmark = pytest.mark.real

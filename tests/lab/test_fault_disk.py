@@ -18,7 +18,8 @@ from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers import disks
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, FaultSpec, NotHealed
+from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, NotHealed
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
 from tests.effort import amount

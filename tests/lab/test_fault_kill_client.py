@@ -18,8 +18,9 @@ from laila.lab import faults
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import fault_journal, healing
-from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, FaultSpec, Unrecovered
+from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Unrecovered
 from laila.lab.faults.kill_client import KillHolder
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, shared_volume
 
 pytestmark = pytest.mark.real

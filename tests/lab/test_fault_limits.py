@@ -16,8 +16,8 @@ from laila.lab import faults
 from laila.lab.drivers import cgroups
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import FaultSpec
 from laila.lab.faults.limit_faults import files
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import ClientSpec, Topology, replicated
 
 pytestmark = pytest.mark.real

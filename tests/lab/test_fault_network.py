@@ -16,7 +16,8 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.faults import fault_journal, link_selection
-from laila.lab.faults.base import FaultContext, FaultSpec
+from laila.lab.faults.base import FaultContext
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, replicated
 

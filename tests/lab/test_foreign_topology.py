@@ -21,7 +21,8 @@ from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.compose import FILES_DIR, ComposeDriver, read_files
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import FaultContext, FaultSpec
+from laila.lab.faults.base import FaultContext
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import BESIDE, HERE, ClientSpec, replicated
 from laila.lab.topology_file import load
 from laila.lab.trials.client import answer

@@ -20,7 +20,8 @@ from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers import disks
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_journal
-from laila.lab.faults.base import FaultContext, FaultSpec
+from laila.lab.faults.base import FaultContext
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, replicated, shared_volume
 from laila.lab.trials.client_programs import argv

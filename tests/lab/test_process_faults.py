@@ -17,8 +17,9 @@ from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import fault_journal, healing
-from laila.lab.faults.base import Fault, FaultHadNoEffect, FaultSpec
+from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.probes import PeerProbe, family
+from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, replicated
 
 pytestmark = pytest.mark.real

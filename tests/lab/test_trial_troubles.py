@@ -17,7 +17,8 @@ from laila.errors import LabError
 from laila.lab import workloads
 from laila.lab.checkers.operations import UNKNOWN
 from laila.lab.checkers.verdict import Verdict
-from laila.lab.faults.base import FaultContext, FaultRecord, schedule
+from laila.lab.faults.base import FaultContext, FaultRecord
+from laila.lab.faults.schedule import schedule
 from laila.lab.history import History
 from laila.lab.trials import trial
 from laila.lab.trials.client import Client, ClientResult, ok, unknown
@@ -71,7 +72,7 @@ def strikes(made: Trial, specs: Sequence[Any], hold: float) -> None:
     NOW["broken"] = False
     healed = time.monotonic()
     made.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed, "", ""))
-    made._enough("after pause", healed, False)
+    made._enough("after pause", healed)
 
 
 @pytest.fixture

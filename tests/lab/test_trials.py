@@ -256,7 +256,7 @@ def test_the_time_for_refusals_counts_from_the_first_one(
 
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=sleep))
     for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), patience=60.0):
-        made.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.0, 0.0, "", ""))
+        made.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.1, 0.1))
         monkeypatch.setattr(made, "_players", [client])
         with pytest.raises(Unrecovered, match="west/0 with QuorumLost") if fails_at else nullcontext():
             made._all_served("after kill", 0.0)
@@ -291,7 +291,7 @@ def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: 
 
     system = Locks()
     for found in trial(tmp_path, lambda workload, who: ObjectClient(system), "lock", patience=30.0):
-        found.records.append(FaultRecord("pause", "pause", ("east",), 0.0, 0.0, 0.0, 0.0, "", ""))
+        found.records.append(FaultRecord("pause", "pause", ("east",), 0.0, 0.0, 0.1, 0.1))
         found.run()
     assert found.judgements
     assert Verdict.ILLEGAL not in {one.verdict for one in found.judgements}
@@ -466,7 +466,9 @@ def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
 
 def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
     free = threading.Event()
-    reader: Any = SimpleNamespace(workload=Register(), once=lambda *words: free.wait(60))
+    reader: Any = SimpleNamespace(
+        workload=Register(), who=Who("a", "east", 0, 1, NODES), once=lambda *words: free.wait(60)
+    )
     context: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(

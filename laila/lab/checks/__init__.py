@@ -68,6 +68,8 @@ class CheckPlan:
         """Plan the standard check; with `trial`, or for foreign nodes, only a trial. Raises BadConfig."""
         standard = trial is None and not topology.foreign
         trial = trial or _usual_trial(topology)
+        if topology.faults and (trial is None or trial.faults is None):
+            trial = replace(trial or TrialOptions(), faults=topology.faults)
         topology = for_faults(with_requirements(topology), trial)
         tried = () if trial is None else trials.steps(topology, trial)
         before = _standard_steps(topology) if standard else starting_steps(topology)

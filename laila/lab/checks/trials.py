@@ -6,7 +6,8 @@ import math
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -16,10 +17,11 @@ from laila.lab.checkers.verdict import Verdict
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Unsupported
 from laila.lab.checks.links import all_up
 from laila.lab.drivers.base import Driver
-from laila.lab.faults.base import FaultContext, FaultSpec, Schedule, Unrecovered, schedule
+from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.faults.damage import Damage
 from laila.lab.faults.kill_client import KillClient
 from laila.lab.faults.process_faults import Drain, PodFault
+from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec, Schedule, schedule
 from laila.lab.result import counted
 from laila.lab.topology import Topology
 from laila.lab.trials.client import Client
@@ -70,13 +72,22 @@ class TrialOptions:
 
     workloads: tuple[str, ...] = ()
     faults: str | None = None
-    """A schedule as `laila.lab.faults.base.schedule` takes it, or `all`, or `none`."""
+    """A schedule as `laila.lab.faults.schedule.schedule` takes it, or `all`, or `none`."""
     seconds: float = 0.0
     clients: int = 1
     usual: tuple[str, ...] = USUAL
     """The faults to use when `faults` is None, as far as the driver supports them."""
+    duration: float = 0.0
+    """Seconds of a fault without `for`; 0: as the topology says."""
+    roles: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
+    hooks: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
+    """See `FaultContext`."""
+    during: Callable[[], object] | None = None
+    """See `Plan`."""
 
     def __post_init__(self) -> None:
+        if not 0 <= self.duration <= LONGEST:
+            raise BadConfig(f"the duration of faults is 0 to {LONGEST:g} seconds, not {self.duration:g}")
         if self.clients < 1:
             raise BadConfig(
                 f"a trial takes 1 client or more of each workload beside each node, not {self.clients}"
@@ -152,39 +163,28 @@ def play(
     order: TrialOptions,
     made: tuple[Workload, ...],
     start: Callable[[Workload, Who], Client],
+    around: Callable[[Trial], AbstractContextManager[None]] = lambda trial: nullcontext(),
 ) -> str:
-    """Play a trial on running nodes, and return a summary. `context.facts` holds all results, even if this raises."""
-    fault_context = _fault_context(context)
-    found = ahead(context.driver, order, [one.name for one in made])
-    context.facts[SKIPPED] = dict(found.skipped)
-    turns = list(found.turns)
-    if order.schedule() is None:
-        fault_context.chance.shuffle(turns)
-    thresholds = context.thresholds
-    least = LEAST_PEERING if any(one.name == "peering" for one in made) else 0.0
-    plan = Plan(
-        made,
-        tuple(turns),
-        seed=context.random.randrange(1 << 31),
-        seconds=max(order.seconds, least),
-        clients=order.clients,
-        timeout=thresholds.op_timeout,
-        least=thresholds.least_tried,
-        patience=max(PATIENCE, thresholds.heal_within, thresholds.ready_within),
-    )
+    """Play a trial on running nodes, and return a summary. `context.facts` holds all results, even if this raises.
+
+    The trial runs inside the context manager that `around` makes for it.
+    """
+    fault_context = replace(_fault_context(context), roles=order.roles, hooks=order.hooks)
+    plan = _plan(context, order, made, fault_context.chance)
     trial = Trial(
         plan,
         fault_context,
         context.history,
         start,
         ExitWatch(context.driver, context.away.__contains__, partial(_ends, context), fault_context.ready),
-        settled=partial(all_up, context, thresholds.heal_within, " after all faults were healed"),
+        settled=partial(all_up, context, context.thresholds.heal_within, " after all faults were healed"),
         alive=lambda node: node not in context.away and context.runs(node),
     )
     fault_context.holders, fault_context.writers = trial.holders, trial.writers
     context.judged = trial.judgements
     try:
-        trial.run()
+        with around(trial):
+            trial.run()
     except (LailaError, CheckFailed) as error:
         text, exits = str(error), trial.exits.summary()
         if exits and not any(one.text in text for one in trial.exits.exits):
@@ -198,11 +198,39 @@ def play(
     return _told(context, trial)
 
 
+def _plan(
+    context: CheckContext, order: TrialOptions, made: tuple[Workload, ...], chance: random.Random
+) -> Plan:
+    found = ahead(context.driver, order, [one.name for one in made])
+    context.facts[SKIPPED] = dict(found.skipped)
+    turns = list(found.turns)
+    if order.schedule() is None:
+        chance.shuffle(turns)
+    thresholds = context.thresholds
+    least = LEAST_PEERING if any(one.name == "peering" for one in made) else 0.0
+    return Plan(
+        made,
+        tuple(turns),
+        seed=context.random.randrange(1 << 31),
+        seconds=max(order.seconds, least),
+        clients=order.clients,
+        timeout=thresholds.op_timeout,
+        hold=(order.duration,) * 2 if order.duration else context.topology.durations,
+        during=order.during,
+        least=thresholds.least_tried,
+        patience=max(PATIENCE, thresholds.heal_within, thresholds.ready_within),
+    )
+
+
 def _told(context: CheckContext, trial: Trial) -> str:
     """A summary of a trial that went through."""
     done = "nothing was broken"
-    if trial.records:
-        done = f"{counted(one.kind for one in trial.records)}, each proven to take effect and to heal"
+    if healed := [one.kind for one in trial.records if one.healed and one.kind != HOOK]:
+        done = f"{counted(healed)}, each proven to take effect and to heal"
+    if lasting := ", ".join(one.spec for one in trial.lasting):
+        done = f"{done}; " * bool(healed) + f"{lasting} lasted to the end"
+    if hooks := [one.spec.partition("@")[0] for one in trial.records if one.kind == HOOK]:
+        done += f"; {counted(hooks)} ran"
     if exits := trial.exits.summary():
         context.facts["exits"] = exits
         done += f"; {exits}"
@@ -264,9 +292,10 @@ def well_written(driver: Driver, order: TrialOptions) -> None:
     asked = order.schedule()
     if asked == () and order.faults != "none":
         raise BadConfig("no fault is named; to break nothing say none")
-    nobody = random.Random(0)  # noqa: S311  whom the seed chooses is chosen later
+    chance = random.Random(0)  # noqa: S311  not used
+    context = FaultContext(driver, driver.topology.names, chance, roles=order.roles, hooks=order.hooks)
     for spec in (spec for turn in asked or () for spec in turn):
-        faults.make(FaultContext(driver, driver.topology.names, nobody), spec)
+        faults.well_written(context, spec)
 
 
 def ahead(driver: Driver, order: TrialOptions, played: Collection[str]) -> Ahead:

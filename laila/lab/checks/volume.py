@@ -16,9 +16,10 @@ from typing import Any, NamedTuple
 from laila.errors import DeadlineExceeded, LabError, PeerLost
 from laila.lab.checks.base import CheckContext, Unsupported
 from laila.lab.client_connection import Outcome
-from laila.lab.faults.base import FaultContext, FaultSpec
-from laila.lab.faults.healing import broken
+from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
+from laila.lab.faults.schedule import FaultSpec
+from laila.lab.faults.turns import broken
 from laila.lab.topology import VolumeSpec
 from laila.lab.trials.client import ProgramClient
 from laila.volumecheck import check
@@ -172,7 +173,7 @@ def full_loses_nothing(context: CheckContext) -> str:
     fault_context = FaultContext(
         context.driver, names, context.random, tell=context.tell, within=context.thresholds.heal_within
     )
-    with broken(fault_context, [FaultSpec("disk-full", {"volume": spec.name})], lambda turn: None) as turns:
+    with broken(fault_context, [FaultSpec("disk-full", {"volume": spec.name})]) as turns:
         refused, wrong = kept.refused(lambda outcome: outcome.reason in _FULL)
         context.fail_on(wrong, "a create on a full volume was not refused as it should be")
         context.fail_on(kept.not_loaded(first), f"{missed} while it is full")

@@ -69,7 +69,8 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
   laila lab check replicated --faults kill,pause,partition --time 60
   laila lab check replicated --faults partition+latency:ms=200,kill@node2 --workloads register,set --seed 7
   laila lab check shared-volume --workloads lock,registrations --faults kill-holder,pause
-  laila lab check mine.toml --faults all --time 300
+  laila lab check mine.toml --faults all --time 300 --duration 20
+  laila lab check mine.toml --faults isolate@leader:until=new-leader,kill@replica:for=30
 """,
     "up": "  laila lab up\n  laila lab up shared-volume --driver process --json",
     "status": "  laila lab status\n  laila lab status RUN --json",
@@ -128,9 +129,10 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         *_TOPOLOGY,
         option(
             "--faults FAULTS",
-            "a trial with these faults alone: KIND[:OPTION=VALUE][@NODE], `,` one after another, `+` at "
-            "once; `all` that can be done here, or `none` (laila lab fault list shows them)",
+            "a trial with these faults alone: KIND[:OPTION=VALUE][@NODE or ROLE][:for=SECONDS], `,` one after "
+            "another, `+` at once; `all` that can be done here, or `none` (laila lab fault list shows them)",
         ),
+        option("--duration SECONDS", "of each fault without for= (default: as the topology says)"),
         option("--time SECONDS", "a trial for at least that long; the faults begin again"),
         option("--workloads NAMES", "a trial with these, by commas (default: all that the topology offers)"),
         option("--clients N", "of each workload beside each node (default: 1)"),

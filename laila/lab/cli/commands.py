@@ -37,13 +37,15 @@ from laila.lab.checks import CheckPlan
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.faults import fault_journal, healing
-from laila.lab.faults.base import FaultContext, FaultSpec
+from laila.lab.faults.base import FaultContext
 from laila.lab.faults.fault_journal import JournalEntry
+from laila.lab.faults.roles import Roles
+from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec
 from laila.lab.topology import Topology, shared_volume
 
 REPEATED = (
-    "volume", "context", "storage_class", "shared_class", "nodes", "image", "faults", "time", "workloads", "clients",
-    "fail_fast",
+    "volume", "context", "storage_class", "shared_class", "nodes", "image", "faults", "duration", "time", "workloads",
+    "clients", "fail_fast",
 )  # fmt: skip
 """The options that belong to the command which repeats a check, besides topology, driver and seed."""
 
@@ -114,10 +116,14 @@ def _trial(options: argparse.Namespace) -> TrialOptions | None:
         raise BadConfig(f"--clients takes a number of 1 or more, not {clients}")
     if options.time is not None and not 0 <= options.time < math.inf:
         raise BadConfig(f"--time takes seconds of 0 or more, not {options.time:g}")
-    if options.faults is None and options.time is None and options.workloads is None:
+    if options.duration is not None and not 0 < options.duration <= LONGEST:
+        raise BadConfig(f"--duration takes seconds above 0, up to {LONGEST:g}, not {options.duration:g}")
+    if all(getattr(options, name) is None for name in ("faults", "duration", "time", "workloads")):
         return None
     names = tuple(name.strip() for name in (options.workloads or "").split(",") if name.strip())
-    order = TrialOptions(names, options.faults, options.time or 0.0, clients)
+    order = TrialOptions(
+        names, options.faults, options.time or 0.0, clients, duration=options.duration or 0.0
+    )
     if order.schedule() == () and options.faults != "none":
         raise BadConfig("--faults names none; to break nothing write --faults none")
     return order
@@ -152,9 +158,6 @@ def report(options: argparse.Namespace) -> None:
 
 
 # -- labs that stay ----------------------------------------------------------------------------------------
-
-LONGEST = 86_400.0
-"""Maximum seconds of a fault that is not healed."""
 
 
 def up(options: argparse.Namespace) -> None:
@@ -226,11 +229,21 @@ def inject(options: argparse.Namespace) -> None:
     spec = FaultSpec.parse(options.fault)
     if options.seconds is not None and not options.seconds > 0:
         raise BadConfig(f"--for takes seconds above 0, not {options.seconds:g}")
+    if spec.timing.later or spec.timing.until:
+        raise BadConfig(
+            f"{spec}: when, delay, until and repeat are for the schedule of `laila lab check --faults`"
+        )
+    if options.seconds and spec.timing.lasts:
+        raise BadConfig(f"{spec} has a duration already; leave out --for")
+    seconds = options.seconds or spec.timing.lasts or None
     with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver, runner.interruptible():
         chance = random.Random(options.seed)  # noqa: S311  repeatable on purpose
         context = FaultContext(driver, driver.topology.names, chance, ready=driver.wait_ready)
-        entry, proof = _inject_to_stay(context, spec, options.seconds)
-    until = f" for {options.seconds:g} s" if options.seconds else "; heal it with `laila lab fault heal`"
+        faults.well_written(context, spec)
+        entry, proof = _inject_to_stay(context, Roles(context).resolved(spec), seconds)
+    until = (
+        f" for {seconds:g} s" if seconds else "; heal it with `laila lab fault heal`" * (spec.kind != HOOK)
+    )
     told = {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "proof": proof}
     tell(options, told, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
 
@@ -259,7 +272,9 @@ def _inject_to_stay(
         raise
     finally:
         context.dismiss()
-    if seconds is not None:
+    if spec.kind == HOOK:  # nothing is broken
+        fault_journal.heal(fault, entry)
+    elif seconds is not None:
         _heal_later(context, entry, lasts)
     return entry, proof
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Mapping
+from dataclasses import replace
 
 from laila.errors import BadConfig
 from laila.lab.faults import (
@@ -15,7 +17,9 @@ from laila.lab.faults import (
     power,
     process_faults,
 )
-from laila.lab.faults.base import Fault, FaultContext, FaultSpec
+from laila.lab.faults.base import Fault, FaultContext
+from laila.lab.faults.roles import Hook, Roles
+from laila.lab.faults.schedule import FaultSpec
 
 _MODULES = (link_faults, disk_faults, power, process_faults, clock_faults, limit_faults, damage, kill_client)
 KINDS: Mapping[str, type[Fault]] = {
@@ -32,8 +36,19 @@ def make(context: FaultContext, spec: FaultSpec) -> Fault:
     return known(spec)(context, spec)
 
 
+def well_written(context: FaultContext, spec: FaultSpec) -> None:
+    """Raise BadConfig for a fault with a node, role, event, hook, option or value that this context does not have.
+
+    This needs no prepared driver.
+    """
+    dry = replace(context, chance=random.Random(0))  # noqa: S311  the run's own seed chooses later
+    make(dry, Roles(dry).assumed(spec))
+
+
 def known(spec: FaultSpec) -> type[Fault]:
-    """The class of a fault. Raises BadConfig with the known kinds."""
+    """The class of a fault or of a hook. Raises BadConfig with the known kinds."""
+    if spec.kind == Hook.kind:
+        return Hook
     if spec.kind not in KINDS:
         raise BadConfig(f"unknown fault {spec.kind!r}; there are {', '.join(KINDS)}")
     return KINDS[spec.kind]

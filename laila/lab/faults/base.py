@@ -1,16 +1,4 @@
-"""Faults: how one is written, what its environment offers, and the base classes.
-
-`KIND[:OPTION=VALUE…][@WHERE]` is a fault, and several make a schedule:
-
-kill                          one node, which the seed chooses
-kill@node2                    this node
-pause@node1.node3             both nodes
-pause@*                       all nodes
-slow-fsync@most               more than half of the nodes, which the seed chooses
-partition@node1/node2.node3   between these two groups
-latency:ms=200:jitter=50@node2
-kill,pause,partition          one after another
-partition+kill,latency        two at once, then the third
+"""Faults: what their environment offers, and the base classes.
 
 A fault is injected, proven, healed, and proven to be healed. A fault without a measured effect is an error of the lab,
 never a pass. Each change is written to the journal before it is made, so that it can be undone even when this process
@@ -21,9 +9,9 @@ from __future__ import annotations
 
 import abc
 import random
-import re
 import secrets
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -34,52 +22,12 @@ from typing import Any, ClassVar, Generic, TypeVar
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
 from laila.lab.supervisor import until
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
 V = TypeVar("V", int, float, str)
-_KIND = re.compile(r"[a-z][a-z0-9-]*")
-ALL = "*"
-MOST = "most"
-
-
-@dataclass(frozen=True, slots=True)
-class FaultSpec:
-    """One fault as it was requested. `groups` is empty when the seed chooses the nodes; `*` is all."""
-
-    kind: str
-    options: Mapping[str, str] = field(default_factory=dict)
-    groups: tuple[tuple[str, ...], ...] = ()
-
-    def __str__(self) -> str:
-        options = "".join(f":{name}={value}" for name, value in self.options.items())
-        where = "/".join(".".join(group) for group in self.groups)
-        return f"{self.kind}{options}{'@' + where if where else ''}"
-
-    @classmethod
-    def parse(cls, text: str) -> FaultSpec:
-        """Parse a fault. Raises BadConfig with the correct form."""
-        head, at, where = text.strip().partition("@")
-        kind, *words = head.split(":")
-        options = dict(word.partition("=")[::2] for word in words)
-        groups = tuple(tuple(group.split(".")) for group in where.split("/")) if at else ()
-        right = _KIND.fullmatch(kind) and all(name and value for name, value in options.items())
-        if not right or any(not name for group in groups for name in group):
-            raise BadConfig(
-                f"{text!r} is no fault; write KIND, KIND@NODE, KIND:OPTION=VALUE or partition@NODE/NODE.NODE"
-            )
-        return cls(kind, options, groups)
-
-
-Schedule = tuple[tuple[FaultSpec, ...], ...]
-"""Turns, one after another. The faults of one turn are injected together."""
-
-
-def schedule(text: str) -> Schedule:
-    """Parse `a+b,c`. Raises BadConfig."""
-    turns = [turn for turn in text.split(",") if turn.strip()]
-    return tuple(tuple(FaultSpec.parse(one) for one in turn.split("+")) for turn in turns)
 
 
 class FaultHadNoEffect(LabError):
@@ -156,10 +104,19 @@ class FaultContext:
     """Maximum seconds for a proof."""
     until: float = 0.0
     """Seconds since the epoch until which faults last without this process; 0: they end with it."""
+    roles: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
+    hooks: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
+    """Roles and hooks in Python, as functions of a node's name. They replace those of the topology with their names."""
+    idle: list[str] = field(default_factory=list)
+    """The nodes that a fault has ended or paused, once for each such fault."""
     agents: dict[str, AgentClient] = field(default_factory=dict)
     """Open fault agents by node."""
     _opening: dict[str, threading.Lock] = field(default_factory=lambda: defaultdict(threading.Lock))
     """One lock for each node: agents of several nodes open in parallel, and each node gets only one."""
+
+    @property
+    def role_names(self) -> list[str]:
+        return sorted({*self.driver.topology.roles, *self.roles})
 
     def agent(self, node: str) -> AgentClient:
         """The fault agent of a node, opened when it is first needed. Raises LabError when there can be none.
@@ -217,22 +174,22 @@ class FaultRecord:
     healed: float = 0.0
     proof: str = ""
     proof_of_healing: str = ""
+    idle: tuple[str, ...] = ()
+    """The nodes beside which no client can work while it lasts."""
 
     def to_dict(self, began: float) -> dict[str, Any]:
-        """Convert to JSON for the report; times are seconds since the run began."""
-        times = {
-            "from": self.injecting - began,
-            "bitten": self.injected - began,
-            "to": self.healing - began,
-            "healed": self.healed - began,
-        }
+        """Convert to JSON for the report; times are seconds since the run began. A fault that is older than the run
+        begins with it, and one that still lasts ends now.
+        """
+        now = time.monotonic()
+        times = {"from": self.injecting, "bitten": self.injected, "to": self.healing, "healed": self.healed}
         return {
             "spec": self.spec,
             "what": self.kind,
             "nodes": list(self.nodes),
             "proof": self.proof,
             "proof_of_healing": self.proof_of_healing,
-            **{key: round(value, 4) for key, value in times.items()},
+            **{key: round(max(0.0, (value or now) - began), 4) for key, value in times.items()},
         }
 
 
@@ -276,7 +233,10 @@ class Fault(abc.ABC):
         """The facts for `undo`, as they are in the journal."""
         if unknown := sorted(set(spec.options) - set(self.options)):
             known = ", ".join(self.options) or "none"
-            raise BadConfig(f"{self.kind} has no option {', '.join(unknown)}; it has {known}")
+            raise BadConfig(
+                f"{self.kind} has no option {', '.join(unknown)}; it has {known}, and every fault has "
+                f"{', '.join(TIMING)}"
+            )
         for name in spec.options:
             getattr(self, name)  # a value that is out of bounds raises now, not in the middle of a run
 
@@ -337,9 +297,12 @@ class Fault(abc.ABC):
 def named(context: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]:
     """The groups of a spec; without groups, one node that the seed chooses. Raises BadConfig for unknown nodes."""
     if not spec.groups:
-        return ((context.chance.choice(context.names),),)
+        working = [name for name in context.names if name not in context.idle]
+        return ((context.chance.choice(working or context.names),),)
     if unknown := [name for group in spec.groups for name in group if name not in context.names]:
         known = f"there are {', '.join(context.names)}; {ALL} alone is all"
+        if roles := context.role_names:
+            known += f"; the roles are {', '.join(roles)}"
         raise BadConfig(f"{spec}: there is no node {', '.join(unknown)}; {known}")
     return spec.groups
 

@@ -18,15 +18,9 @@ from typing import Any, NamedTuple
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults.base import (
-    FaultContext,
-    FaultHadNoEffect,
-    FaultSpec,
-    NodeFault,
-    NotHealed,
-    Option,
-)
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option
 from laila.lab.faults.probes import ask
+from laila.lab.faults.schedule import FaultSpec
 
 KEPT = ".laila-lab-kept"
 GONE = "gone"

@@ -20,16 +20,9 @@ from typing import Any, ClassVar
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers import disks, volume_mounts
 from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState
-from laila.lab.faults.base import (
-    FaultContext,
-    FaultHadNoEffect,
-    FaultSpec,
-    NodeFault,
-    NotHealed,
-    Option,
-    undo_by_agents,
-)
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, undo_by_agents
 from laila.lab.faults.probes import ask, free_kib, fsync_seconds, reason, shell, written
+from laila.lab.faults.schedule import FaultSpec
 
 _SLACK = 1.05
 """How much larger than its configured size a file system may be and still count as made by the run."""

@@ -20,13 +20,13 @@ from laila.lab.faults.base import (
     Fault,
     FaultContext,
     FaultHadNoEffect,
-    FaultSpec,
     Option,
     Unrecovered,
     chosen,
     start_fallen,
 )
 from laila.lab.faults.probes import ProcessInfo
+from laila.lab.faults.schedule import FaultSpec
 
 _SIGNALS = """
 while read -r signal pid; do

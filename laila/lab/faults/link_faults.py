@@ -21,7 +21,6 @@ from laila.lab.faults.base import (
     Fault,
     FaultContext,
     FaultHadNoEffect,
-    FaultSpec,
     NotHealed,
     Option,
     at_once,
@@ -29,6 +28,7 @@ from laila.lab.faults.base import (
 )
 from laila.lab.faults.link_selection import LinkSelection, Way, shown
 from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyControl, by_packets
+from laila.lab.faults.schedule import FaultSpec
 
 T = TypeVar("T")
 QUICK = 0.8

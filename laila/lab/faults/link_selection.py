@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from laila.errors import BadConfig
-from laila.lab.faults.base import ALL, FaultContext, FaultSpec, named
+from laila.lab.faults.base import FaultContext, named
+from laila.lab.faults.schedule import ALL, FaultSpec
 
 Way = tuple[str, str]
 """(from, to): the traffic from one node to the other, on connections that either of them opened."""

@@ -17,9 +17,10 @@ from typing import Any
 from laila.common.durable_files import sync_directory
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultSpec, NotHealed
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NotHealed
 from laila.lab.faults.probes import fsync_seconds
 from laila.lab.faults.process_faults import ProcessFault
+from laila.lab.faults.schedule import FaultSpec
 
 _UNDISTURBED = 2.0
 """Seconds in which the nodes write and the lab does not fsync, because that would also save the nodes' data."""

@@ -15,16 +15,9 @@ from typing import Any, ClassVar
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.drivers.kubernetes.placing import Pod
-from laila.lab.faults.base import (
-    FaultContext,
-    FaultHadNoEffect,
-    FaultSpec,
-    NodeFault,
-    NotHealed,
-    Option,
-    start_fallen,
-)
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, start_fallen
 from laila.lab.faults.probes import KILLED, PeerProbe, died, incarnation
+from laila.lab.faults.schedule import FaultSpec
 
 
 class ProcessFault(NodeFault):

@@ -21,8 +21,9 @@ from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
-from laila.lab.faults.base import FaultContext, FaultRecord, FaultSpec, NotServed, Schedule, Unrecovered
-from laila.lab.faults.healing import broken
+from laila.lab.faults.base import FaultContext, FaultRecord, NotServed, Unrecovered
+from laila.lab.faults.schedule import FaultSpec, Schedule
+from laila.lab.faults.turns import broken
 from laila.lab.history import History
 from laila.lab.polling import in_threads
 from laila.lab.trials.client import Client, ClientProcess, Trouble
@@ -56,7 +57,9 @@ class Plan:
     calm: float = 1.0
     """Time without faults, before the first one and after the last one."""
     hold: tuple[float, float] = (1.0, 3.0)
-    """Range of the minimum time for which a turn stays broken; the seed chooses from it."""
+    """Range of the duration of faults without `for`; the seed chooses from it."""
+    during: Callable[[], object] | None = None
+    """Called once while the clients work, before the first turn. It may break things by hand: see `Trial.struck`."""
     least: int = 10
     """Operations of each workload that must be begun before, between and after faults."""
     least_broken: int = 3
@@ -80,6 +83,7 @@ class Trial:
     alive: Callable[[str], bool] = lambda node: True
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     records: list[FaultRecord] = field(default_factory=list)
+    """The faults of the schedule and those by hand, from their injection on."""
     judgements: list[Judgement] = field(default_factory=list)
     troubles: list[Trouble] = field(default_factory=list)
     """Times when a client ended or hung, or could not be started though its node ran."""
@@ -87,6 +91,8 @@ class Trial:
     _players: list[ClientProcess] = field(default_factory=list)
     _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
     """By workload and kind: the last operation that succeeded (True), and the last that did not."""
+    _noted: set[int] = field(default_factory=set)
+    """The places in `records` of faults whose end is in the history."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _over: threading.Event = field(default_factory=threading.Event)
     _stuck: NotServed | None = None
@@ -106,6 +112,7 @@ class Trial:
         finally:
             for player in self._players:
                 player.close()
+            self._note_healed()
             self._judge()
         if self._stuck:
             raise self._stuck
@@ -114,12 +121,22 @@ class Trial:
     def facts(self) -> dict[str, Any]:
         """The faults and the judgements, for the report."""
         return {
-            "bites": [one.to_dict(self.history.began) for one in self.records],
+            "bites": [one.to_dict(self.history.began) for one in self.records if one.proof],
             "judgements": [one.to_dict() for one in self.judgements],
             "trial_operations": {
                 name: dict(Counter(op.outcome for op in ops)) for name, ops in self.ops.items()
             },
         }
+
+    def struck(self, record: FaultRecord) -> None:
+        """Add a fault, also one that others inject and heal. Until its `healed` is set, clients need not be served."""
+        self.records.append(record)
+        self._event("fault", record.spec, record, record.injecting)
+
+    @property
+    def lasting(self) -> list[FaultRecord]:
+        """The faults that are not healed."""
+        return [record for record in self.records if not record.healed]
 
     def holders(self) -> dict[str, tuple[str, int]]:
         """The clients that hold a lock alone now: name to the node and the pid there."""
@@ -144,9 +161,16 @@ class Trial:
             self._latest[workload.name, op.op, op.ok] = op
         self.history.invoke(workload.name, op)
 
+    def _able(self) -> list[ClientProcess]:
+        """The clients whose nodes no fault has ended or paused."""
+        idle = {node for record in self.lasting for node in record.idle}
+        return [player for player in self._players if player.who.node not in idle]
+
     def _open(self) -> None:
         """Run the opening of each workload on one client."""
-        first = {player.workload.name: player for player in reversed(self._players)}
+        affected = {node for record in self.lasting for node in record.nodes}
+        players = sorted(self._able(), key=lambda player: player.who.node in affected)
+        first = {player.workload.name: player for player in reversed(players)}
         for name, player in first.items():
             self.context.tell(f"{name}: clients begin")
             if not player.once(player.workload.opening, "opening", self.plan.patience):
@@ -160,14 +184,15 @@ class Trial:
         if self._stuck is not None and not isinstance(self._stuck, Unrecovered):
             return
         self.context.tell("final reads")
-        within = _BRIEFLY if self._stuck else self.plan.patience
-        pool = ThreadPoolExecutor(len(self._players) or 1)
+        players, hopeless = self._able(), bool(self._stuck or self.lasting)
+        within = _BRIEFLY if hopeless else self.plan.patience
+        pool = ThreadPoolExecutor(len(players) or 1)
         try:
-            read = pool.map(lambda one: one.once(one.workload.closing, "closing", within), self._players)
-            failed = [player for player, done in zip(self._players, read, strict=True) if not done]
+            read = pool.map(lambda one: one.once(one.workload.closing, "closing", within), players)
+            failed = [player for player, done in zip(players, read, strict=True) if not done]
         finally:
             pool.shutdown(wait=False)  # what an interrupted run made is removed at once
-        if failed and not self._stuck:
+        if failed and not hopeless and not self.lasting:
             self._raise_if_refused(failed, within)
             raise LabError(
                 f"{len(failed)} clients could not make their final reads within {within:g} s: "
@@ -185,6 +210,9 @@ class Trial:
         time.sleep(plan.calm)
         done = 0
         try:
+            if plan.during is not None:
+                plan.during()
+                self._recover("the actions by hand", ())
             while plan.turns and (done < len(plan.turns) or time.monotonic() - began < plan.seconds):
                 self.exits.settle(plan.patience)
                 self._turn(plan.turns[done % len(plan.turns)], chance.uniform(*plan.hold))
@@ -196,44 +224,52 @@ class Trial:
             self._stuck = error  # another fault would hide which one the system did not recover from
 
     def _turn(self, specs: Sequence[FaultSpec], hold: float) -> None:
-        """Run one turn: break something for at least `hold` seconds, heal it, and wait for operations before and after.
-
-        Raises FaultHadNoEffect, NotHealed, the errors of `_enough` and `settled`, and LabError when something could not
-        be undone.
+        """Run one turn, and wait for operations during each fault and after the last. `hold`: seconds of a fault
+        without `for`. Raises as `broken`, `_enough` and `settled` do.
         """
-        with broken(self.context, specs, lambda turn: self._event("fault", turn, turn.injecting)) as turns:
-            faults, since = [turn.fault for turn in turns], max(turn.injected for turn in turns)
-            kinds = "+".join(fault.kind for fault in faults)
-            idle = {node for one in faults if one.breaks_clients or one.silences for node in one.nodes}
-            if set(self.context.names) - idle:  # clients can work beside the other nodes
-                self._enough(f"during {kinds}", since, True)
-            time.sleep(max(0.0, since + hold - time.monotonic()))
-        self.settled()
-        for turn in turns:
-            turn.healed = time.monotonic()
-            self._event("heal", turn, turn.healed)
-            self.records.append(turn)
-        self._enough(f"after {kinds}", turns[-1].healed)
+        with broken(self.context, specs, self.struck, hold, self._worked) as records:
+            pass
+        last = max(record.healed for record in records)
+        self._recover(_kinds(records), [record for record in records if record.healed == last])
 
-    def _event(self, what: str, fault: FaultRecord, at: float) -> None:
-        for node in fault.nodes:
-            text = fault.spec if what == "fault" else f"{fault.spec} is over"
-            self.history.event(what, text, node=node, at=at)
+    def _worked(self, records: Sequence[FaultRecord]) -> None:
+        self._enough(f"during {_kinds(records)}", max(record.injected for record in records))
 
-    def _enough(self, phase: str, since: float, broken: bool = False) -> None:
+    def _recover(self, what: str, records: Sequence[FaultRecord]) -> None:
+        """Wait until the system works again. These faults count as healed only when it has settled."""
+        if not self.lasting:
+            self.settled()
+        now = time.monotonic()
+        for record in records:
+            record.healed = now
+        self._note_healed()
+        self._enough(f"after {what}", now)
+
+    def _note_healed(self) -> None:
+        for place, record in enumerate(self.records):
+            if record.healed and place not in self._noted:
+                self._noted.add(place)
+                self._event("heal", f"{record.spec} is over", record, record.healed)
+
+    def _event(self, what: str, text: str, record: FaultRecord, at: float) -> None:
+        for node in record.nodes:
+            self.history.event(what, text, node=node, at=max(at, self.history.began))
+
+    def _enough(self, phase: str, since: float) -> None:
         """Wait until enough operations of every workload were begun since then and, unless something is broken, every
         client has completed one of its own. Raises LabError when that takes too long.
         """
-        least = self.plan.least_broken if broken else self.plan.least
         deadline = time.monotonic() + self.plan.patience
-        if not broken:
+        if not self.lasting:
             self._all_served(phase, since)
             self._every_kind_served(since)
             self._need_running(self.context.names)
         for workload in self.plan.workloads:
-            while (count := self._begun(workload.name, since - self.history.began)) < least:
-                if broken and self.exits.exits:  # perhaps no client can work until the fault is healed
-                    break
+            while True:
+                count = self._begun(workload.name, since - self.history.began)
+                least = self.plan.least_broken if self.lasting else self.plan.least
+                if count >= least or (self.lasting and (self.exits.exits or not self._able())):
+                    break  # after an exit, perhaps no client can work until the fault is healed
                 if time.monotonic() > deadline:
                     raise LabError(
                         f"{phase}: only {count} operations of the workload {workload.name} in "
@@ -247,7 +283,7 @@ class Trial:
         began = time.monotonic()
         for player in self._players:
             first_refusal = math.inf
-            while player.served < since:
+            while player.served < since and not self.lasting:
                 now, patience = time.monotonic(), self.plan.patience
                 late = now > began + patience
                 if self.records and player.refusal and not player.queues:
@@ -266,7 +302,7 @@ class Trial:
         has not recovered. Raises Unrecovered.
         """
         began = time.monotonic()
-        while refused := self._only_refused(since - self.history.began):
+        while not self.lasting and (refused := self._only_refused(since - self.history.began)):
             queues = all(op.op == "acquire" and op.outcome == FAIL for op in refused)  # somebody has the lock
             seconds = self.plan.patience if queues else min(self.plan.patience, _REFUSALS)
             if time.monotonic() > began + seconds:
@@ -347,7 +383,7 @@ class Trial:
         return self.exits.covers(trouble.node, trouble.began, trouble.ended, AFTERMATH) or any(
             record.injecting < trouble.ended
             and (
-                trouble.began < record.healed
+                trouble.began < (record.healed or math.inf)
                 or (
                     trouble.began < record.healed + AFTERMATH
                     and not record.healed <= trouble.worked < math.inf
@@ -360,3 +396,7 @@ class Trial:
         texts = self.lies[:1] or [trouble.text for trouble in self.troubles[-1:]]
         texts += [exits] if (exits := self.exits.summary()) else []
         return "".join(f"; {text}" for text in texts)
+
+
+def _kinds(records: Sequence[FaultRecord]) -> str:
+    return "+".join(dict.fromkeys(record.kind for record in records))

@@ -1,0 +1,229 @@
+"""One turn of a schedule: its faults begin, overlap, repeat and end as their timing says, and are healed in any case.
+
+One thread does everything, in the order in which it is due, so that no proof runs during another injection. So each
+time is a least time. Faults that are due together are all injected before the first is proven. The healing of a fault
+is proven as soon as nothing of the turn is broken: another fault may still cut the same links.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from laila.errors import LabError, LailaError
+from laila.lab.faults import fault_journal, make
+from laila.lab.faults.base import Fault, FaultContext, FaultRecord, Unrecovered
+from laila.lab.faults.roles import NEW, POLL, Roles, timeout_of
+from laila.lab.faults.schedule import HEALED, HOOK, FaultSpec
+
+
+@dataclass(slots=True, kw_only=True)
+class ScheduledFault(FaultRecord):
+    """The record of one fault of a turn, with the fault itself and its entry in the journal."""
+
+    fault: Fault
+    entry: fault_journal.JournalEntry | None = None
+
+
+@contextmanager
+def broken(
+    context: FaultContext,
+    specs: Sequence[FaultSpec],
+    struck: Callable[[ScheduledFault], None] = lambda record: None,
+    duration: float = 0.0,
+    worked: Callable[[Sequence[ScheduledFault]], None] = lambda records: None,
+) -> Iterator[list[ScheduledFault]]:
+    """Run a turn. The block runs when its first faults are proven; the rest of the turn follows the block.
+
+    `struck` is called for each fault as soon as its nodes are known, also when it could not be injected. `duration`:
+    seconds of faults without `for`. `worked` is called with faults before they are healed, and may wait. All faults are
+    healed, even after an error. Raises FaultHadNoEffect, NotHealed, Unrecovered when an event does not come, and
+    LabError when a hook fails or something could not be undone.
+    """
+    turn = _Turn(context, struck, duration, worked, Roles(context))
+    try:
+        turn.begin([spec for spec in specs if spec.timing.when != HEALED])
+        yield turn.records
+        turn.finish()
+        turn.begin([spec for spec in specs if spec.timing.when == HEALED])
+        turn.finish()
+    except BaseException as problem:
+        for trouble in _heal([record for record in turn.records if not record.healing]):
+            problem.add_note(f"could not undo a fault: {trouble}")
+        raise
+
+
+@dataclass(slots=True, eq=False)
+class _Wait:
+    """The wait for the beginning of a fault, or for its end: for an event, if there is one, and then for `seconds`."""
+
+    spec: FaultSpec
+    times: int
+    """How often the fault still begins."""
+    seconds: float
+    event: str = ""
+    known: frozenset[str] = frozenset()
+    """The nodes that do not count for the event, because they had the role before."""
+    since: float = 0.0
+    record: ScheduledFault | None = None
+    """The fault that ends; None for one that begins."""
+
+    @property
+    def due(self) -> float:
+        return math.inf if self.event else self.since + self.seconds
+
+
+@dataclass(slots=True)
+class _Turn:
+    context: FaultContext
+    struck: Callable[[ScheduledFault], None]
+    duration: float
+    worked: Callable[[Sequence[ScheduledFault]], None]
+    roles: Roles
+    records: list[ScheduledFault] = field(default_factory=list)
+    _waits: list[_Wait] = field(default_factory=list)
+
+    @property
+    def _lasting(self) -> list[ScheduledFault]:
+        return [record for record in self.records if not record.healing]
+
+    def begin(self, specs: Sequence[FaultSpec]) -> None:
+        """Inject the faults that wait for nothing. The delays of the others count from then."""
+        self.roles.forget()
+        waits = [self._before(spec, spec.timing.repeat) for spec in specs]
+        first = [wait for wait in waits if not wait.event and not wait.seconds]
+        since = self._inject([wait for wait in first if wait.spec.kind != HOOK])
+        for wait in waits:
+            if wait not in first or wait.spec.kind == HOOK:
+                wait.since = since
+                self._waits.append(wait)
+
+    def finish(self) -> None:
+        """Do all that is due, until nothing waits. Faults without an end of their own end then."""
+        while self._waits:
+            self.roles.forget()
+            for wait in self._waits:
+                self._look_for_event(wait)
+            first = min(self._waits, key=lambda wait: wait.due)
+            if (left := first.due - time.monotonic()) > 0:
+                time.sleep(min(left, POLL))
+            elif first.record is not None:
+                self._end(self._take(lambda wait: wait.record is not None, first))
+            elif first.spec.kind == HOOK:  # alone, because it may change what the next one finds
+                self._waits.remove(first)
+                self._inject([first])
+            else:
+                self._inject(self._take(lambda wait: wait.record is None and wait.spec.kind != HOOK, first))
+        if lasting := self._lasting:
+            time.sleep(max(0.0, self.records[-1].injected + self.duration - time.monotonic()))
+            self._heal(lasting)
+
+    def _take(self, alike: Callable[[_Wait], bool], first: _Wait) -> list[_Wait]:
+        """Remove the waits that are due together with the first."""
+        taken = [wait for wait in self._waits if wait.due == first.due and alike(wait)]
+        self._waits = [wait for wait in self._waits if wait not in taken]
+        return taken
+
+    # -- events
+
+    def _before(self, spec: FaultSpec, times: int) -> _Wait:
+        event = "" if spec.timing.when == HEALED else spec.timing.when
+        return _Wait(spec, times, spec.timing.delay, event, self._known(spec, event))
+
+    def _known(self, spec: FaultSpec, event: str) -> frozenset[str]:
+        """The nodes that have the role of `new-ROLE` now. One must have it, else the old leader could count as new."""
+        role = event.removeprefix(NEW)
+        return frozenset(() if role == event else self.roles.need(role, spec))
+
+    def _look_for_event(self, wait: _Wait) -> None:
+        """Begin to count the seconds of a wait whose event has come. Raises Unrecovered when that takes too long."""
+        if not wait.event:
+            return
+        role, asked = wait.event.removeprefix(NEW), time.monotonic()
+        if found := sorted(set(self.roles.holders(role)) - wait.known):
+            now = time.monotonic()
+            text = f"{found[0]} had the role {role} after {now - wait.since:.1f} s"
+            self.context.tell(f"{wait.spec}: {text}")
+            if wait.record is not None:
+                wait.record.proof += f"; {text}"
+            wait.event, wait.since = "", now
+        elif asked > wait.since + (timeout := timeout_of(self.context, wait.spec)):
+            raise Unrecovered(
+                f"{wait.spec}: no {'other ' * bool(wait.known)}node took the role {role} within {timeout:g} s "
+                f"({self.roles.answers(role)})"
+            )
+
+    # -- faults
+
+    def _inject(self, waits: Sequence[_Wait]) -> float:
+        """Inject faults together, and prove them. Returns the time from which all of them had an effect."""
+        affected = {node for record in self._lasting for node in record.nodes}
+        specs = [self.roles.resolved(wait.spec, affected) for wait in waits]  # before any role changes
+        ends = [self._until(wait) for wait in waits]
+        for end, spec in zip(ends, specs, strict=True):
+            end.record = self._strike(str(end.spec), spec)
+        since = time.monotonic()
+        for end, record in zip(ends, self.records[len(self.records) - len(ends) :], strict=True):
+            record.proof = record.fault.prove()
+            self.context.tell(f"{record.spec}: {record.proof}")
+            end.since, timing = since, end.spec.timing
+            if timing.lasts or timing.until or timing.repeat > 1 or end.spec.kind == HOOK:
+                self._waits.append(end)
+        return since
+
+    def _until(self, before: _Wait) -> _Wait:
+        spec, timing = before.spec, before.spec.timing
+        seconds = timing.lasts or (0.0 if spec.kind == HOOK else self.duration)
+        return _Wait(spec, before.times - 1, seconds, timing.until, self._known(spec, timing.until))
+
+    def _strike(self, text: str, spec: FaultSpec) -> ScheduledFault:
+        fault = make(self.context, spec)
+        self.records.append(record := ScheduledFault(text, fault.kind, fault.nodes, fault=fault))
+        self.context.tell(f"{text} strikes {', '.join(fault.nodes)}")
+        record.injecting = time.monotonic()
+        try:
+            record.entry = fault_journal.inject(fault)
+        finally:  # some faults choose their nodes only then
+            record.nodes = fault.nodes
+            record.idle = fault.nodes if fault.breaks_clients or fault.silences else ()
+            self.context.idle.extend(record.idle)
+            self.struck(record)
+        record.injected = time.monotonic()
+        return record
+
+    def _end(self, waits: Sequence[_Wait]) -> None:
+        self._heal([wait.record for wait in waits if wait.record is not None])
+        self.roles.forget()
+        for wait in waits:
+            if wait.times:
+                self._waits.append(again := self._before(wait.spec, wait.times))
+                again.since = time.monotonic()
+
+    def _heal(self, records: Sequence[ScheduledFault]) -> None:
+        if faults := [record for record in records if record.kind != HOOK]:
+            self.worked(faults)
+        if troubles := _heal(records):
+            raise LabError(f"could not undo a fault: {troubles[0]}") from troubles[0]
+        for record in () if self._lasting else reversed(self.records):
+            record.proof_of_healing = record.proof_of_healing or record.fault.prove_healed()
+
+
+def _heal(records: Sequence[ScheduledFault]) -> list[LailaError]:
+    """Heal all faults, even when some fail. Returns the errors."""
+    troubles = []
+    for record in reversed(records):
+        record.healing = time.monotonic()
+        for node in record.idle:
+            record.fault.context.idle.remove(node)
+        try:
+            if record.entry is not None:
+                fault_journal.heal(record.fault, record.entry)
+        except LailaError as error:
+            troubles.append(error)
+    healed = time.monotonic()
+    for record in records:
+        record.healed = healed
+    return troubles

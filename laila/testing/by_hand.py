@@ -1,0 +1,162 @@
+"""The faults and actions of a test itself. They stand in the lab's history, and in that of a running trial."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from laila.errors import BadConfig, LabError, LailaError
+from laila.lab.drivers.base import Driver
+from laila.lab.faults import known, well_written
+from laila.lab.faults.base import FaultContext, FaultRecord
+from laila.lab.faults.schedule import FaultSpec, schedule
+from laila.lab.faults.turns import ScheduledFault, broken
+from laila.lab.history import History
+from laila.lab.run_folder import HISTORY
+from laila.lab.trials.trial import Trial
+
+
+class ByHand:
+    """The actions of one test. `ready` waits until a node that was started works."""
+
+    def __init__(self, driver: Driver, seed: int, ready: Callable[[str], None]) -> None:
+        self.driver = driver
+        self.history = History(driver.run.path / HISTORY)
+        """It is copied to the evidence only if the test fails."""
+        self.struck: list[ScheduledFault] = []
+        self._stopped: dict[str, FaultRecord] = {}
+        """The nodes that the test has killed or paused."""
+        self._trial: Trial | None = None
+        self._wait_ready = ready
+        chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+        self.context = FaultContext(driver, driver.topology.names, chance, self._ready, self._left)
+
+    def note(self, what: str, text: str, node: str = "", at: float | None = None) -> None:
+        self.history.event(what, text[:300], node=node, at=at)
+
+    def close(self) -> None:
+        """End the fault agents, and close the history."""
+        self.context.dismiss()
+        self.history.close()
+
+    # -- trials
+
+    @property
+    def lasting(self) -> list[FaultRecord]:
+        """The faults that are not healed."""
+        return [one for one in (*self.struck, *self._stopped.values()) if not one.healed]
+
+    @contextmanager
+    def during(self, trial: Trial) -> Iterator[None]:
+        """Tell a trial of the faults that last, and of those that begin in the block."""
+        for record in self.lasting:
+            trial.struck(record)
+        self._trial = trial
+        self.context.holders, self.context.writers = trial.holders, trial.writers
+        self.context.dying = trial.context.dying
+        try:
+            yield
+        finally:
+            self._trial = None
+
+    def _left(self, name: str) -> None:
+        if trial := self._trial:
+            trial.context.left(name)
+
+    def _ready(self, name: str) -> None:
+        (self._trial.context.ready if self._trial else self._wait_ready)(name)
+
+    # -- faults
+
+    def need(self, specs: Sequence[FaultSpec]) -> None:
+        """Raises BadConfig for a fault that is wrongly written, and LabError for one that is not possible here."""
+        for spec in specs:
+            well_written(self.context, spec)
+            if why := known(spec).hindrance(self.driver, spec):
+                raise LabError(f"{spec} cannot be done here: {why}")
+
+    @contextmanager
+    def fault(self, text: str) -> Iterator[list[str]]:
+        """See `Lab.fault`."""
+        turns = schedule(text)
+        if len(turns) != 1 or any(spec.timing.later for spec in turns[0]):
+            raise BadConfig(
+                f"one after the other is for lab.run(faults={text!r}); a block has faults joined by +, "
+                "without when, delay and repeat"
+            )
+        self.need(turns[0])
+        mine: list[ScheduledFault] = []
+        begun = False
+        try:
+            with broken(self.context, turns[0], lambda record: self._strikes(record, mine)) as records:
+                begun = True
+                yield [record.proof for record in records]
+        except LailaError as error:
+            if not begun:
+                asked, said = "+".join(map(str, turns[0])), str(error)
+                self.note("note", said if said.startswith(asked) else f"{asked}: {said}")
+            raise
+        finally:
+            for record in mine:
+                for node in record.nodes:
+                    self.note("heal", f"{record.spec} is over", node, record.healed)
+
+    def _strikes(self, record: ScheduledFault, mine: list[ScheduledFault]) -> None:
+        """Record a fault, unless it could not be injected."""
+        if record.entry is not None:
+            mine.append(record)
+            self.struck.append(record)
+            for node in record.nodes:
+                self.note("fault", record.spec, node, record.injecting)
+            if trial := self._trial:
+                trial.struck(record)
+
+    # -- nodes
+
+    def ran(self, name: str, text: str) -> None:
+        """Record a command that the test runs beside a node."""
+        self.note("note", text, name)
+        if trial := self._trial:
+            trial.history.event("note", text[:300], node=name)
+
+    def kill(self, name: str) -> None:
+        self.note("kill", "killed by the test", name)
+        with self._stopping(name, "kill", "killed by the test"):
+            self._left(name)
+            self.driver.kill(name)
+
+    def pause(self, name: str) -> None:
+        self.note("note", "paused by the test", name)
+        with self._stopping(name, "pause", "paused by the test"):
+            self.driver.pause(name)
+
+    def start(self, name: str) -> None:
+        self.note("note", "is started by the test", name)
+        with self._going_on(name, "started by the test"):
+            self.driver.start(name)
+            self._ready(name)
+        self.note("up", "started again on the same state", name)
+
+    def resume(self, name: str) -> None:
+        self.note("note", "goes on, by the test", name)
+        with self._going_on(name, "resumed by the test"):
+            self.driver.resume(name)
+
+    @contextmanager
+    def _stopping(self, name: str, kind: str, proof: str) -> Iterator[None]:
+        began = time.monotonic()
+        yield
+        with self._going_on(name, proof):  # a paused node can be killed
+            record = FaultRecord(f"{kind}@{name}", kind, (name,), began, time.monotonic(), idle=(name,))
+        record.proof, self._stopped[name] = proof, record
+        if trial := self._trial:
+            trial.struck(record)
+
+    @contextmanager
+    def _going_on(self, name: str, proof: str) -> Iterator[None]:
+        began = time.monotonic()
+        yield
+        if record := self._stopped.pop(name, None):
+            record.healing, record.healed, record.proof_of_healing = began, time.monotonic(), proof
