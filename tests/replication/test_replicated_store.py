@@ -32,6 +32,7 @@ from laila.errors import (
     Closed,
     MixedReplicas,
     QuorumLost,
+    StorageError,
 )
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.wire.messages import Hello
@@ -41,6 +42,7 @@ from laila.stores.replicated.clones import detach
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.hinted_handoff import Hints
 from laila.stores.replicated.member_connections import VETTED
+from laila.stores.replicated.replica import Listing
 from laila.stores.replicated.replica_service import ReplicaService
 from tests.peering.support import SECRET, node
 
@@ -322,6 +324,41 @@ def test_a_disk_that_is_exchanged_while_programs_run_is_rebuilt(
     assert sorted(Path(places[0]).glob("*.maif")) == [
         Path(places[0], f"plan-{number}.maif") for number in range(5)
     ]
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+def test_the_list_of_an_exchanged_disk_does_not_count(
+    places: list[str], monkeypatch: pytest.MonkeyPatch, rebuilt: bool
+) -> None:
+    """Neither while the program still trusts the old stamp, nor when the rebuild ends just after the listing."""
+    monkeypatch.setattr("laila.stores.replicated.member_connections.VETTED", 3600.0)
+    with ReplicatedStore(places, background=False) as store:
+        assert store.names() == []
+        store.repair()  # it has read all stamps
+        away = Path(places[1]).rename(f"{places[1]}-away")
+        with ReplicatedStore(places, background=False) as writer:
+            writer.save("plan", artifact("on the first and the third replica"))
+        away.rename(places[1])
+        remove(places[0])
+        Path(places[0]).mkdir()
+        honest = DirectoryReplica.names
+
+        def names(replica: DirectoryReplica, number: int) -> Listing:
+            if replica.where == places[2]:
+                raise StorageError("it is away")
+            listing = honest(replica, number)
+            if rebuilt and replica.where == places[0]:
+                monkeypatch.undo()
+                with ReplicatedStore(places, background=False) as other:
+                    assert other.repair().rebuilt == [places[0]]
+            return listing
+
+        monkeypatch.setattr(DirectoryReplica, "names", names)
+        if rebuilt:
+            assert store.names() == ["plan"]
+        else:
+            with pytest.raises(QuorumLost, match="its list does not count"):
+                store.names()
 
 
 READER = """

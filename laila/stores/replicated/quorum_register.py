@@ -164,7 +164,11 @@ class QuorumRegister:
 
         def call(id: str, replica: Replica) -> Listing:
             self.members.verify_identity(view, id, replica)
-            return replica.names(view.number)
+            # Unlike `stat`, a blank replica lists what it has, and the stamp that was checked may be a second old.
+            stamp, listing = replica.stamp(), replica.names(view.number)
+            if not stamp.store or stamp.rebuilding or replica.stamp() != stamp:
+                raise ReplicaError("it is blank or being rebuilt, and its list does not count yet")
+            return listing
 
         answers = self._ask(view, call, quorum, deadline)
         have = self._counting(quorum, answers, "list names")
