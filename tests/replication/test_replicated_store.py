@@ -676,6 +676,27 @@ def test_a_node_among_the_replicas_asks_itself_without_a_link(nodes: list[tuple[
         assert len(nodes[0][0].communication.links()) == 2
 
 
+def test_a_node_reaches_its_replica_by_its_own_name_when_it_joins_again(
+    nodes: list[tuple[DefaultPolicy, int]], tmp_path: Path
+) -> None:
+    """A node opens the store with its directory. After a removal it knows only the place in the membership."""
+    policy, places = nodes[0][0], [f"laila://node{number}/store" for number in range(3)]
+    with outside() as program:
+        for number, (_, port) in enumerate(nodes):
+            for caller in (program, policy) if number else (program,):
+                caller.communication.add_tcpip_peer("127.0.0.1", port, SECRET)
+        with ReplicatedStore(places, secret=SECRET, policy=program, background=False) as store:
+            assert store.repair().ok
+            with pytest.warns(MembershipDiffers):
+                own = ReplicatedStore([tmp_path / "node0"], secret=SECRET, policy=policy, background=False)
+            with own:
+                store.remove_replica(places[0])
+                assert (own.names(), len(own.members)) == ([], 2)
+                store.add_replica(places[0])
+                assert own.names() == []
+                assert [row["state"] for row in own.status()["replicas"]] == ["ok"] * 3
+
+
 def test_a_node_s_own_dialers_are_used_and_stay(nodes: list[tuple[DefaultPolicy, int]]) -> None:
     with outside() as policy:
         kept = [policy.communication.maintain("127.0.0.1", port, SECRET) for _, port in nodes]

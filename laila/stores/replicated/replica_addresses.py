@@ -25,7 +25,7 @@ from ...artifacts import TrustSet
 from ...artifacts.trust import further_secrets, known_secret
 from ...common.host_port import format_address, split_address
 from ...common.name_rules import check_name
-from ...errors import BadConfig, LailaError, Unreachable
+from ...errors import BadConfig, LailaError, UnknownPeer, Unreachable
 from ...pools import Pool
 from .directory_replica import DirectoryReplica
 from .peer_replica import OwnNode, PeerReplica
@@ -110,10 +110,8 @@ class ReplicaAddresses:
             raise BadConfig(f"{where!r} names no node; write {SCHEME}NODE/{store}")
         address, service = address_of(node), f"replica/{store}"
         if address is None:
-            policy = self._policy_of(where)
-            return PeerReplica(
-                where, lambda: policy.communication.peers.named(node), service, self.trust, self.timeout
-            )
+            find = partial(_node_named, self._policy_of(where), node)
+            return PeerReplica(where, find, service, self.trust, self.timeout)
         if self.secret is None:
             raise BadConfig(
                 f"{where} is to be dialed, and the cluster's secret is not known: give `secret`, or set "
@@ -171,6 +169,16 @@ class ReplicaAddresses:
                 f"(laila.macros.defaults.DefaultPolicy), give `policy`, or write {SCHEME}HOST:PORT/STORE"
             )
         return self.policy
+
+
+def _node_named(policy: DefaultPolicy, node: str) -> Peer | OwnNode:
+    """Return the peer with this name or id, else the program's own node if it has it. Raises UnknownPeer."""
+    try:
+        return policy.communication.peers.named(node)
+    except UnknownPeer:
+        if node in (policy.name, policy.global_id):
+            return OwnNode(policy)
+        raise
 
 
 def address_of(node: str) -> tuple[str, int] | None:
