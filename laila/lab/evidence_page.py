@@ -67,6 +67,12 @@ MEANING: Mapping[str, str] = {
     "judge-set": "An acknowledged element must stay on every list. A removed one must not come back, for example "
     "from a node that missed the removal.",
     "hurt": "Bytes that a disk damaged must never be served, must be found, and must be repaired from other replicas.",
+    "missed": "A replica that was away during a save or a forget must not hide the save, nor bring the name back.",
+    "members": "A change of the members must bring the next members up to date, and needs quorums of both groups until "
+    "then. Else acknowledged saves are lost.",
+    "disk": "A replica with an empty disk must not count until it is rebuilt. Else acknowledged saves seem to be gone.",
+    "removed": "Every node must see at once that an artifact was created or removed, also with a cache.",
+    "alive": "Only the time since an agent's last heartbeat decides whether it is active, not the clock of a machine.",
     "inside": "A node goes on after an unexpected error, but may have dropped the operation. Its log has "
     "the details.",
     "remove": "A run must leave nothing behind. `laila lab gc` removes what is still there.",

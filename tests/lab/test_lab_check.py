@@ -69,7 +69,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     }
     volume = [step.key for step in ON_THE_VOLUME]
     peering = ["memory", "stranger", "crash", "durable"]
-    replicas = ["reads", "hurt"]
+    replicas = ["reads", "missed", "hurt", "members", "disk"]
     tried = [f"judge-{name}" for name in ("peering", "sessions", "register", "set", "convergence")]
     on_a_volume = [
         f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "lock", "registrations")
@@ -97,6 +97,8 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
         "links",
         "lists",
         *volume,
+        "removed",
+        "alive",
         *peering,
         "trial",
         *on_a_volume,

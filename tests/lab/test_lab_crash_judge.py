@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 
+from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
-from laila.lab.checks.under_load import Moments, find_fault
+from laila.lab.checks.base import CheckFailed
+from laila.lab.checks.under_load import Load, Moments, _judge_executed, find_fault
+from laila.lab.client_connection import Outcome
 
 MOMENTS = Moments(killing=100.0, dead=100.2, starting=103.0, healed=105.0)
 
@@ -48,3 +54,26 @@ def done(
 )
 def test_each_outcome_is_judged(case: Op, fault: str) -> None:
     assert find_fault(case, "victim", MOMENTS) == fault
+
+
+def judge_executed(there: bool, **calls: Outcome) -> None:
+    """Judge these calls, and one write that ended with "no" and is `there` on the victim, or not."""
+
+    def fail_on(findings: list[str], message: str) -> None:
+        if findings:
+            raise CheckFailed(findings[0])
+
+    context: Any = SimpleNamespace(must=lambda *words, **more: {"exists": [there]}, fail_on=fail_on)
+    _judge_executed(context, Load(context, unsent=["id"]), "victim", calls)
+
+
+def test_a_write_that_cannot_have_run_must_not_be_there() -> None:
+    sent = Outcome(0, 1, error="PeerLost", executed="maybe")
+    judge_executed(False, maybe=sent, no=Outcome(2, 3, error="UnknownPeer"))
+    with pytest.raises(CheckFailed, match="the write of id ended with executed='no', and victim has it"):
+        judge_executed(True, maybe=sent)
+
+
+def test_without_a_call_that_was_sent_there_is_no_verdict() -> None:
+    with pytest.raises(LabError, match="no call could be sent"):
+        judge_executed(False)

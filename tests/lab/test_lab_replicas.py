@@ -25,9 +25,10 @@ def swift() -> Topology:
     return replace(replicated(), dead_after=1.5)
 
 
-def test_reads_never_go_back_and_damaged_replicas_are_repaired(tmp_path: Path) -> None:
+@pytest.mark.long
+def test_correct_replicas_pass_every_step(tmp_path: Path) -> None:
     steps = (*READY[:2], *ON_REPLICAS, *INSIDE)
-    result, folder = run_check(swift(), "process", tmp_path, thresholds=QUICK, steps=steps)
+    result, folder = run_check(replicated(), "process", tmp_path, thresholds=QUICK, steps=steps)
     assert {key: states(result)[key] for key in (*KEYS, "inside")} == dict.fromkeys((*KEYS, "inside"), "ok")
     assert result.verdict is RunVerdict.OK
     assert "their replicas answer as one store" in result.sentence

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from laila.lab.checks import links, replicas, trials, under_load, volume
+from laila.lab.checks import agents, links, members, replicas, trials, under_load, volume
 from laila.lab.checks.base import Step
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.topology import Topology, VolumeSpec
@@ -37,9 +37,16 @@ ON_THE_VOLUME: tuple[Step, ...] = (
     Step("read-only", "read-only readers read", volume.readers_read_and_change_nothing),
     Step("damage", "refuse damage, forgery, rollback", volume.damage_is_refused),
 )
+ON_A_PLAIN_VOLUME: tuple[Step, ...] = (
+    Step("removed", "removed artifacts are gone", volume.removed_artifacts_are_gone),
+    Step("alive", "clock jumps change no agent's state", agents.clocks_do_not_count),
+)
 ON_REPLICAS: tuple[Step, ...] = (
     Step("reads", "reads never return an older version", replicas.what_was_read_stays),
+    Step("missed", "missed saves and forgets count", replicas.missed_changes_count),
     Step("hurt", "damaged replicas are repaired", replicas.damage_is_repaired),
+    Step("members", "change the members under load", members.change_under_load),
+    Step("disk", "exchange a disk under load", members.exchange_under_load),
 )
 INSIDE: tuple[Step, ...] = (
     Step("inside", "no node crashed inside", links.no_node_crashed_inside, always=True),
@@ -87,7 +94,8 @@ def _standard_steps(topology: Topology) -> tuple[Step, ...]:
     on_the_volume = ON_THE_VOLUME if shared is not None else ()
     peering = PEERING if shared is None or not shared.networked else ()
     on_replicas = ON_REPLICAS if serve_a_store(topology) else ()
-    return (*READY, *on_the_volume, *peering, *on_replicas)
+    plain = ON_A_PLAIN_VOLUME if shared is not None and not shared.networked else ()
+    return (*READY, *on_the_volume, *plain, *peering, *on_replicas)
 
 
 def _usual_trial(topology: Topology) -> TrialOptions | None:

@@ -2,7 +2,8 @@
 
 After the kill with SIGKILL, the survivors see the loss within the configured time. A call in flight ends with PeerLost
 and a later one with a link error. No call hangs or returns a wrong value. The links heal without help, and work between
-the survivors is not disturbed. All acknowledged data is there, byte for byte.
+the survivors is not disturbed. All acknowledged data is there, byte for byte. `PeerLost.executed` is "maybe" for a call
+that was sent and "no" after the loss, and no write that ended with "no" is there.
 
 The refusal of the stranger has four proofs: the nodes count it, no node lists the stranger, the stranger lists no peer,
 and a client beside the stranger gets AuthenticationFailed from every node. The nodes are undisturbed when no link went
@@ -20,10 +21,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from laila.common.ids import nickname_id
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.checks.base import CheckContext, remaining
 from laila.lab.checks.links import all_up
+from laila.lab.client_connection import Outcome
 from laila.lab.link_monitor import EVERY, Observation
 from laila.lab.polling import in_threads, wait_until
 
@@ -52,6 +55,8 @@ class Load:
     rest: float = 0.0
     """Seconds between a worker's rounds."""
     done: list[Op] = field(default_factory=list)
+    unsent: list[str] = field(default_factory=list)
+    """The ids of the writes whose errors say that they cannot have run."""
     phase: str = ""
     _over: threading.Event = field(default_factory=threading.Event)
 
@@ -97,6 +102,8 @@ class Load:
         ended = self.context.op(client, op, at=target, pool=pool, phase=self.phase, **words)
         got = ended.result["prints"][0] if ended.ok else None
         key = known.key if known else ended.result["ids"][0] if ended.ok else ""
+        if op == "memorize" and ended.executed == "no":
+            self.unsent.append(nickname_id(words["entries"][0]["nickname"]))
         outcome = OK if ended.ok else FAIL
         value = known.value if known else got
         start, end = (moment - self.context.history.began for moment in (ended.started, ended.ended))
@@ -130,7 +137,7 @@ def kill_and_heal(context: CheckContext) -> str:
     if len(survivors) > 1:  # and one of them works on another survivor
         workers += [(name, [survivors[number - 1]]) for number, name in enumerate(survivors)]
     with load.work(workers):
-        moments, lost = _die_and_return(context, victim, survivors, load)
+        moments, lost, calls = _die_and_return(context, victim, survivors, load)
         load.phase = "after"
         context.tell(f"{victim} is back; working on")
         load.wait_for(lambda: load.succeeded_since(victim, moments.healed) >= context.thresholds.least_after)
@@ -138,6 +145,7 @@ def kill_and_heal(context: CheckContext) -> str:
     cut = sum(op.error.startswith("PeerLost") for op in load.done)
     context.facts["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
     _judge(context, load, victim, moments)
+    _judge_executed(context, load, victim, calls)
     return (
         f"{victim} killed under {len(load.done)} operations: loss seen in {slowest:.2f} s (allowed "
         f"{context.topology.dead_after:g}), {cut} times PeerLost, healed {healed:.1f} s after its start"
@@ -146,8 +154,12 @@ def kill_and_heal(context: CheckContext) -> str:
 
 def _die_and_return(
     context: CheckContext, victim: str, survivors: Sequence[str], load: Load
-) -> tuple[Moments, dict[str, float]]:
-    thresholds = context.thresholds
+) -> tuple[Moments, dict[str, float], dict[str, Outcome]]:
+    """Return the times, the seconds until each survivor saw the loss, and two calls by the `executed` that is right.
+
+    The victim is paused just before the kill, so that one call is certainly sent and certainly not answered.
+    """
+    thresholds, caller = context.thresholds, survivors[0]
     context.tell(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
     load.wait_for(lambda: len(load.acknowledged(victim)) >= thresholds.least_writes)
     if (count := len(load.acknowledged(victim))) < thresholds.least_writes:
@@ -156,12 +168,17 @@ def _die_and_return(
             f"{thresholds.least_writes} are needed for a verdict"
         )
     load.phase = "down"
+    pausing = time.monotonic()
+    context.driver.pause(victim)
+    sent = context.op(caller, "send", at=victim, pool="durable", nickname="sent-to-a-dying-node")
     killing = time.monotonic()
     context.driver.kill(victim)
     dead = time.monotonic()
     context.history.event("kill", f"{victim} killed with SIGKILL under load", node=victim, at=killing)
     context.leave(victim)
     lost = _loss_seen(context, victim, survivors, killing)
+    calls = {"maybe": context.op(caller, "wait")} if sent.ok and not sent.result["ended"] else {}
+    calls["no"] = context.op(caller, "exists", at=victim, pool="durable", ids=[nickname_id("after-the-loss")])
     time.sleep(0.5)  # some calls after all peers have seen the loss
     context.tell(f"{victim} is dead and its peers know; starting it again")
     starting = time.monotonic()
@@ -169,8 +186,8 @@ def _die_and_return(
     context.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
     context.join(victim)
     all_up(context, thresholds.heal_within, f" after {victim} was back", victim)
-    moments = (moment - context.history.began for moment in (killing, dead, starting, time.monotonic()))
-    return Moments(*moments), lost
+    moments = (moment - context.history.began for moment in (pausing, dead, starting, time.monotonic()))
+    return Moments(*moments), lost, calls
 
 
 def _loss_seen(
@@ -211,6 +228,29 @@ def _judge(context: CheckContext, load: Load, victim: str, moments: Moments) -> 
     if after < context.thresholds.least_after:
         raise LabError(f"only {after} operations went through after {victim} was back: too few to judge")
     context.facts["cut_calls"] = cut
+
+
+def _judge_executed(context: CheckContext, load: Load, victim: str, calls: Mapping[str, Outcome]) -> None:
+    """A caller repeats a call that cannot have run. So a wrong "no" runs it twice, and a wrong "maybe" gives it up."""
+    when = {
+        "maybe": f"that was sent to {victim} and not answered",
+        "no": f"after the loss of {victim} was seen",
+    }
+    wrong = [
+        f"a call {when[right]} ended with executed={call.executed!r} instead of {right!r}: {call}"
+        for right, call in calls.items()
+        if call.error == "PeerLost" and call.executed != right
+    ]
+    for begin in range(0, len(load.unsent), _BATCH):
+        ids = load.unsent[begin : begin + _BATCH]
+        exists = context.must(victim, "exists", ids=ids, pool="durable")["exists"]
+        there = [one for one, yes in zip(ids, exists, strict=True) if yes]
+        wrong += [f"the write of {one} ended with executed='no', and {victim} has it" for one in there]
+    context.fail_on(wrong[:_SHOWN], f"PeerLost.executed was wrong for {len(wrong)} calls")
+    if "maybe" not in calls:
+        raise LabError(
+            f"no call could be sent to {victim} just before its death; the machine may be too busy"
+        )
 
 
 def find_fault(op: Op, victim: str, moments: Moments) -> str:

@@ -8,6 +8,7 @@ where the stores of this check find it: on an UNSAFE volume they must refuse to 
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -228,6 +229,29 @@ def readers_read_and_change_nothing(context: CheckContext) -> str:
         f"{len(readers)} readers on a read-only mount (a plain write there: EROFS) made {loads} loads, each of the "
         f"version just created elsewhere; publishing there was refused ({told})"
     )
+
+
+# -- removed artifacts
+
+
+def removed_artifacts_are_gone(context: CheckContext) -> str:
+    """Every node creates and removes one name in turn. After each change all nodes must agree on whether it exists."""
+    context.need_safe()
+    artifact, methods = _Artifact(context, "removed"), ("exists", "names", *HOW)
+    readers, wrong, words = artifact.readers(), [], {"store": artifact.store, "name": artifact.name}
+    for node, there in itertools.product(context.names, (True, False)):
+        if there:
+            artifact.create(_files(context, node))
+        else:
+            context.must(_files(context, node), "forget", **words)
+        wrong += [
+            f"{how} by {reader.name} {'did not find' if there else 'found'} it after {node} "
+            f"{'created' if there else 'removed'} it"
+            for reader, how in itertools.product(readers, methods)
+            if context.must(reader, "find", how=how, **words)["found"] != there
+        ]
+    context.fail_on(wrong, f"{len(wrong)} answers on whether an artifact exists were wrong")
+    return f"each of {len(readers)} nodes created and removed a name; {', '.join(methods)} were right on all nodes"
 
 
 # -- damaged, forged and old files

@@ -21,7 +21,7 @@ from typing import IO, Any, ClassVar
 
 from laila.common import startup
 from laila.common.closable import Closable
-from laila.errors import BadConfig, BadValue, DeadlineExceeded, LailaError
+from laila.errors import ArtifactNotFound, BadConfig, BadValue, DeadlineExceeded, LailaError
 
 DEFAULT_TIMEOUT = 10.0
 MAX_TIMEOUT = 600.0
@@ -144,6 +144,21 @@ def text(words: Words, key: str) -> str:
     if not isinstance(value, str):
         raise BadValue(f"`{key}` must be a text, not {value!r}")
     return value
+
+
+def found(store: Any, how: str, name: str) -> bool:
+    """Whether a shared or replicated store has an artifact, by its method `how`. Raises BadValue for another one."""
+    if how == "exists":
+        return bool(store.exists(name))
+    if how == "names":
+        return name in store.names()
+    if how not in ("load", "load_cached"):
+        raise BadValue(f"`how` is exists, names, load or load_cached, not {how!r}")
+    try:
+        getattr(store, how)(name)
+    except ArtifactNotFound:
+        return False
+    return True
 
 
 def named(value: str) -> str:

@@ -21,7 +21,7 @@ from laila.artifacts import Signer, UnsignedWarning, create_maif, default_identi
 from laila.artifacts.trust import known_secret
 from laila.common.durable_files import replace_durably
 from laila.errors import BadConfig, BadValue
-from laila.lab.clients.base import ClientBase, Words, option, text
+from laila.lab.clients.base import ClientBase, Words, found, option, text
 from laila.stores.shared import SharedArtifactStore
 from laila.volumecheck.steps import StepRunner
 
@@ -34,7 +34,7 @@ class Files(ClientBase):
 
     ops = (
         *("look", "names", "copy", "flip", "cut", "remove"),
-        *("create", "load", "forge", "sections", "probe"),
+        *("create", "load", "find", "forget", "forge", "sections", "probe"),
     )
     parallel = 1
 
@@ -114,6 +114,15 @@ class Files(ClientBase):
         artifact = getattr(store, how)(text(words, "name"))
         content = artifact.get_content_list()[0]["text"]
         return {"print": _print_of(content), "sequence": artifact.sequence, "signer": artifact.signer}
+
+    def find(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Whether the store has the artifact; see `base.found`."""
+        return {"found": found(self._store(words), text(words, "how"), text(words, "name"))}
+
+    def forget(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Remove an artifact by `store.remove`."""
+        self._store(words).remove(text(words, "name"))
+        return {}
 
     def _store(self, words: Words) -> SharedArtifactStore:
         """The store in a directory of the volume, opened once."""

@@ -32,7 +32,7 @@ class NodeClient(ClientBase):
     """
 
     ops: tuple[str, ...] = (
-        *("memorize", "remember", "forget", "exists"),
+        *("memorize", "remember", "forget", "exists", "send", "wait"),
         *("peers", "ping", "status", "metrics"),
     )
 
@@ -76,6 +76,20 @@ class NodeClient(ClientBase):
         node.memorize(entries=entries, pool_nickname=words.get("pool")).wait(timeout)
         seconds = time.monotonic() - started
         return {"ids": [entry.global_id for entry in entries], "prints": prints, "seconds": seconds}
+
+    def send(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Begin a `memorize` of one entry, `nickname`, at another node. Return when the own node has sent it on, and
+        whether the call has `ended` by then. `wait` gives its outcome.
+        """
+        entry = laila.constant(None, nickname=text(words, "nickname"))
+        self._sent = self.node(text(words, "at")).memorize(entries=[entry], pool_nickname=words.get("pool"))
+        for _ in range(2):  # a node handles requests in order, and sends what it relays before it reads again
+            self.node(None).ping(timeout / 2)
+        return {"ended": self._sent.done}
+
+    def wait(self, words: Words, timeout: float) -> dict[str, Any]:
+        self._sent.wait(timeout)
+        return {}
 
     def remember(self, words: Words, timeout: float) -> dict[str, Any]:
         """Load the entries in `ids`; returns the fingerprints of their values in the same order."""

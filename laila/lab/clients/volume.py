@@ -131,11 +131,12 @@ class Locks(ClientBase):
 class Agents(ClientBase):
     """Option: `directory`, on the volume. Each element of the set `key` is an agent that has published a result."""
 
-    ops = ("add", "list")
+    ops = ("add", "list", "register", "heartbeat", "active")
 
     def open(self, options: Mapping[str, str]) -> None:
         self._root = Path(option(options, "directory"))
         self._readers: dict[str, DistributedAgent] = {}
+        self._agents: dict[str, DistributedAgent] = {}
         self._lock = threading.Lock()
 
     def add(self, words: Words, timeout: float) -> dict[str, Any]:
@@ -154,6 +155,25 @@ class Agents(ClientBase):
         done = {one["task_id"] for one in reader.results() if one["status"] == "ok"}
         names = [one["agent_id"] for one in reader.get_active_agents()]
         return {"values": [valued(name) for name in names if name in done]}
+
+    def register(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Register the agent `value` with an `expiry` in seconds. It sends heartbeats only on request."""
+        name, directory = text(words, "value"), self._root / text(words, "key")
+        agent = DistributedAgent(name, directory, expiry=words["expiry"], timeout=timeout / 2)
+        self._agents[name] = self.resources.enter_context(agent)
+        agent.register()
+        return {}
+
+    def heartbeat(self, words: Words, timeout: float) -> dict[str, Any]:
+        self._agents[text(words, "value")].heartbeat()
+        return {}
+
+    def active(self, words: Words, timeout: float) -> dict[str, Any]:
+        """The active agents, for the reader that this program keeps (`old`), and for one that it opens now (`new`)."""
+        key = text(words, "key")
+        with DistributedAgent("lab-reader", self._root / key) as new:
+            readers = {"old": self._reader(key), "new": new}
+            return {age: [one["agent_id"] for one in by.get_active_agents()] for age, by in readers.items()}
 
     def _reader(self, key: str) -> DistributedAgent:
         with self._lock:

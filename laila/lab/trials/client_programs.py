@@ -67,7 +67,8 @@ def argv(driver: Driver, node: str, subject: str, part: str = "", patience: floa
     """The command line of a client program beside a node.
 
     `part` is for `files` the volume (empty: the node's state directory), and for `replicas` the number of nodes to
-    which there must be links (empty: more than half). `patience`: seconds for an operation on replicas.
+    which there must be links (empty: more than half; else it is a program of a step, and delivers no hints).
+    `patience`: seconds for an operation on replicas.
     """
     words = ["laila", "lab", "subject", subject]
     for name, value in _options(driver, node, subject, part, patience).items():
@@ -94,7 +95,7 @@ def _options(driver: Driver, node: str, subject: str, part: str, patience: float
             "replicas": ",".join(f"laila://{name}/{STORE}" for name in topology.names),
             "patience": f"{patience:g}",
             "directory": spec.path.format(state=driver.state_path(node)),
-            **({"links": part} if part else {}),
+            **({"links": part, "background": "no"} if part else {}),
         }
     shared = topology.common_volume
     if shared is None:

@@ -1,0 +1,8 @@
+"""Agents without heartbeats stay active."""
+
+import broken
+
+
+@broken.when_imported("laila.stores.agents.registry")
+def never_expires(module):
+    module.EXPIRED = module.ACTIVE
