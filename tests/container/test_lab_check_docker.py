@@ -12,7 +12,7 @@ import pytest
 from lab_support import QUICK, collects, command, interrupted, lab, run_check, typed
 
 from laila.lab import run_registry
-from laila.lab.checks import INSIDE, ON_REPLICAS, PEERING, READY, trials
+from laila.lab.checks import INSIDE, ON_MEMBERS, ON_REPLICAS, PEERING, READY, trials
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.topology import replicated
 from tests.effort import amount
@@ -36,7 +36,7 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
         shape,
         TrialOptions(amount(("register", "set", "convergence"), ()), usual=("kill", "isolate", "reset")),
     )
-    steps = (*READY, *PEERING, *ON_REPLICAS, *trial, *INSIDE)
+    steps = (*READY, *PEERING, *ON_REPLICAS, *ON_MEMBERS, *trial, *INSIDE)
     result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)
     assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
     facts = result.facts

@@ -61,6 +61,11 @@ def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Pa
     assert result.facts["cut_calls"] > 0
 
 
+def test_a_running_project_keeps_its_members_and_its_disks() -> None:
+    keys = {step.key for step in CheckPlan.of(replace(replicated(), attach="mine")).steps}
+    assert keys & {"reads", "members", "disk"} == {"reads"}
+
+
 def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     """All of them peer; one volume for all, and replicas, are checked too; on a network volume peering is not."""
     keys = {

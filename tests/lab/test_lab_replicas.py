@@ -10,14 +10,14 @@ from lab_support import QUICK, break_nodes, evidence, processes_of, run_check, s
 
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
-from laila.lab.checks import INSIDE, ON_REPLICAS, READY, CheckPlan
+from laila.lab.checks import INSIDE, ON_MEMBERS, ON_REPLICAS, READY, CheckPlan
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.result import RunVerdict
 from laila.lab.topology import Topology, replicated
 
 pytestmark = pytest.mark.real
 
-KEYS = tuple(step.key for step in ON_REPLICAS)
+KEYS = tuple(step.key for step in (*ON_REPLICAS, *ON_MEMBERS))
 
 
 def swift() -> Topology:
@@ -27,7 +27,7 @@ def swift() -> Topology:
 
 @pytest.mark.long
 def test_correct_replicas_pass_every_step(tmp_path: Path) -> None:
-    steps = (*READY[:2], *ON_REPLICAS, *INSIDE)
+    steps = (*READY[:2], *ON_REPLICAS, *ON_MEMBERS, *INSIDE)
     result, folder = run_check(replicated(), "process", tmp_path, thresholds=QUICK, steps=steps)
     assert {key: states(result)[key] for key in (*KEYS, "inside")} == dict.fromkeys((*KEYS, "inside"), "ok")
     assert result.verdict is RunVerdict.OK

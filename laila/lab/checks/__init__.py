@@ -45,6 +45,8 @@ ON_REPLICAS: tuple[Step, ...] = (
     Step("reads", "reads never return an older version", replicas.what_was_read_stays),
     Step("missed", "missed saves and forgets count", replicas.missed_changes_count),
     Step("hurt", "damaged replicas are repaired", replicas.damage_is_repaired),
+)
+ON_MEMBERS: tuple[Step, ...] = (
     Step("members", "change the members under load", members.change_under_load),
     Step("disk", "exchange a disk under load", members.exchange_under_load),
 )
@@ -94,6 +96,8 @@ def _standard_steps(topology: Topology) -> tuple[Step, ...]:
     on_the_volume = ON_THE_VOLUME if shared is not None else ()
     peering = PEERING if shared is None or not shared.networked else ()
     on_replicas = ON_REPLICAS if serve_a_store(topology) else ()
+    if on_replicas and not topology.attach:  # the members and the data of a running project are not the lab's
+        on_replicas += ON_MEMBERS
     plain = ON_A_PLAIN_VOLUME if shared is not None and not shared.networked else ()
     return (*READY, *on_the_volume, *plain, *peering, *on_replicas)
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from laila.lab.checks.base import CheckContext, Unsupported, remaining
-from laila.lab.faults.base import FaultContext, FaultSpec
+from laila.lab.faults.base import FaultContext
 from laila.lab.faults.clock_faults import ClockSkew
-from laila.lab.faults.healing import broken
+from laila.lab.faults.schedule import FaultSpec
+from laila.lab.faults.turns import broken
 
 JUMP = 86_400
 LONG, SHORT = 3600.0, 0.1
@@ -40,7 +41,7 @@ def clocks_do_not_count(context: CheckContext) -> str:
     )
     before = _register(context, "before", LONG)
     _judge(context, before.values(), (), "before the jump")
-    with broken(fault_context, jumps, lambda turn: None) as turns:
+    with broken(fault_context, jumps) as turns:
         for turn in turns:
             context.history.event("note", turn.proof, node=turn.nodes[0])
         _judge(
