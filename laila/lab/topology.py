@@ -265,8 +265,8 @@ class Topology:
     """
     clocks: bool = False
     """Whether nodes are started so that their wall clocks can be shifted."""
-    compose: str = ""
-    """A compose file whose services are the nodes, for the compose driver."""
+    compose: tuple[str, ...] = ()
+    """The compose files whose services are the nodes, or the directory in which compose finds them."""
     client: ClientSpec | None = None
     """If given, the nodes are not laila's, and this client works on them."""
     cluster: ClusterSpec = ClusterSpec()
@@ -284,6 +284,8 @@ class Topology:
     """By name, a command that exits with 0 beside a node that has this role: a text for `sh -c`, or a list of words."""
     hooks: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """By name, the command of an operator's step, in the same forms."""
+    profiles: tuple[str, ...] = ()
+    """The active profiles of the compose files; empty: those of COMPOSE_PROFILES."""
 
     def __post_init__(self) -> None:
         _check_name("topology", self.name)
@@ -291,6 +293,8 @@ class Topology:
         least = 1 if self.foreign else 2
         if not least <= len(self.nodes) <= MAX_NODES:
             raise BadConfig(f"a topology has {least} to {MAX_NODES} nodes, not {len(self.nodes)}")
+        if self.profiles and not self.compose:
+            raise BadConfig('`profiles` belongs to a compose file: write `compose = "FILE"` too')
         if len(set(names)) != len(names):
             raise BadConfig(f"two nodes of {self.name!r} have the same name: {', '.join(names)}")
         if not 0.5 <= self.dead_after <= 600:

@@ -12,7 +12,7 @@ from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
 from laila.lab.drivers import compose_file
 from laila.lab.drivers.compose_project import services_running
-from laila.lab.topology import SHIPPED, Topology
+from laila.lab.topology import MAX_NODES, SHIPPED, Topology
 from laila.node.config import MAX_FILE_BYTES, parse_toml
 
 
@@ -36,15 +36,15 @@ def from_toml(text: str, *, source: str = "topology") -> Topology:
 
     A node without `peers` dials all others. Without `pools` (a list of `{name, kind, path}`) it has the default ones.
     `replicas` (`{name, path}`) are the replicas that it serves. `[stranger]` is optional. With `compose` or `attach`,
-    `[[nodes]]` is optional too: the nodes are the services that run laila, or all services if none does. Raises
-    BadConfig that names the table and key.
+    `[[nodes]]` is optional too: the nodes are the services that run laila, or `compose_file.default_nodes` if none
+    does. Raises BadConfig that names the table and key.
     """
     return from_dict(parse_toml(text, source), source=source)
 
 
 def from_dict(table: Mapping[str, Any], *, source: str = "topology") -> Topology:
     """Make a topology from parsed tables. `from_dict(t.to_dict()) == t`, also after a conversion to JSON and back."""
-    if any(table.get(key) for key in ("compose", "attach", "client")):
+    if table.keys() & {"compose", "attach", "client"}:
         table = _completed(table, Path(source).parent)
     nodes, stranger = table.get("nodes"), table.get("stranger", {})
     if not isinstance(nodes, list | tuple):
@@ -70,11 +70,13 @@ def from_dict(table: Mapping[str, Any], *, source: str = "topology") -> Topology
 def _completed(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """Complete a topology's table: make paths absolute (relative to `folder`), add missing nodes and `theirs`."""
     fields = dict(table)
-    for key in ("compose", "attach"):
-        if not isinstance(fields.get(key, ""), str):
-            raise BadConfig(f"{key} is a text, not {fields[key]!r}")
-    if fields.get("compose"):
-        fields["compose"] = str((folder / fields["compose"]).resolve())
+    if not isinstance(fields.get("attach", ""), str):
+        raise BadConfig(f"attach is a text, not {fields['attach']!r}")
+    files = fields.get("compose", "")
+    if isinstance(files, str):
+        files = [str(one) for one in compose_file.with_override(folder.absolute() / files)] if files else []
+    fields["compose"] = [str((folder / one).resolve()) for one in _texts(files, "compose is a text or")]
+    fields["profiles"] = _texts(fields.get("profiles", ()), "profiles is")
     if isinstance(client := fields.get("client"), dict):
         fields["client"] = {**client, "directory": str((folder / client.get("directory", "")).resolve())}
     known = fields.get("nodes") and (client or "theirs" in fields)
@@ -83,27 +85,36 @@ def _completed(table: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     return fields
 
 
+def _texts(value: object, what: str) -> list[str]:
+    if not isinstance(value, list | tuple) or not all(isinstance(one, str) for one in value):
+        raise BadConfig(f"{what} a list of texts, not {value!r}")
+    return list(value)
+
+
 def _asked(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Find out from the services whether they are laila's nodes, and add the nodes if the table lists none."""
-    services, given = _services_of(fields), fields.get("nodes") or ()
+    if fields.get("attach"):
+        services = services_running(fields["attach"])
+    else:
+        services = compose_file.read(fields["compose"], fields["profiles"])["services"]
+    ours = {name: one for name, one in services.items() if compose_file.MARK in one["environment"]}
+    given = fields.get("nodes") or ()
     named = [str(node.get("service") or node.get("name")) for node in given if isinstance(node, dict)]
-    laila = not fields.get("client") and any(services.get(name, False) for name in named or services)
+    laila = not fields.get("client") and any(name in ours for name in named or services)
     theirs = fields.get("theirs", not laila)
     if not given:
-        chosen = [name for name, is_laila in services.items() if theirs or is_laila]
+        chosen = compose_file.default_nodes(services if theirs else ours)
+        if len(chosen) > MAX_NODES:
+            raise BadConfig(
+                f"{len(chosen)} services are too many nodes: name at most {MAX_NODES} in [[nodes]]"
+            )
         given = [{"name": node_name(name), "service": name} for name in chosen]
     return {"theirs": theirs, "nodes": given}
 
 
-def _services_of(fields: Mapping[str, Any]) -> dict[str, bool]:
-    """Services in the order in which they can be started, and whether each is a laila node."""
-    if fields.get("attach"):
-        return services_running(fields["attach"])
-    services = compose_file.read(fields["compose"])["services"]
-    ordered = compose_file.in_order(services)
-    return {name: compose_file.MARK in (services[name].get("environment") or {}) for name in ordered}
-
-
 def node_name(service: str) -> str:
-    """The name of a service's node. Characters that compose allows and a node name does not become `-`."""
-    return re.sub(r"[^a-z0-9-]", "-", service.lower())
+    """The name of a service's node. Characters that compose allows and a node name does not become `-`. A name that
+    begins with no letter gets an `n` before it. Of a name with over 31 characters the middle is left out.
+    """
+    name = re.sub(r"^(?![a-z])", "n", re.sub(r"[^a-z0-9-]", "-", service.lower()))
+    return name if len(name) <= 31 else f"{name[:15]}-{name[-15:]}"

@@ -248,13 +248,11 @@ def test_services_that_are_no_nodes_are_started_when_their_time_comes(tmp_path: 
 def test_a_node_waits_for_nodes_that_it_needs(tmp_path: Path) -> None:
     file = write(tmp_path, SHOP, FOREIGN)
     shape = load(str(file))
-    assert shape.names == ("db", "schema", "web", "front"), "in the order in which they can be started"
+    assert shape.names == ("db", "web", "front"), "in the order in which they can be started"
     with running(file) as driver:
-        with pytest.raises(LabError, match="schema depends on db, which was not started; start db before it"):
-            driver.start("schema")
-        for name in shape.names:
+        for name in reversed(shape.names):
             driver.start(name)
-        assert driver.state("schema") is NodeState.EXITED
+            assert {driver.state(one) for one in shape.names} == {NodeState.RUNNING}
         assert driver.state_path("db") == "/data"
         with pytest.raises(
             BadConfig, match=r"the state directory of web is unknown: it mounts no volume; set `state`"
@@ -285,7 +283,7 @@ def test_a_node_that_does_not_get_ready_is_told_with_its_last_words(tmp_path: Pa
         driver.start("dead")
         assert isinstance(driver, ComposeDriver)
         until(lambda: driver._container("ill").attrs["State"]["Health"]["Log"], "its first health check")
-        waited = "waited 0.5 s for ill to be ready: it is running and (starting|unhealthy)"
+        waited = r"waited \d+ s for ill to be ready: it is running and unhealthy"
         with pytest.raises(
             LabError, match=f"{waited}; its health check said: no heart; its last output: awake"
         ):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,17 +12,25 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers
 from laila.lab.drivers import compose_file
 from laila.lab.drivers.compose_file import (
+    BY_COMPOSE,
+    COMPLETED,
+    HEALTHY,
     RESTART,
+    STARTED,
+    default_nodes,
     fit,
     in_order,
+    normalized,
     restart_policy,
     restarts,
     without,
 )
+from laila.lab.drivers.compose_lifecycle import reached
 from laila.lab.topology import replicated
 from laila.lab.topology_file import from_dict, from_toml, load, node_name
 
 LABELS = {"laila.lab.run": "R"}
+BRIDGE = {"com.docker.network.bridge.name": "br-of-all"}
 
 
 def table(**services: dict[str, Any]) -> dict[str, Any]:
@@ -30,7 +39,9 @@ def table(**services: dict[str, Any]) -> dict[str, Any]:
 
 
 def fitted(service: dict[str, Any], **more: Any) -> dict[str, Any]:
-    return fit({**table(web=service), **more}, "laila-R", LABELS, {"web": {"laila.lab.node": "web"}})
+    return fit(
+        normalized({**table(web=service), **more}), "laila-R", LABELS, {"web": {"laila.lab.node": "web"}}
+    )
 
 
 def web(service: dict[str, Any]) -> dict[str, Any]:
@@ -50,13 +61,16 @@ def test_what_one_run_fixes_for_all_goes() -> None:
             "container_name": "web",
             "ports": [{"target": 80, "published": "8080", "protocol": "tcp", "mode": "ingress"}],
         },
-        networks={"front": {"name": "front-of-all", "internal": True}},
+        networks={"front": {"name": "front-of-all", "internal": True}, "back": {"driver_opts": BRIDGE}},
         volumes={"data": {"name": "data-of-all"}, "plain": None},
     )
     service = changed["services"]["web"]
     assert "container_name" not in service
     assert service["ports"] == [{"target": 80, "protocol": "tcp", "host_ip": "127.0.0.1"}]
-    assert changed["networks"] == {"front": {"internal": True, "labels": LABELS}}
+    assert changed["networks"] == {
+        "front": {"internal": True, "labels": LABELS},
+        "back": {"driver_opts": {}, "labels": LABELS},
+    }
     assert changed["volumes"] == {"data": {"labels": LABELS}, "plain": {"labels": LABELS}}
 
 
@@ -119,16 +133,93 @@ def test_what_a_client_here_needs_is_published_once() -> None:
     assert "ports" not in changed["services"]["other"]
 
 
-@pytest.mark.parametrize("many", [{"scale": 2}, {"deploy": {"replicas": 3}}])
-def test_a_node_is_one_container(many: dict[str, Any]) -> None:
-    with pytest.raises(BadConfig, match="the service web has [23] containers, and a node is one"):
-        fitted({"image": "x", **many})
+@pytest.mark.parametrize("many", [{"scale": 2}, {"deploy": {"replicas": 2}}])
+def test_each_replica_is_a_service(many: dict[str, Any]) -> None:
+    needs = {name: {"condition": HEALTHY} for name in ("web", "off", "inactive")}
+    built = {"build": {"context": "."}, "networks": {"n": None}, **many}
+    services = normalized(table(web=built, off={"scale": 0}, proxy={"depends_on": needs}))["services"]
+    assert list(services) == ["web", "web-2", "proxy"]
+    assert list(services["proxy"]["depends_on"]) == ["web", "web-2"]
+    second = services["web-2"]
+    assert (second["image"], second["networks"]) == ("shop-web", {"n": {"aliases": ["shop-web-2", "web"]}})
+    assert not {"build", "scale", "replicas"} & {*second, *second.get("deploy", ())}
+    with pytest.raises(BadConfig, match="the replica 2 of web needs the name of the service web-2"):
+        normalized(table(web=many, **{"web-2": {}}))
+
+
+def test_references_to_a_container_name_stay_inside_the_run() -> None:
+    refers = {"pid": "container:my_db", "ipc": "container:other", "volumes_from": ["container:my_db:ro", "x"]}
+    found = normalized(table(db={"container_name": "my_db"}, web=refers))["services"]["web"]
+    assert [found[key] for key in refers] == ["service:db", "container:other", ["db:ro", "x"]]
+    assert list(found["depends_on"]) == ["db"]
+
+
+def test_services_without_a_network_of_their_own_are_nodes_only_when_there_are_no_others() -> None:
+    services = {"host": {"network_mode": "host"}, "side": {"network_mode": "service:host"}}
+    assert default_nodes(services) == ["host"]
+    assert default_nodes({**services, "db": {"network_mode": "bridge"}}) == ["db"]
+
+
+def test_two_nodes_cannot_share_a_network() -> None:
+    shared = table(vpn={}, web={"network_mode": "service:vpn"})
+    with pytest.raises(BadConfig, match="web uses the network of vpn, .* name only one of the two"):
+        fit(shared, "p", LABELS, {"vpn": {}, "web": {}})
+    services = fit(shared, "p", LABELS, {"web": {}}, publish=81)["services"]
+    assert (services["vpn"]["ports"][0]["target"], "ports" in services["web"]) == (81, False)
+
+
+def test_no_log_goes_to_a_collector() -> None:
+    rotated = {"driver": "local", "options": {"max-size": "1m"}}
+    assert web({"logging": rotated})["logging"] == rotated
+    assert web({"logging": {"driver": "gelf", "options": {"gelf-address": "x"}}})["logging"] == {
+        "driver": "json-file"
+    }
+
+
+@pytest.mark.parametrize(
+    ("source", "by_compose"), [("file", False), ("content", True), ("environment", True)]
+)
+def test_compose_starts_a_service_with_inline_files(source: str, by_compose: bool) -> None:
+    changed = fitted({"configs": [{"source": "c"}]}, configs={"c": {source: "x"}})
+    assert (BY_COMPOSE in changed["services"]["web"]) is by_compose
+
+
+def container(status: str, health: str = "", failures: int = 0, code: int = 0) -> Any:
+    """Its health check allows 120 s + (2 + 1) * (7 s + 3 s)."""
+    check = {"StartPeriod": 120e9, "Interval": 7e9, "Timeout": 3e9, "Retries": 2}
+    state = {"Status": status, "ExitCode": code, "Health": {"Status": health, "FailingStreak": failures}}
+    silent = {"LogConfig": {"Type": "none"}}
+    return SimpleNamespace(attrs={"State": state, "Config": {"Healthcheck": check}, "HostConfig": silent})
+
+
+@pytest.mark.parametrize(
+    ("one", "limit"),
+    [
+        (container("running", "starting"), 150),
+        (container("running", "unhealthy"), 150),  # after a pause, until the next check
+        (container("running", "unhealthy", failures=2), 60),
+        (container("restarting", "starting"), 60),
+    ],
+)
+def test_a_health_check_without_a_verdict_extends_the_timeout(one: Any, limit: int) -> None:
+    assert not reached(one, HEALTHY, "db", limit, 60)
+    with pytest.raises(LabError, match=f"waited {limit + 1} s for db to be ready"):
+        reached(one, HEALTHY, "db", limit + 1, 60)
+
+
+def test_a_service_that_has_ended() -> None:
+    assert reached(container("exited", code=1), STARTED, "job", 0, 60)
+    assert reached(container("exited"), COMPLETED, "job", 0, 60)
+    with pytest.raises(
+        LabError, match=r"job ended with 0 .* if it is a one-shot service, name only the other"
+    ):
+        reached(container("exited"), HEALTHY, "job", 0, 60)
 
 
 def test_the_table_that_was_read_stays_as_it_was() -> None:
     service = {"image": "x", "container_name": "web", "deploy": {"restart_policy": {"condition": "any"}}}
     before = table(web=service)
-    fit(before, "p", LABELS, {})
+    fit(normalized(before), "p", LABELS, {"web": {}})
     assert before == table(
         web={"image": "x", "container_name": "web", "deploy": {"restart_policy": {"condition": "any"}}}
     )
@@ -152,12 +243,14 @@ def test_nobody_depends_on_a_service_that_is_left_out() -> None:
 
 def test_names_of_services_become_names_of_nodes() -> None:
     assert node_name("My_app.1") == "my-app-1"
+    assert node_name("2fa") == "n2fa"
+    assert node_name("subscription-consumer-of-generic-counters") == "subscription-co-eneric-counters"
 
 
 def test_paths_are_relative_to_the_topology_file(tmp_path: Path) -> None:
     text = 'compose = "up/compose.yaml"\n[client]\nargv = ["x"]\n[[nodes]]\nname = "redis"\n'
     shape = from_toml(text, source=str(tmp_path / "mine.toml"))
-    assert shape.compose == str(tmp_path / "up" / "compose.yaml")
+    assert shape.compose == (str(tmp_path / "up" / "compose.yaml"),)
     assert shape.client is not None
     assert shape.client.directory == str(tmp_path)
     assert (shape.name, shape.names) == ("mine", ("redis",))
@@ -182,10 +275,15 @@ def test_a_client_without_nodes_of_its_own_is_refused() -> None:
         drivers.choose("auto", shape)
 
 
-@pytest.mark.parametrize(("key", "value"), [("compose", 3), ("attach", ["x"])])
+@pytest.mark.parametrize(("key", "value"), [("compose", 3), ("compose", ["x", 3]), ("attach", ["x"])])
 def test_keys_are_texts(key: str, value: object) -> None:
     with pytest.raises(BadConfig, match=f"{key} is a text"):
         from_dict({key: value})
+
+
+def test_profiles_need_a_compose_file() -> None:
+    with pytest.raises(BadConfig, match="`profiles` belongs to a compose file"):
+        from_toml('profiles = ["x"]\n[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"\n')
 
 
 def test_a_topology_that_names_no_file_is_not_for_compose(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -130,7 +130,7 @@ def test_an_image_that_no_node_would_be_made_of_is_refused(command: str, tmp_pat
 @pytest.mark.parametrize(
     ("topology", "message"),
     [
-        (replace(replicated(), compose="compose.yaml"), "each of its services names its own image"),
+        (replace(replicated(), compose=("compose.yaml",)), "each of its services names its own image"),
         (replace(replicated(), attach="project"), "each of its services names its own image"),
         (shared_volume(kind="glusterfs"), "they use laila-volumes:dev"),
     ],

@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import NodeState
 from laila.lab.drivers.compose import ComposeDriver
+from laila.lab.drivers.compose_file import NO_OWN_NETWORK
 from laila.lab.drivers.engine import connect, short
 from laila.lab.run_registry import Run
 from laila.lab.topology import NodeSpec, Topology
@@ -22,8 +23,6 @@ from laila.lab.topology import NodeSpec, Topology
 NAME = "adopted"
 FACT = "containers"
 """The key in the run's record of the container id of each node."""
-_NOT_THEIR_OWN = ("host", "none", "container:", "service:")
-"""Network modes in which a container has no network of its own."""
 
 
 class AttachedDriver(ComposeDriver):
@@ -85,7 +84,7 @@ class AttachedDriver(ComposeDriver):
         if (state := facts["State"]["Status"]) != "running":
             raise LabError(f"{name} is {state}, not running: start its container before it is adopted")
         network = str(facts["HostConfig"]["NetworkMode"])
-        if network.startswith(_NOT_THEIR_OWN):
+        if network.startswith(NO_OWN_NETWORK):
             raise LabError(
                 f"{name} has no network of its own (it has `{network}`), so a fault would affect others: put it on a "
                 "network with the others"

@@ -12,6 +12,7 @@ import enum
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -246,6 +247,12 @@ class Driver(abc.ABC):
     def ips(self, name: str) -> tuple[str, ...]:
         """The addresses from which the node's packets come, as its peers see them. Raises BadConfig without PACKETS."""
         raise BadConfig(f"nodes of the {self.name} driver have no address of their own")
+
+    def subnets(self, name: str) -> frozenset[IPv4Network]:
+        """The subnets of a node: it reaches only nodes that share one. Empty when all nodes reach each other, and when
+        the subnets are not known.
+        """
+        return frozenset()
 
     def lacks(self, feature: str) -> str:
         """Why the fault agent lacks a packet feature here (a key of `laila.lab.faults.agent.FEATURES`). Empty when it

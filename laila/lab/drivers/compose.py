@@ -14,10 +14,10 @@ container or on this machine, and gets the node in its arguments and in LAB_NODE
 from __future__ import annotations
 
 import os
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import laila.lab.drivers.compose_file as compose_file
 import laila.lab.drivers.containers as containers
@@ -26,76 +26,17 @@ import laila.lab.drivers.engine as engine
 from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.drivers.base import DOWN, LOOPBACK, DriverCapabilities, Inside, NodeAddress, NodeState
-from laila.lab.drivers.compose_file import COMPLETED, HEALTHY, STARTED, last_words
-from laila.lab.drivers.compose_project import (
-    STRANGER,
-    ComposeProject,
-    ports_of,
-    read_services,
-    services_running,
-    shipped_file,
-)
+from laila.lab.drivers.base import LOOPBACK, DriverCapabilities, Inside, NodeAddress, NodeState
+from laila.lab.drivers.compose_lifecycle import ComposeLifecycle
+from laila.lab.drivers.compose_project import compose_files, ports_of, read_services, services_running
 from laila.lab.drivers.docker import CLOCKS_DIR, SECRET_FILE, STATE_DIR
-from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, ClientSpec, Topology
 
 FILES_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
-_LOG_LINES = 5
 
 
-def met(container: Any, condition: str, what: str) -> bool:
-    """Whether a container is in a condition now. Raises LabError with the container's last output when it can no longer
-    reach the condition.
-    """
-    container.reload()
-    state = container.attrs["State"]
-    ended, code = state["Status"] in ("exited", "dead"), state.get("ExitCode")
-    if ended and (code or condition != COMPLETED):
-        killed = ", killed for lack of memory" if state.get("OOMKilled") else ""
-        raise LabError(f"{what} ended with {code}{killed} instead of getting ready{_said(container)}")
-    if condition == COMPLETED:
-        return bool(ended)
-    if state["Status"] != "running":
-        return False
-    return condition == STARTED or _health(container) in ("", "none", "healthy")
-
-
-def wait(container: Any, condition: str, timeout: float, what: str) -> None:
-    """Wait until a container is in a condition. Raises LabError as `met` does, and after `timeout` seconds with the
-    last output of the health check and of the container.
-    """
-    if not supervisor.until(lambda: met(container, condition, what), timeout, every=0.1):
-        state = container.attrs["State"]
-        how = " and ".join(word for word in (state["Status"], _health(container)) if word)
-        checks = (state.get("Health") or {}).get("Log") or [{}]
-        if said := last_words(checks[-1].get("Output", "")):
-            how += f"; its health check said: {said}"
-        raise LabError(f"waited {timeout:g} s for {what} to be ready: it is {how}{_said(container)}")
-
-
-def _health(container: Any) -> str:
-    return str((container.attrs["State"].get("Health") or {}).get("Status", ""))
-
-
-def _said(container: Any) -> str:
-    text = container.logs(tail=_LOG_LINES, stdout=True, stderr=True).decode("utf-8", "replace")
-    said = last_words(text, _LOG_LINES)
-    return f"; its last output: {said}" if said else ""
-
-
-PATIENCE = 60.0
-"""Seconds that a service may take to reach the condition that another service needs."""
-PAUSES = (0.1, 5.0)
-"""Seconds before the first restart by a policy, and the longest pause in seconds. Each pause is twice as long as the
-one before. The engine does the same, up to a minute.
-"""
-STEADY = 10.0
-"""Seconds after which a restarted node counts as working. Its next restart by a policy is the first one again."""
-
-
-class ComposeDriver(ComposeProject):
+class ComposeDriver(ComposeLifecycle):
     """See the top of this file."""
 
     name: ClassVar[str] = "compose"
@@ -105,10 +46,8 @@ class ComposeDriver(ComposeProject):
         super().__init__(run, topology)
         self.guest = bool(topology.attach)
         self.local = LocalPrograms(run.run_id)
-        self._restarts: dict[str, tuple[int, float]] = {}
-        """For each node, the number of restarts by its policy in a row, and the time of the last one."""
-        self._ended: set[str] = set()
-        """Nodes that this run has killed or stopped. No policy restarts them."""
+        self._modes: dict[str, str] = {}
+        self._subnets: dict[str, frozenset[IPv4Network]] = {}
 
     # -- the run
 
@@ -119,7 +58,7 @@ class ComposeDriver(ComposeProject):
         elif why := compose_file.hindrance():
             raise LabError(f"the compose driver cannot work here: {why}")
         else:
-            read_services(topology.compose or shipped_file(topology), topology)
+            read_services(compose_files(topology), topology)
         images = () if topology.compose or topology.attach else topology.images
         if hindrance := engine.hindrance(*images):
             raise LabError(f"the compose driver cannot work here: {hindrance}")
@@ -129,7 +68,7 @@ class ComposeDriver(ComposeProject):
             self._adopt()
             return
         self._make()
-        self._start_others(patiently=True)
+        self._begin()
 
     def remove(self) -> list[str]:
         self.local.end_all()
@@ -141,34 +80,9 @@ class ComposeDriver(ComposeProject):
 
     # -- one node
 
-    def start(self, name: str) -> None:
-        if self.topology.attach and self.state(name) is NodeState.RUNNING:
-            return  # it ran before this run
-        state = self.need(name, DOWN, "start")
-        container = self._container(name)
-        if state is NodeState.ABSENT:
-            self._wait_for_needs(self._service(name))
-        self._launch(name, container)
-        self._ended.discard(name)
+    def _launch(self, name: str, start: Callable[[], None]) -> None:
+        super()._launch(name, start)
         self.local.end(name)
-        self._start_others()
-
-    def wait_ready(self, name: str, timeout: float = PATIENCE) -> None:
-        """Wait until the node's health check succeeds, or, without one, until the node runs. Raises LabError with its
-        last output.
-
-        A node that exits meanwhile is restarted if its policy says so.
-        """
-        deadline, left = time.monotonic() + timeout, timeout
-        while True:
-            try:
-                wait(self._container(name), HEALTHY, left, name)
-                break
-            except LabError:
-                left = deadline - time.monotonic()
-                if left < 0 or self.state(name) is not NodeState.EXITED or not self.restart_by_policy(name):
-                    raise
-        self._start_others()
 
     def open_client(self, name: str, number: int = 0) -> LineChannel:
         """See Driver.open_client. The client runs beside the node, or on this machine."""
@@ -183,35 +97,12 @@ class ComposeDriver(ComposeProject):
         argv, environment = client_call(spec, name, number, f"{LOOPBACK}:{spec.port}", FILES_DIR)
         return LineChannel(self._started(name, argv, stdin=True, environment=environment))
 
-    def restart_by_policy(self, name: str) -> bool:
-        """See Driver.restart_by_policy. The engine does it for containers that this run has not made."""
-        if self.guest:
-            if self._container(name).attrs["HostConfig"]["RestartPolicy"]["Name"] in ("", "no"):
-                return False
-            wait_until(
-                lambda: self.state(name) is NodeState.RUNNING, PATIENCE, f"the engine to restart {name}"
-            )
-            return True
-        policy = self._services[self._service(name)].get(compose_file.RESTART, "no")
-        if name in self._ended:
-            return False
-        times, last = self._restarts.get(name, (0, 0.0))
-        times = 0 if time.monotonic() > last + STEADY else times
-        if not compose_file.restarts(policy, self.ending(name).code, times):
-            return False
-        time.sleep(min(PAUSES[0] * 2**times, PAUSES[1]))
-        self.start(name)
-        self._restarts[name] = (times + 1, time.monotonic())
-        return True
-
     def stop(self, name: str, grace: float = 10.0) -> int:
-        self._ended.add(name)
         code = super().stop(name, grace)
         self.local.end(name)
         return code
 
     def kill(self, name: str) -> None:
-        self._ended.add(name)
         super().kill(name)
         self.local.end(name)
 
@@ -229,7 +120,13 @@ class ComposeDriver(ComposeProject):
         """The container's own address where the engine runs on this machine, else the port that the container publishes
         here. Raises LabError when it does not publish the port.
         """
-        settings = self._container(name).attrs["NetworkSettings"]
+        kind, _, owner = self._network_mode(name).partition(":")
+        if kind == "host" and not self._elsewhere:
+            return LOOPBACK, port
+        shared = kind == "container" and self._asking(
+            f"find {owner}", lambda: self._engine.containers.get(owner)
+        )
+        settings = (shared or self._container(name)).attrs["NetworkSettings"]
         if not self._elsewhere or not port:
             addresses = (one.get("IPAddress") for _, one in sorted(settings["Networks"].items()))
             return next(filter(None, addresses), name), port
@@ -269,7 +166,11 @@ class ComposeDriver(ComposeProject):
         return str(mounts[0])
 
     def describe(self) -> dict[str, str]:
-        origin = f"attached to {self.topology.attach}" if self.topology.attach else self._file
+        origin = (
+            f"attached to {self.topology.attach}"
+            if self.topology.attach
+            else ", ".join(compose_files(self.topology))
+        )
         images = {str(one.attrs["Config"]["Image"]) for kind, one in self._made() if kind == "container"}
         return {
             "nodes are": "services of a compose project",
@@ -277,6 +178,31 @@ class ComposeDriver(ComposeProject):
             "file": origin,
             **self._engine_facts(sorted(images) or (() if self.topology.foreign else self.topology.images)),
         }
+
+    # -- for faults
+
+    def subnets(self, name: str) -> frozenset[IPv4Network]:
+        if not self._subnets.get(name) and (container := self._find(name)) is not None:
+            places = container.attrs["NetworkSettings"]["Networks"].values()
+            found = [(one["IPAddress"], one["IPPrefixLen"]) for one in places if one.get("IPAddress")]
+            self._subnets[name] = frozenset(IPv4Network(one, strict=False) for one in found)
+        return self._subnets.get(name, frozenset())
+
+    def lacks(self, feature: str) -> str:
+        """See Driver.lacks. Rules in a network that a node shares would also cut off others, or this machine."""
+        for name in self.topology.names:
+            if (mode := self._network_mode(name)).startswith(compose_file.NO_OWN_NETWORK):
+                return (
+                    f"{name} has no network of its own (network_mode: {mode.partition(':')[0]}); give it one, or "
+                    "name only the other services in [[nodes]]"
+                )
+        return super().lacks(feature)
+
+    def main_pid(self, name: str) -> int:
+        """See Driver.main_pid. It is 0, unknown, for a node that shares the processes of another container."""
+        facts = self._container(name).attrs
+        kind = str(facts["HostConfig"].get("PidMode")).partition(":")[0]
+        return {"host": int(facts["State"]["Pid"]), "container": 0}.get(kind, 1)
 
     # -- beside a node
 
@@ -289,41 +215,6 @@ class ComposeDriver(ComposeProject):
             f"copy files into {name}",
             lambda: containers.carry(self._engine, container, directory, files),
         )
-
-    # -- services that wait for others
-
-    def _start_others(self, *, patiently: bool = False) -> None:
-        """Start the services that are not nodes and were never started, if their dependencies are ready. `patiently`
-        waits for dependencies that were started.
-        """
-        nodes = {self._service(name) for name in self.topology.names}
-        if not self.topology.foreign:
-            nodes.add(STRANGER)
-        for service in compose_file.in_order(self._services):
-            if service not in nodes and (container := self._of_service(service)).status == "created":
-                needs = compose_file.needs(self._services[service])
-                if patiently and all(self._of_service(other).status != "created" for other in needs):
-                    self._wait_for_needs(service)
-                elif not self._met(needs):
-                    continue
-                self._asking(f"start {service}", container.start)
-
-    def _met(self, needs: Mapping[str, str]) -> bool:
-        """Whether all services are in their conditions now. False also when one of them has failed."""
-        try:
-            return all(met(self._of_service(service), how, service) for service, how in needs.items())
-        except LabError:
-            return False
-
-    def _wait_for_needs(self, service: str) -> None:
-        """Wait for the dependencies of a service before its first start, as compose does."""
-        for other, how in compose_file.needs(self._services.get(service, {})).items():
-            container = self._of_service(other)
-            if container.status == "created":
-                raise LabError(
-                    f"{service} depends on {other}, which was not started; start {other} before it"
-                )
-            wait(container, how, PATIENCE, other)
 
     # -- a project that runs already
 
@@ -358,6 +249,12 @@ class ComposeDriver(ComposeProject):
         return left
 
     # -- inside
+
+    def _network_mode(self, name: str) -> str:
+        """The engine's network mode of a node, such as `host` or `container:ID`; empty before its container exists."""
+        if name not in self._modes and (container := self._find(name)) is not None:
+            self._modes[name] = str(container.attrs["HostConfig"]["NetworkMode"])
+        return self._modes.get(name, "")
 
     def _ports(self, name: str) -> tuple[int, int]:
         """The port for clients or peers, and the port of the status page."""

@@ -1,14 +1,15 @@
 """The compose project of a run: made from a compose file and the additions of the topology.
 
-Afterwards containers are found by compose's own labels, and everything is removed by the run's labels. Neither compose
-nor the file is needed any more.
+Afterwards containers are found by compose's own labels, and everything is removed by the run's labels. Only services
+with hooks or inline files still need compose.
 """
 
 from __future__ import annotations
 
+import ipaddress
 import json
-from collections.abc import Callable, Mapping
-from contextlib import closing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -67,21 +68,49 @@ class ComposeProject(DockerDriver):
 
     def _make(self) -> None:
         """Make the whole project, without starting it."""
-        supervisor.write_whole(self._written, json.dumps(self._fitted(), indent=1))
-        words = ["-p", self.project, "-f", str(self._written), "create"]
-        _, why = compose_file.run(words, compose_file.MAKING, {supervisor.RUN: self.run.run_id})
-        if why:
-            raise LabError(f"compose could not make the project {self.project}: {why}")
+        table = self._fitted()
+        supervisor.write_whole(self._written, json.dumps(table, indent=1))
+        try:
+            self._compose(f"make the project {self.project}", ["create"], compose_file.MAKING)
+        except LabError as error:
+            if why := self._subnet_in_use(table):
+                raise LabError(why) from error
+            raise
         if clock_shift.made(self.run):  # a volume can be filled only when a container mounts it
             container = self._container(self.topology.names[0])
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
             self._asking("fill the volume of clocks", lambda: container.put_archive(CLOCKS_DIR, library))
 
-    # -- the file
+    def _compose(self, doing: str, words: Sequence[str], timeout: float) -> None:
+        """Run a command of compose on this project. Raises LabError with compose's own message.
 
-    @property
-    def _file(self) -> str:
-        return self.topology.compose or shipped_file(self.topology)
+        The directory is that of the user's files, because the `.env` there may have the values of secrets.
+        """
+        directory = compose_file.directory(compose_files(self.topology))
+        project = ["-p", self.project, "--project-directory", directory, "-f", str(self._written)]
+        _, why = compose_file.run([*project, *words], timeout, {supervisor.RUN: self.run.run_id})
+        if why:
+            raise LabError(f"compose could not {doing}: {why}")
+
+    def _subnet_in_use(self, table: Table) -> str:
+        """Which network of the engine overlaps a fixed subnet of the project, and what to do; empty when none does.
+
+        The lab does not move a subnet, because its addresses may also stand in images and mounted files.
+        """
+        for other in self._asking("list its networks", self._engine.networks.list):
+            project = (other.attrs.get("Labels") or {}).get(PROJECT_LABEL)
+            used = _subnets((other.attrs.get("IPAM") or {}).get("Config"), "Subnet")
+            for name, network in (table.get("networks") or {}).items() if project != self.project else ():
+                for subnet in _subnets((network.get("ipam") or {}).get("config"), "subnet"):
+                    if any(subnet.overlaps(one) for one in used):
+                        whose = f" of the compose project {project}" if project else ""
+                        return (
+                            f"the network {name} has the fixed subnet {subnet}, which overlaps the network "
+                            f"{other.name}{whose}: wait until that one is removed, or choose another subnet"
+                        )
+        return ""
+
+    # -- the file
 
     @property
     def _written(self) -> Path:
@@ -98,7 +127,7 @@ class ComposeProject(DockerDriver):
         topology, own = self.topology, not self.topology.foreign
         keys = self._make_keys() if own else {}
         said = {"LAILA_SECRET_FILE": str(keys[_FOR_THE_FILE]), "LAILA_IMAGE": topology.image} if own else {}
-        table = read_services(self._file, topology, said)
+        table = read_services(compose_files(topology), topology, said)
         names = {self._service(name): name for name in topology.names}
         if own:
             if not topology.compose:
@@ -195,21 +224,37 @@ class ComposeProject(DockerDriver):
         return {} if container is None else environment_of(container)
 
 
-def read_services(file: str, topology: Topology, environment: Mapping[str, str] | None = None) -> Table:
-    """Read a compose file that has a service for each node of a topology. Raises BadConfig that lists the file's
+def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:
+    """The subnets of a network's address pools. Compose reports those that are invalid."""
+    with suppress(ValueError):
+        return [ipaddress.ip_network(pool[key], strict=False) for pool in pools or () if pool.get(key)]
+    return []
+
+
+def compose_files(topology: Topology) -> tuple[str, ...]:
+    """The compose files of a topology. Raises BadConfig where it has none."""
+    return topology.compose or (shipped_file(topology),)
+
+
+def read_services(
+    files: Sequence[str], topology: Topology, environment: Mapping[str, str] | None = None
+) -> Table:
+    """Read compose files that have a service for each node of a topology. Raises BadConfig that lists their active
     services.
     """
-    table = compose_file.read(file, environment)
+    table = compose_file.read(files, topology.profiles, environment)
     wanted = [node.service or node.name for node in topology.nodes]
     if missing := [service for service in wanted if service not in table["services"]]:
         has = ", ".join(table["services"])
-        raise BadConfig(f"{file} has no service {', '.join(missing)}; it has {has}")
+        raise BadConfig(
+            f"{files[0]} has no service {', '.join(missing)}; it has {has} (`profiles` activates more)"
+        )
     return table
 
 
-def services_running(project: str) -> dict[str, bool]:
-    """The services of a project in the engine, and whether each is a laila node. Raises BadConfig that lists the
-    existing projects.
+def services_running(project: str) -> dict[str, Table]:
+    """The services of a project in the engine, each with `environment`, `network_mode` and `depends_on` as in a compose
+    file. Raises BadConfig that lists the existing projects.
     """
     with closing(connect()) as client:
         every = client.containers.list(all=True, filters={"label": PROJECT_LABEL}, ignore_removed=True)
@@ -222,7 +267,16 @@ def services_running(project: str) -> dict[str, bool]:
         known = ", ".join(sorted({one.labels[PROJECT_LABEL] for one in every})) or "none"
         raise BadConfig(f"no compose project {project!r} is here; there are: {known}")
     ordered = sorted(mine, key=lambda one: str(one.labels[SERVICE_LABEL]))
-    return {one.labels[SERVICE_LABEL]: compose_file.MARK in environment_of(one) for one in ordered}
+    return {one.labels[SERVICE_LABEL]: _as_service(one) for one in ordered}
+
+
+def _as_service(container: Any) -> Table:
+    needs = [one.split(":") for one in container.labels.get(compose_file.NEEDS_LABEL, "").split(",")]
+    return {
+        "environment": environment_of(container),
+        "network_mode": container.attrs["HostConfig"]["NetworkMode"],
+        "depends_on": {need[0]: {"condition": need[1]} for need in needs if len(need) > 1},
+    }
 
 
 def ports_of(settings: Mapping[str, str]) -> tuple[int, int]:

@@ -195,10 +195,10 @@ class DockerDriver(Driver):
     def start(self, name: str) -> None:
         self.need(name, DOWN, "start")
         container = self._find(name) or self._asking(f"create {name}", lambda: self._create(name))
-        self._launch(name, container)
+        self._launch(name, container.start)
 
-    def _launch(self, name: str, container: Any) -> None:
-        self._asking(f"start {name}", container.start)
+    def _launch(self, name: str, start: Callable[[], None]) -> None:
+        self._asking(f"start {name}", start)
         if self.lever(FaultCapability.DISK) or self.state(name) is not NodeState.RUNNING:
             return  # there are no disks, or the node has ended already
         if not self.disks.holds(name, self.outside(name)):

@@ -95,7 +95,9 @@ class NetworkFault(Fault):
             struck + self._some(self.sides.free), partial(self.wires.dial, patience=PATIENT)
         )
         if not struck:
-            raise LabError(f"{self.spec}: no node runs at one end of {shown(self.sides.struck)}")
+            apart = not any(map(self._linked, self.sides.struck))
+            why = "no network joins the ends of" if apart else "no node runs at one end of"
+            raise LabError(f"{self.spec}: {why} {shown(self.sides.struck)}")
         if not any(self._before[way].ok for way in struck):
             how = self._before[struck[0]].outcome
             raise LabError(f"{self.spec}: no connection between these nodes worked before the fault ({how})")
@@ -136,7 +138,13 @@ class NetworkFault(Fault):
         known = [
             way for way in ways if {*way} <= running and (way not in self._before or self._before[way].ok)
         ]
+        known = list(filter(self._linked, known))
         return known[:: max(1, -(-len(known) // most))]
+
+    def _linked(self, way: Way) -> bool:
+        """Whether the ends of a way share a network. A compose file may keep them apart."""
+        near, far = map(self.driver.subnets, way)
+        return not near or not far or bool(near & far)
 
     def _others(self, most: int = _MOST) -> list[Way]:
         """Both directions between nodes whose link is not affected, by this fault or another one."""

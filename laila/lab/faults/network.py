@@ -17,6 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from ipaddress import ip_address
 from typing import Any, ClassVar
 
 from laila.lab.client_connection import AgentClient
@@ -165,10 +166,16 @@ class PacketControl:
         return {name for name in names if self._context.driver.reached(name)}
 
     def _addresses(self, way: Way) -> list[str]:
-        """The addresses of the far end, the last known ones if it does not run; first the one that answered before."""
+        """The addresses of the far end, the last known ones if it does not run. First comes the one that answered
+        before, then those in a subnet of the near end.
+        """
         if self._alive(way[1:]):
             self._ips[way[1]] = list(self._context.driver.ips(way[1]))
-        return sorted(self._ips.get(way[1], ()), key=lambda one: one != self._good.get(way))
+        near = self._context.driver.subnets(way[0])
+        return sorted(
+            self._ips.get(way[1], ()),
+            key=lambda one: (one != self._good.get(way), not any(ip_address(one) in net for net in near)),
+        )
 
     def _target(self, way: Way) -> dict[str, Any]:
         agent, port = self._sinks.get(way[1], (None, PEER_PORT))
