@@ -164,6 +164,9 @@ def test_histories_that_are_measured_are_right_and_are_judged_by_both(tmp_path: 
     numbers |= checker_works.judged("some", checker_works.zones, 500)
     numbers |= checker_works.judged("million", checker_works.search, 500)
     numbers |= checker_works.judged("swaps", checker_works.search, 500, 0.5)
+    checker_works.write_lines(file, 200, "transactions")
+    numbers |= checker_works.judged_file("transactions", file, 200)
+    numbers |= checker_works.judged_anomalies("anomalies", 200)
     metrics = {m for tables in checker_group.TABLES.values() for table in tables for m, _, _ in table.columns}
     assert set(numbers) == metrics
     assert min(numbers.values()) > 0

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from laila.lab.checkers.locks import ACQUIRE, tenures
-from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, short
+from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, in_words, short
 from laila.lab.history import Invoked, Told
 from laila.lab.result import RunResult
 from laila.lab.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
@@ -66,6 +66,11 @@ MEANING: Mapping[str, str] = {
     "judge-convergence": "After all faults are healed, replicas must become equal without help.",
     "judge-set": "An acknowledged element must stay on every list. A removed one must not come back, for example "
     "from a node that missed the removal.",
+    "judge-transactions": "Transactions must keep the isolation level that the store promises. In a cycle each "
+    "transaction must come before the next one, so no order of them explains what they read.",
+    "judge-queue": "A consumer must get every acknowledged message, and get it once unless redelivery is allowed.",
+    "judge-bank": "A transfer changes two accounts at once. Another total means that a read saw half of one, or that "
+    "one overwrote another.",
     "hurt": "Bytes that a disk damaged must never be served, must be found, and must be repaired from other replicas.",
     "inside": "A node goes on after an unexpected error, but may have dropped the operation. Its log has "
     "the details.",
@@ -218,11 +223,13 @@ def told(row: Mapping[str, Any]) -> str:
     op, value, result = row["op"], row.get("value"), row.get("result")
     verb = VERBS.get(op, f"{op}es" if op.endswith(("s", "sh", "ch", "x")) else f"{op}s")
     words = [row["client"], verb, *([short(said(value))] if value is not None else [])]
+    if steps := in_words(op, value, result):
+        words, result = [row["client"], steps], None
     if row["outcome"] == FAIL:
         words.append("(refused)")
     elif row["outcome"] == UNKNOWN:
         words.append("(no answer)")
-    elif result is not None or op in ("read", "get"):
+    elif result is not None or op in ("read", "get", "dequeue"):
         found = "nothing" if result is None else short(said(result))
         words.append(found if value is None else f"→ {found}")
     return " ".join(words)
@@ -376,8 +383,8 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
         "length": [-1 if op.end == math.inf else _micros(op.end) - _micros(op.start) for _, op in ops],
         "outcome": "".join(str(OUTCOMES.index(op.outcome)) for _, op in ops),
         "kind": [_number(kinds, (op.client, op.node, name, op.op, op.key)) for name, op in ops],
-        "value": [_number(texts, said(op.value)) for _, op in ops],
-        "answer": [_number(texts, said(op.result) if op.ok else op.error[: 4 * SHOWN]) for _, op in ops],
+        "value": [_number(texts, _asked(op)) for _, op in ops],
+        "answer": [_number(texts, _answer(op)) for _, op in ops],
         "kinds": [
             [_number(table, field) for table, field in zip(tables.values(), fields, strict=True)]
             for fields in kinds
@@ -386,6 +393,15 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
         "rows": [row(client, node) for client, node, *_ in kinds],
         "texts": list(texts),
     }
+
+
+def _asked(op: Op) -> str:
+    """The value of an operation. The steps of a transaction have its answer too."""
+    return in_words(op.op, op.value, op.result) if op.op in ("txn", "transfer") else said(op.value)
+
+
+def _answer(op: Op) -> str:
+    return op.error[: 4 * SHOWN] if not op.ok else "" if op.op == "txn" else said(op.result)
 
 
 def _holds(told: Told) -> list[Invoked]:

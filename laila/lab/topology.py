@@ -188,6 +188,7 @@ class ClientSpec:
     port: int = 0
     """The node's port that `{address}` means."""
     workloads: tuple[str, ...] = ("register",)
+    """Each is `NAME[:OPTION=VALUE]…`."""
     files: tuple[str, ...] = ()
     """Files of this machine that the client needs beside a node. They are copied there, into a directory of the lab."""
     directory: str = ""

@@ -235,6 +235,7 @@ class Lab:
     ) -> TrialResult:
         """Play workloads on all nodes while faults are injected in turns, and judge the operations.
 
+        A name may have options: `transactions:isolation=read-committed:keys=8` (docs/workloads.md).
         `client(node)` creates a client in Python; without it the topology's own client program is used, or laila's.
         `faults` is a schedule (`kill,partition+latency`), `all` (that are possible here) or `none`. `time` is the
         minimum duration in seconds. `clients` is the number of clients of each workload beside each node. The defaults
@@ -271,13 +272,18 @@ class Lab:
         """The subject of each workload, and the workloads. Raises BadConfig before anything is done."""
         own = {one.name: one for one in names if not isinstance(one, str)}
         words = [one if isinstance(one, str) else one.name for one in names]
-        make: Callable[[str], Workload]
         if client is None:
-            subjects, make = chosen(self.topology, words), partial(trials.made_for, self.topology)
+            subjects = chosen(self.topology, words)
         elif words:
-            subjects, make = dict.fromkeys(words, ""), workloads.make
+            subjects = dict.fromkeys(workloads.parse(words), "")
         else:
             raise BadConfig("say which workload the client is for: lab.run('register', client=Client)")
+
+        def make(name: str) -> Workload:
+            if client is None:
+                return trials.made_for(self.topology, name, words)
+            return workloads.make(name, **trials.asked_options(self.topology, name, words))
+
         made = (own.get(name) or make(name) for name in subjects)
         return subjects, tuple(trials.fresh(one, self.driver, f"{self._count}-") for one in made)
 

@@ -70,27 +70,35 @@ def test_there_are_enough_of_every_sort() -> None:
 def test_every_kind_of_fault_that_a_judge_can_name_has_a_history() -> None:
     from laila.lab.checkers import (
         atomic,
+        bank,
         convergence,
         critical_section,
+        dependencies,
         integrity,
         locks,
         peering,
+        queues,
         sessions,
         sets,
         swaps,
+        transactions,
     )
 
     words = {"CHECK", "CHECK_END", "DURING", "CLOSING", "READ", "WRITE", "MARK", "USUAL"}
     judges = (
         atomic,
+        bank,
         convergence,
         critical_section,
+        dependencies,
         integrity,
         locks,
         peering,
+        queues,
         sessions,
         sets,
         swaps,
+        transactions,
     )
     kinds = {
         value

@@ -24,7 +24,7 @@ from laila.lab.progress import ProgressDisplay
 from laila.lab.result import RunResult, RunVerdict
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import replicated, shared_volume
-from laila.lab.workloads import WORKLOADS
+from laila.lab.trials.client_programs import offered
 
 pytestmark = pytest.mark.real
 
@@ -106,7 +106,8 @@ def test_every_fault_and_workload_is_among_the_runs() -> None:
     """But for what only packets or pods can have."""
     here = {kind for kind, fault in KINDS.items() if not issubclass(fault, PodFault)} - {"loss"}
     assert set(re.split("[,+]", ",".join(faults for _, _, faults in RUNS))) == here
-    assert set(",".join(names for _, names, _ in RUNS).split(",")) == set(WORKLOADS)
+    ours = {*offered(replicated()), *offered(shared_volume())}
+    assert set(",".join(names for _, names, _ in RUNS).split(",")) == ours
 
 
 @pytest.mark.long

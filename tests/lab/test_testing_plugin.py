@@ -51,7 +51,8 @@ def test_trial(lab, history):
     note(lab, "trial")
 
 def test_same_lab(lab, nodes, faults):
-    assert lab.run("register").check().faults == ()     # the values of the test before are not in the way
+    ran = lab.run("register:keys=1").check()     # the values of the test before are not in the way
+    assert ran.faults == () and '"keys":1,' in (ran.folder / "history.jsonl").read_text()
     with faults("pause@node2") as proofs:
         assert nodes["node2"].state == "paused" and len(proofs) == 1
     assert nodes["node2"].state == "running"
@@ -370,7 +371,8 @@ def test_a_seed_repeats_its_choices(tmp_path: Path) -> None:
             lab.run("register", faults="power-loss")
         with pytest.raises(BadConfig, match="unknown workload 'nothing'"):
             lab.run("nothing", client=Hangs)
-        ran = lab.run("register", client=Rubbish)
+        ran = lab.run("register:keys=1", client=Rubbish)
+        assert '"keys":1,' in (ran.folder / "history.jsonl").read_text()
         assert (ran.ok, ran.verdict) == (False, "unknown")
         with pytest.raises(
             AssertionError, match=r"(?s)verdict: unknown.* gave 5 instead of ok\(…\).*report: .*again: "

@@ -15,7 +15,7 @@ from lab_support import no_exits
 
 from laila.errors import LabError
 from laila.lab import workloads
-from laila.lab.checkers.operations import UNKNOWN
+from laila.lab.checkers.operations import UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.faults.base import FaultContext, FaultRecord, schedule
 from laila.lab.history import History
@@ -164,6 +164,20 @@ def test_a_system_that_refuses_for_ever_after_a_fault_has_failed_at_that_fault(p
 def test_a_system_that_only_reads_after_a_fault_has_not_recovered(play: Any) -> None:
     with pytest.raises(Unrecovered, match=r"for 1 s no client could write, .* was refused with QuorumLost"):
         play(refused=lambda op: op == "write" and NOW["faults"] > 0, everywhere=True)
+
+
+def test_a_store_whose_transactions_can_only_read_has_not_recovered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trial, "_REFUSALS", 0.0)
+    workload = workloads.make("transactions")
+    context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
+    with History(tmp_path / "history.jsonl") as history:
+        made = Trial(Plan((workload,), (), seed=3), context, history, None, no_exits())  # type: ignore[arg-type]  # no clients
+        for at, (what, outcome) in enumerate([("append", "ok"), ("append", "fail"), ("r", "ok")]):
+            made._sink(workload, Op("east/0", "east", "txn", "", [[what, "x", None]], None, at, at, outcome))
+        with pytest.raises(Unrecovered, match="no client could append, which worked before"):
+            made._every_kind_served(history.began + 0.5)
 
 
 def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(play: Any) -> None:

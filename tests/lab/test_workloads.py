@@ -16,25 +16,32 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from history_support import seeded
+from history_support import kind_of, seeded
 
 from laila.errors import BadConfig
 from laila.lab import workloads
 from laila.lab.checkers import (
     atomic,
+    bank,
     convergence,
     critical_section,
+    dependencies,
     integrity,
     locks,
     peering,
+    queues,
     sessions,
     sets,
     swaps,
+    transactions,
     verdict,
 )
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
+from laila.lab.checks import trials
 from laila.lab.saved_history import judge_history
+from laila.lab.topology import ClientSpec, replicated
+from laila.lab.trials.client_programs import chosen
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation, Script, Who, Workload
 
@@ -142,7 +149,7 @@ class World:
 
     def _do(self, asked: Invocation, who: Who) -> Any:
         answer = getattr(self, f"_{asked.op}")(asked, who)
-        return protocol.result(asked.op, json.loads(json.dumps(answer)))
+        return protocol.result(asked.op, json.loads(json.dumps(answer)), asked.value)
 
     def _read(self, asked: Invocation, who: Who) -> dict[str, Any]:
         value = self.store.get(asked.key)
@@ -212,13 +219,64 @@ class World:
             told.popitem()
         return {"digests": told}
 
+    def _breaks(self, wrong: str, share: float = 0.05) -> bool:
+        return self.wrong == wrong and not self.closing and self.chance.random() < share
+
+    def _txn(self, asked: Invocation, who: Who) -> dict[str, Any]:
+        """All steps at one instant. test_checker_transactions.py has a store that interleaves them."""
+        if self.wrong == "amnesic" and self.closing:
+            self.store.clear()
+        steps = []
+        for what, key, element in asked.value:
+            if what == "append":
+                self.store.setdefault(key, []).append(element)
+            steps.append([what, key, element if what == "append" else list(self.store.get(key, ()))])
+        if self.wrong == "lagging" and all(what == "r" for what, _, _ in steps) and self.now < 6:
+            steps = [[what, key, None] for what, key, _ in steps]
+        if self._breaks("dirty"):
+            raise Refused
+        return {"value": steps}
+
+    def _enqueue(self, asked: Invocation, who: Who) -> dict[str, Any]:
+        if not self._breaks("forgetful", 0.2):
+            self.store.setdefault(asked.key, []).append(asked.value)
+        if self._breaks("dirty"):
+            raise Refused
+        return {}
+
+    def _dequeue(self, asked: Invocation, who: Who) -> dict[str, Any]:
+        messages = self.store.get(asked.key)
+        if not messages or (self.wrong == "lagging" and self.now < 6):
+            return {"value": None}
+        message = messages[0] if self._breaks("undead") or self.wrong == "stuck" else messages.pop(0)
+        return {"value": {"damaged": message} if self._breaks("damaged") else message}
+
+    def _open(self, asked: Invocation, who: Who) -> dict[str, Any]:
+        self.store.setdefault(asked.key, list(asked.value))
+        return {}
+
+    def _transfer(self, asked: Invocation, who: Who) -> dict[str, Any]:
+        balances, amount = self.store[asked.key], asked.value["amount"]
+        if balances[asked.value["from"]] < amount and self.wrong != "generous":
+            return {"transferred": False}
+        balances[asked.value["from"]] -= amount
+        balances[asked.value["to"]] += 0 if self._breaks("forgetful") else amount
+        return {"transferred": True}
+
+    def _balances(self, asked: Invocation, who: Who) -> dict[str, Any]:
+        return {"balances": [] if self.wrong == "amnesic" and self.closing else self.store[asked.key]}
+
 
 def judged(name: str, wrong: str, seed: int, seconds: float = 4.0, **options: Any) -> list[verdict.Judgement]:
     workload = workloads.make(name, **options)
     return workload.judge(World(seeded(seed), wrong).play(workload, seconds))
 
 
-OPTIONS: dict[str, dict[str, Any]] = {"peering": {"grace": 2.0}, "convergence": {"within": 2.0}}
+OPTIONS: dict[str, dict[str, Any]] = {
+    "peering": {"grace": 2.0},
+    "convergence": {"within": 2.0},
+    "queue": {"within": 0.5},
+}
 
 
 @pytest.mark.parametrize("name", workloads.WORKLOADS)
@@ -254,6 +312,16 @@ def test_a_right_system_passes_whatever_the_seed(name: str) -> None:
         ("peering", "one-way", {peering.ONE_SIDED}),
         ("peering", "cut", {peering.ONE_SIDED, peering.DOWN}),
         ("convergence", "apart", {convergence.DIFFERENT}),
+        ("transactions", "dirty", {transactions.G1A}),
+        ("transactions", "amnesic", {transactions.LOST}),
+        ("queue", "forgetful", {queues.LOST}),
+        ("queue", "undead", {queues.TWICE}),
+        ("queue", "stuck", {queues.TWICE}),
+        ("queue", "dirty", {queues.REFUSED}),
+        ("queue", "damaged", {queues.PHANTOM}),
+        ("bank", "forgetful", {bank.TOTAL}),
+        ("bank", "generous", {bank.NEGATIVE}),
+        ("bank", "amnesic", {bank.ACCOUNTS}),
     ],
 )
 def test_a_broken_system_is_found(name: str, wrong: str, kinds: set[str]) -> None:
@@ -262,6 +330,48 @@ def test_a_broken_system_is_found(name: str, wrong: str, kinds: set[str]) -> Non
         illegal = {one.why.kind for one in found if one.why is not None}
         assert illegal, [str(one) for one in found]
         assert illegal <= kinds
+
+
+@pytest.mark.parametrize(("name", "kind"), [("transactions", transactions.LOST), ("queue", queues.LOST)])
+def test_final_reads_wait_for_a_store_that_lags(name: str, kind: str) -> None:
+    """The clients work for 4 s, and the store shows its data after 6 s."""
+    assert [one.verdict for one in judged(name, "lagging", 1)] == [Verdict.OK]
+    assert [kind_of(one) for one in judged(name, "lagging", 1, within=1)] == [kind]
+
+
+def test_stale_snapshots_are_serializable_but_not_strictly() -> None:
+    found = judged("transactions", "lagging", 1, isolation="strict-serializable")
+    assert [kind_of(one) for one in found] == [dependencies.REAL_TIME]
+    assert len(found[0].why.operations) <= 3
+
+
+def test_a_queue_may_deliver_again_if_it_says_so_but_may_lose_nothing() -> None:
+    workload = workloads.make("queue", redelivery=True)
+    assert kind_of(*workload.judge(World(seeded(1), "undead").play(workload, 2.0, unknown=0))) == "ok"
+    assert kind_of(*judged("queue", "", 1, redelivery=True)) == queues.LOST, (
+        "a dequeue without answer took one"
+    )
+
+
+@pytest.mark.parametrize("name", ["transactions", "bank"])
+def test_one_client_alone_does_not_test_isolation(name: str) -> None:
+    workload, world = workloads.make(name), World(seeded(1))
+    world._until_quiet(lambda: world._client(workload.opening(WHO), WHO, 0.0, None))
+    world._until_quiet(lambda: world._client(workload.script(WHO, world.chance), WHO, 0.0, (workload, 1.0)))
+    world._until_quiet(lambda: world._client(workload.closing(WHO), WHO, 0.0, None))
+    (found,) = workload.judge(world.ops)
+    assert (found.verdict, found.reason.rpartition(": ")[2]) == (Verdict.UNKNOWN, "use more clients")
+
+
+def test_lists_are_numbered_and_replaced_when_they_are_full() -> None:
+    steps = [
+        step
+        for one in asked(workloads.make("transactions", keys=2, length=3, steps=2), 1, 60)
+        for step in one.value
+    ]
+    appended = [(key, element) for what, key, element in steps if what == "append"]
+    assert len(set(appended)) == len(appended) > 30
+    assert {element for _, element in appended} == {1, 2, 3}
 
 
 def test_what_is_judged_from_a_saved_history_is_the_same() -> None:
@@ -298,9 +408,8 @@ def asked(workload: Workload, seed: int, count: int, who: Who = WHO) -> list[Inv
 
 @pytest.mark.parametrize("name", workloads.WORKLOADS)
 def test_a_seed_repeats_what_is_asked_and_another_does_not(name: str) -> None:
-    workload = workloads.make(name)
-    assert asked(workload, 1, 50) == asked(workload, 1, 50)
-    assert asked(workload, 1, 50) != asked(workload, 2, 50)
+    first, again, other = (asked(workloads.make(name), seed, 50) for seed in (1, 1, 2))
+    assert first == again != other
 
 
 @pytest.mark.parametrize("name", workloads.WORKLOADS)
@@ -316,7 +425,7 @@ def test_a_workload_asks_only_for_what_it_says(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["register", "cas", "lock", "set", "registrations", "sessions", "convergence"]
+    "name", ["register", "cas", "lock", "set", "registrations", "sessions", "convergence", "queue", "bank"]
 )
 def test_runs_with_other_prefixes_never_meet(name: str) -> None:
     keys = [
@@ -414,11 +523,44 @@ def test_options_are_taken_from_text_and_from_json() -> None:
         ("sessions", {"ratio": None}),
         ("peering", {"every": 1.0, "grace": 1.0}),
         ("convergence", {"within": 0}),
+        ("transactions", {"isolation": "repeatable read"}),
+        ("transactions", {"steps": 0}),
+        ("transactions", {"length": 0}),
+        ("bank", {"accounts": 1}),
+        ("bank", {"amount": 0}),
+        ("queue", {"name": "other"}),
     ],
 )
 def test_options_that_cannot_be_are_refused(name: str, options: dict[str, Any]) -> None:
     with pytest.raises(BadConfig, match=name):
         workloads.make(name, **options)
+
+
+def test_options_of_the_command_replace_those_of_the_topology() -> None:
+    client = ClientSpec(("true",), workloads=("transactions:isolation=read-committed:keys=2", "bank"))
+    shape = replace(replicated(), client=client)
+    assert list(chosen(shape, ())) == ["transactions", "bank"]
+    settings = trials.made_for(shape, "transactions", ["transactions:keys=9", "bank:total=5"]).settings()
+    assert (settings["isolation"], settings["keys"]) == ("read-committed", 9)
+    assert chosen(replicated(), ["register=memory:keys=2", "set:most=3"]) == {
+        "register": "memory",
+        "set": "replicas",
+    }
+    assert trials.made_for(replicated(), "peering", ["peering:grace=3"]).settings()["grace"] == 3
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("register:keys", "as register:OPTION=VALUE, not 'keys'"),
+        ("register:kys=2", "register has no option kys"),
+        ("register:keys=many", "keys='many' is no int"),
+        ("register:keys=2,register:keys=3", "register is named twice"),
+    ],
+)
+def test_a_wrong_option_is_refused_before_a_node_starts(words: str, said: str) -> None:
+    with pytest.raises(BadConfig, match=said):
+        trials.steps(replicated(), trials.TrialOptions(tuple(words.split(","))))
 
 
 def test_a_workload_that_did_nothing_is_unknown() -> None:
@@ -445,6 +587,9 @@ def test_a_workload_that_did_nothing_is_unknown() -> None:
         (Invocation("list", "k"), {"key": "k"}),
         (Invocation("peers", "during"), {}),
         (Invocation("digest", "all"), {}),
+        (Invocation("txn", "lists", [["r", "k", None]]), {"value": [["r", "k", None]]}),
+        (Invocation("enqueue", "k", "m"), {"key": "k", "value": "m"}),
+        (Invocation("dequeue", "k"), {"key": "k"}),
     ],
 )
 def test_requests_have_the_words_that_are_documented(invocation: Invocation, words: dict[str, Any]) -> None:
@@ -492,12 +637,35 @@ def test_answers_are_understood(op: str, answer: dict[str, Any], result: Any) ->
         ("peers", {"peers": {"a": 1}}),
         ("digest", {"digests": {"a": 1}}),
         ("digest", {"digests": []}),
+        ("dequeue", {}),
+        ("transfer", {"transferred": None}),
+        ("balances", {"balances": [1, "2"]}),
         ("fly", {}),
     ],
 )
 def test_rubbish_is_no_answer(op: str, answer: Any) -> None:
     with pytest.raises(ValueError, match=r"."):
         protocol.result(op, answer)
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        None,
+        [["r", "x", [1]]],
+        [["append", "x", 1], ["r", "y", [1]]],
+        [["append", "x", True], ["r", "x", [1]]],
+        [["append", "x", 1], ["r", "x", 1]],
+        [["append", "x", 1], ["r", "x"]],
+        [["r", "x", []], ["append", "x", 1]],
+    ],
+)
+def test_the_answer_to_a_transaction_has_the_steps_of_its_request(steps: Any) -> None:
+    request, right = [["append", "x", 1], ["r", "x", None]], [["append", "x", 1], ["r", "x", [1]]]
+    assert protocol.given("txn", (("append", "x", 1), ("r", "x", (1,))), request) == right
+    with pytest.raises(ValueError, match=r"value (is a list of|has the steps of the request)"):
+        protocol.result("txn", {"value": steps}, request)
+    assert protocol.misfit(Op("a", "n", "txn", "", request, steps, 0, 1))
 
 
 def test_an_operation_that_nobody_knows_is_refused() -> None:
@@ -513,6 +681,6 @@ def test_the_page_names_every_option_with_its_default() -> None:
     for name, kind in workloads.WORKLOADS.items():
         for option in dataclasses.fields(kind):  # type: ignore[arg-type]  # every workload is a dataclass
             if option.name not in ("prefix", "offered"):
-                shown = re.search(rf"`{option.name}(?:=([\w.]+))?`", told[name])
+                shown = re.search(rf"`{option.name}(?:=([\w.-]+))?`", told[name])
                 assert shown is not None, f"{name}: {option.name}"
-                assert shown[1] is None or json.loads(shown[1]) == option.default
+                assert shown[1] in (None, option.default) or json.loads(shown[1]) == option.default

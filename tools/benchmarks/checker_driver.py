@@ -19,10 +19,12 @@ def main() -> None:
     name, work, count, file = sys.argv[1:5]
     try:
         if name == "make":
-            checker_works.write_lines(Path(file), int(count))
+            checker_works.write_lines(Path(file), int(count), "register" if work == "file" else work)
             say({"made": True})
-        elif work == "file":
+        elif work in ("file", "transactions"):
             say(dict(checker_works.judged_file(work, Path(file), int(count))))
+        elif work == "anomalies":
+            say(dict(checker_works.judged_anomalies(work, int(count))))
         else:
             judge = checker_works.zones if name == "laila" else checker_works.search
             share = SWAPS if work == "swaps" else 0.0

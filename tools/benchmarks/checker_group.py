@@ -1,7 +1,8 @@
 """The judges of the lab: registers by zones beside the search of Wing and Gong, on the same histories.
 
 `some` and `million` are operations in memory, `file` is a million lines of a history.jsonl, read and judged. In `swaps`
-half are compare-and-set, which only the search can judge. Memory is all that the process has resident.
+half are compare-and-set, which only the search can judge. `transactions` and `anomalies` are judged for
+cycles. Memory is all that the process has resident.
 """
 
 from __future__ import annotations
@@ -21,11 +22,19 @@ from .results import Results
 
 PATIENCE = 600.0
 MILLION = 1_000_000
-COUNTS = {"some": 100_000, "million": MILLION, "file": MILLION, "swaps": 100_000}
+COUNTS = {
+    "some": 100_000,
+    "million": MILLION,
+    "file": MILLION,
+    "swaps": 100_000,
+    "transactions": 100_000,
+    "anomalies": 100_000,
+}
 
 CONTENDERS: dict[str, Facts] = {
     "laila": Facts(
-        "checker_works", "zones", "zones", environment="artifacts", works=("some", "million", "file"), checkout=True
+        "checker_works", "zones", "zones", environment="artifacts", checkout=True,
+        works=("some", "million", "file", "transactions", "anomalies"),
     ),
     "search": Facts(
         "checker_works", "search", "Wing-Gong-Lowe", environment="artifacts", works=("some", "million", "swaps"),
@@ -49,11 +58,15 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "million": _table("million", "1,000,000 reads and writes of 4 names"),
     "file": _table("file", "the same from the lines of a history.jsonl, with integrity"),
     "swaps": _table("swaps", "100,000 reads, writes and swaps of 4 names"),
+    "transactions": _table(
+        "transactions", "100,000 serializable transactions, from the lines of a history.jsonl"
+    ),
+    "anomalies": _table("anomalies", "100,000 transactions with stale reads, and so with cycles everywhere"),
 }
 
 BARS: tuple[Bar, ...] = (
     *(Bar(f"{work}.rate", 100_000) for work in ("some", "million")),
-    *(Bar(f"{work}.seconds", 10, at_most=True) for work in ("million", "file")),
+    *(Bar(f"{work}.seconds", 10, at_most=True) for work in ("million", "file", "transactions", "anomalies")),
     *(Bar(f"{work}.peak", 1000, at_most=True) for work in ("million", "file")),
 )
 
@@ -80,7 +93,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
             return child.read(PATIENCE)
 
     try:
-        if work == "file":
+        if work in ("file", "transactions"):
             run("make")
         return run(name)
     finally:
@@ -93,8 +106,8 @@ GROUP = Group(
     works=tuple(COUNTS),
     tables=TABLES,
     references=(),
-    note="Each work is one history that is right, judged once per repetition; one that is wrong takes about as long by "
-    "zones, and by the search until its bounds at most.",
+    note="Each work but `anomalies` is one history that is right, judged once per repetition; one that is wrong "
+    "takes about as long by zones, and by the search until its bounds at most.",
     bars=BARS,
     steps=steps,
     do=do,

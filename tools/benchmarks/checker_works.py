@@ -11,15 +11,18 @@ import math
 import os
 import random
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from laila.lab import saved_history
-from laila.lab.checkers import atomic, integrity, swaps
+from laila.lab.checkers import atomic, integrity, swaps, transactions
 from laila.lab.checkers.operations import OK, UNKNOWN, Op, by_key
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.checkers.wing_gong import Bounds
+from laila.lab.workloads.base import Who
+from laila.lab.workloads.transactions import Transactions
 
 from . import memory
 from .works import Numbers, check
@@ -75,11 +78,50 @@ def register(count: int, share_of_swaps: float = 0.0) -> Iterator[Op]:
             yield Op(client, node, "read", key, None, there[key], start, end)
 
 
-def write_lines(path: Path, count: int) -> None:
-    """The same as a run keeps it."""
+def lists(count: int, lag: int = 0) -> Iterator[Op]:
+    """The transactions of the workload with its defaults, one after the other.
+
+    With a `lag`, a read misses up to so many of the last appends to its list, as under read committed.
+    """
+    chance = random.Random(count)  # noqa: S311  repeatable on purpose
+    script = Transactions().script(Who("", NODES[0], 0, CLIENTS, NODES), chance)
+    there: dict[str, list[int]] = defaultdict(list)
+    asked = next(script)
+    for number in range(count):
+        steps, changed = [], set()
+        for what, key, element in asked.value:
+            if what == "append":
+                there[key].append(element)
+                changed.add(key)
+            size = len(there[key]) - (0 if key in changed else chance.randint(0, lag))
+            steps.append([what, key, element if what == "append" else there[key][: max(size, 0)]])
+        start, end = (number - chance.random() * 6) / 1e4 + 1, (number + chance.random() * 6) / 1e4 + 1
+        node = NODES[number % 3]
+        op = Op(
+            f"{node}/transactions/{number % CLIENTS // 3}",
+            node,
+            "txn",
+            asked.key,
+            asked.value,
+            steps,
+            start,
+            end,
+        )
+        yield op
+        asked = script.send(op)
+
+
+def judged_anomalies(work: str, count: int) -> Numbers:
+    """Transactions with cycles everywhere, which are in memory."""
+    ops = list(lists(count, lag=3))
+    return _timed(work, count, lambda: transactions.judge(ops, "serializable"), Verdict.ILLEGAL)
+
+
+def write_lines(path: Path, count: int, workload: str = "register") -> None:
+    """Write the operations of `register` or `transactions` as a run keeps them."""
     with path.open("w", encoding="utf-8") as file:
-        for op in register(count):
-            record = {"what": "invoke", "workload": "register", **op.to_record()}
+        for op in register(count) if workload == "register" else lists(count):
+            record = {"what": "invoke", "workload": workload, **op.to_record()}
             file.write(json.dumps(record, separators=(",", ":")) + "\n")
 
 
@@ -99,12 +141,14 @@ def judged_file(work: str, path: Path, count: int) -> Numbers:
     return _timed(work, count, judge)
 
 
-def _timed(work: str, count: int, judge: Callable[[], list[Judgement]]) -> Numbers:
+def _timed(
+    work: str, count: int, judge: Callable[[], list[Judgement]], verdict: Verdict = Verdict.OK
+) -> Numbers:
     """The peak is all that the process had resident, with the operations that it judged."""
     begin, worked = time.perf_counter(), time.process_time()
     found: Any = judge()
     seconds, computing = time.perf_counter() - begin, time.process_time() - worked
-    check(worst(found) is Verdict.OK, f"a right history is {worst(found).value}")
+    check(worst(found) is verdict, f"a history that is {verdict.value} was judged {worst(found).value}")
     peak = memory.peak(os.getpid()) / MIB
     numbers = {"rate": count / seconds, "seconds": seconds, "computing": computing, "peak": peak}
     return {f"{work}.{name}": number for name, number in numbers.items()}

@@ -7,11 +7,14 @@ effect. One with unknown outcome (`unknown`) has no end.
 
 from __future__ import annotations
 
+import gc
 import json
 import math
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, fields
+from itertools import pairwise
 from operator import attrgetter
 from sys import intern
 from typing import Any
@@ -111,6 +114,18 @@ _client, _node, _op, _key, _value, _result, _start, _end, _outcome, _error = (
 )
 
 
+@contextmanager
+def without_collector() -> Iterator[None]:
+    """Stop the garbage collector in the block: it would scan all operations again and again, and none is garbage."""
+    collects = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if collects:
+            gc.enable()
+
+
 def short(value: Any) -> str:
     """Return a short, printable form of a value for explanations."""
     text = value if isinstance(value, str) and value.isprintable() else repr(value)
@@ -119,12 +134,14 @@ def short(value: Any) -> str:
 
 def said(op: Op) -> str:
     """Describe an operation for an explanation."""
-    when = (
-        f"({op.start:.4f} to {op.end:.4f} s)" if op.end < math.inf else f"(from {op.start:.4f} s, no answer)"
-    )
-    if op.op == "read":
+    when = times(op)
+    if op.op in ("read", "dequeue"):
         found = "found nothing" if op.result is None else f"gave {short(op.result)}"
-        return f"the read by {op.client} that {found} {when}"
+        return f"the {op.op} by {op.client} that {found} {when}"
+    if op.op == "txn":
+        return f"the {'aborted ' * (op.outcome == FAIL)}transaction by {op.client} {when}"
+    if op.op == "balances":
+        return f"the read by {op.client} that gave {tail(op.result, 10)} {when}"
     if op.op == "list":
         return f"the list of {len(op.result)} by {op.client} {when}"
     what, but = short(op.value), ", refused" if op.outcome == FAIL else ""
@@ -133,6 +150,34 @@ def said(op: Op) -> str:
         but = ", which found another value" if op.outcome == OK and op.result is not True else but
     noun = {"add": "addition", "remove": "removal", "cas": "swap"}.get(op.op, op.op)
     return f"the {noun} of {what} by {op.client} {when}{but}"
+
+
+def times(op: Op) -> str:
+    """Return the start and the end of an operation, in parentheses."""
+    return (
+        f"({op.start:.4f} to {op.end:.4f} s)" if op.end < math.inf else f"(from {op.start:.4f} s, no answer)"
+    )
+
+
+def tail(values: Sequence[Any], most: int = 3) -> str:
+    """Show a list by its last values: `[…, 4, 5, 7]`."""
+    return f"[{', '.join(['…'] * (len(values) > most) + [short(value) for value in values[-most:]])}]"
+
+
+def in_words(op: str, value: Any, result: Any) -> str:
+    """Describe a transaction, a transfer or a read of balances, which a short value cannot show. Else empty."""
+    if op == "transfer":
+        moved = f"{short(value['amount'])} from account {short(value['from'])} to {short(value['to'])}"
+        return f"{'cannot transfer' if result is False else 'transfers'} {moved}"
+    if op == "balances":
+        return "reads the balances" + ("" if result is None else f" {tail(result, 10)}")
+    steps = (result or value) if op == "txn" else ()
+    return ", ".join(
+        f"appends {short(what)} to {key}"
+        if step == "append"
+        else f"reads {key}{f' {tail(what or ())}' * bool(result)}"
+        for step, key, what in steps
+    )
 
 
 def plain(value: Any) -> Hashable:
@@ -146,6 +191,12 @@ def backwards(ops: Iterable[Op]) -> str:
     """Return why these operations cannot be judged if one of them ended before it began; else empty."""
     wrong = next((op for op in ops if not op.start <= op.end), None)
     return "" if wrong is None else f"{wrong} ended before it began: its times are unusable"
+
+
+def concurrent(ops: Iterable[Op]) -> bool:
+    """Return whether two of the answered operations ran at the same time."""
+    spans = sorted((op.start, op.end) for op in ops if op.outcome != UNKNOWN)
+    return any(second[0] < first[1] for first, second in pairwise(spans))
 
 
 def by_client(ops: Iterable[Op]) -> Iterable[list[Op]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -109,10 +109,8 @@ def steps(topology: Topology, order: TrialOptions) -> tuple[Step, ...]:
     """Return the steps: one plays the trial, one for each workload gives its verdict, one reports skipped faults."""
     subjects = chosen(topology, order.workloads)
     judged = tuple(
-        Step(
-            f"judge-{name}", f"{name}: {workloads.make(name).summary}", partial(verdict_of, name), always=True
-        )
-        for name in subjects
+        Step(f"judge-{one.name}", f"{one.name}: {one.summary}", partial(verdict_of, one.name), always=True)
+        for one in (made_for(topology, name, order.workloads) for name in subjects)
     )
     play = Step("trial", "work while faults strike", lambda context: _play(context, order, subjects))
     every = "every usual fault" if order.faults is None else "every fault that was asked for"
@@ -123,21 +121,30 @@ def _play(context: CheckContext, order: TrialOptions, subjects: dict[str, str]) 
     if "unsafe" in context.facts:  # what the locks do is shown without any fault
         subjects = {name: subject for name, subject in subjects.items() if subject not in NEED_SAFE}
         order = replace(order, faults="none")
-    made = tuple(fresh(made_for(context.topology, name), context.driver) for name in subjects)
+    made = tuple(
+        fresh(made_for(context.topology, name, order.workloads), context.driver) for name in subjects
+    )
     return play(context, order, made, partial(context.programs.start, subjects))
 
 
-def made_for(topology: Topology, name: str) -> Workload:
-    """Return the workload with the options for these nodes."""
-    if name == "peering":
-        return workloads.make(name, **({} if topology.foreign else {"grace": topology.dead_after + NOTICING}))
+def made_for(topology: Topology, name: str, wanted: Sequence[str] = ()) -> Workload:
+    """Return the workload with the options for these nodes. Those in `wanted` come first. Raises BadConfig."""
     options: dict[str, Any] = {}
-    if name == "lock" and not topology.foreign:
+    if name == "peering" and not topology.foreign:
+        options = {"grace": topology.dead_after + NOTICING}
+    elif name == "lock" and not topology.foreign:
         options = {"shared": 0.2, "waits": WAITS}
     elif name == "registrations" and (shared := topology.common_volume) is not None and shared.networked:
         # every list reads all agents and results: 90 of them take half a minute on GlusterFS
         options = {"most": 4}
-    return workloads.make(name, **options)
+    return workloads.make(name, **(options | asked_options(topology, name, wanted)))
+
+
+def asked_options(topology: Topology, name: str, wanted: Sequence[str]) -> dict[str, str]:
+    """Return the options of a workload in the topology's client, replaced by those in `wanted`. Raises BadConfig."""
+    words = (topology.client.workloads if topology.client else (), wanted)
+    general, special = (workloads.parse(one).get(name, ("", {}))[1] for one in words)
+    return general | special
 
 
 def fresh(workload: Workload, driver: Driver, trial: str = "") -> Workload:

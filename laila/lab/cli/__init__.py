@@ -70,6 +70,7 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
   laila lab check replicated --faults partition+latency:ms=200,kill@node2 --workloads register,set --seed 7
   laila lab check shared-volume --workloads lock,registrations --faults kill-holder,pause
   laila lab check mine.toml --faults all --time 300
+  laila lab check mine.toml --workloads transactions:isolation=snapshot-isolation,bank --clients 3
 """,
     "up": "  laila lab up\n  laila lab up shared-volume --driver process --json",
     "status": "  laila lab status\n  laila lab status RUN --json",
@@ -132,7 +133,10 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
             "once; `all` that can be done here, or `none` (laila lab fault list shows them)",
         ),
         option("--time SECONDS", "a trial for at least that long; the faults begin again"),
-        option("--workloads NAMES", "a trial with these, by commas (default: all that the topology offers)"),
+        option(
+            "--workloads NAMES",
+            "a trial with these, by commas, each as NAME[:OPTION=VALUE] (default: all that the topology offers)",
+        ),
         option("--clients N", "of each workload beside each node (default: 1)"),
         option("--out DIR=lab-runs", "where the run's folder goes (default: lab-runs)"),
         option("--keep", "leave the nodes running afterwards; end them with `lab down`"),

@@ -160,10 +160,10 @@ def answer(invocation: Invocation, outcome: Outcome) -> ClientResult:
     return _succeeded(invocation, protocol.result, outcome.result)
 
 
-def _succeeded(invocation: Invocation, result: Callable[[str, Any], Any], value: Any) -> ClientResult:
+def _succeeded(invocation: Invocation, result: Callable[..., Any], value: Any) -> ClientResult:
     """Check a reported success. `result` raises ValueError for a value that the operation cannot have."""
     try:
-        return ok(result(invocation.op, value))
+        return ok(result(invocation.op, value, invocation.value))
     except ValueError as error:
         return _invalid(f"the client's answer to {invocation.op} is invalid: {error}")
 

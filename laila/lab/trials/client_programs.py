@@ -15,6 +15,7 @@ from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver
 from laila.lab.topology import STORE, Topology
 from laila.lab.trials.client import ProgramClient
+from laila.lab.workloads import parse
 from laila.lab.workloads.base import Who, Workload
 
 LEAST_REPLICAS = 3
@@ -41,10 +42,9 @@ def offered(topology: Topology) -> dict[str, str]:
 
 
 def chosen(topology: Topology, wanted: Sequence[str]) -> dict[str, str]:
-    """Parse `NAME` and `NAME=SUBJECT` to workload and subject; without any, all that are offered. Raises BadConfig."""
+    """Return the subject of each wanted workload (see `parse`); without any, of all offered. Raises BadConfig."""
     if topology.client is not None:
-        names = [name.partition("=")[0] for name in wanted] or list(topology.client.workloads)
-        return dict.fromkeys(names, "")
+        return dict.fromkeys(parse(wanted or topology.client.workloads), "")
     if topology.foreign:
         raise BadConfig(
             f"the nodes of {topology.name!r} are not laila's, and nothing says how they are worked on: give it "
@@ -54,8 +54,7 @@ def chosen(topology: Topology, wanted: Sequence[str]) -> dict[str, str]:
     if not wanted:
         return can
     found = {}
-    for word in wanted:
-        name, _, subject = word.partition("=")
+    for name, (subject, _) in parse(wanted).items():
         if not subject and name not in can:
             has = ", ".join(f"{one}={by}" for one, by in can.items())
             raise BadConfig(f"{topology.name} offers no workload {name!r}; it offers {has}")

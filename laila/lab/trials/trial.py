@@ -27,6 +27,7 @@ from laila.lab.history import History
 from laila.lab.polling import in_threads
 from laila.lab.trials.client import Client, ClientProcess, Trouble
 from laila.lab.trials.exits import ExitWatch
+from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Who, Workload
 
 PATIENCE = 60.0
@@ -141,7 +142,7 @@ class Trial:
     def _sink(self, workload: Workload, op: Op) -> None:
         with self._lock:
             self.ops[workload.name].append(op)
-            self._latest[workload.name, op.op, op.ok] = op
+            self._latest[workload.name, protocol.kind(op), op.ok] = op
         self.history.invoke(workload.name, op)
 
     def _open(self) -> None:
@@ -275,7 +276,7 @@ class Trial:
                     return  # no client has tried again
                 raise Unrecovered(
                     f"the system does not {'recover' if self.records else 'work'}: for {seconds:g} s no client could "
-                    f"{op.op}, which worked before; {op.client} was refused with {op.error}"
+                    f"{protocol.kind(op)}, which worked before; {op.client} was refused with {op.error}"
                 )
             time.sleep(0.05)
 

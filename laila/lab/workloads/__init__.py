@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from laila.errors import BadConfig
@@ -19,14 +19,19 @@ from laila.lab.workloads.builtin import (
     Sessions,
     Swap,
 )
+from laila.lab.workloads.queues import MessageQueue
+from laila.lab.workloads.transactions import Bank, Transactions
 
 WORKLOADS: Mapping[str, type[Workload]] = {
     kind.name: kind
-    for kind in (Register, Swap, LockWorkload, GrowSet, Registrations, Sessions, Peering, Convergence)
-}
+    for kind in (
+        Register, Swap, LockWorkload, GrowSet, Registrations, Sessions, Peering, Convergence, Transactions,
+        MessageQueue, Bank,
+    )
+}  # fmt: skip
 
 
-def make(name: str, **options: Any) -> Workload:
+def make(name: str, /, **options: Any) -> Workload:
     """Make the workload with this name. An option given as text is converted to the type of its default.
 
     Raises BadConfig, which lists the known workloads or options.
@@ -37,6 +42,25 @@ def make(name: str, **options: Any) -> Workload:
     if unknown := sorted(set(options) - set(known)):
         raise BadConfig(f"{name} has no option {', '.join(unknown)}; it has {', '.join(known)}")
     return kind(**{option: _typed(name, option, value, known[option]) for option, value in options.items()})
+
+
+def parse(words: Iterable[str]) -> dict[str, tuple[str, dict[str, str]]]:
+    """Parse words of the form `NAME[=SUBJECT][:OPTION=VALUE]…` to the subject and the options of each name.
+
+    Raises BadConfig for an option without a value, and for a workload that is named twice in different ways.
+    """
+    found: dict[str, tuple[str, dict[str, str]]] = {}
+    for word in words:
+        head, *parts = word.split(":")
+        name, _, subject = head.partition("=")
+        if wrong := [part for part in parts if "=" not in part]:
+            raise BadConfig(f"write an option of a workload as {name}:OPTION=VALUE, not {wrong[0]!r}")
+        asked = subject, dict(part.split("=", 1) for part in parts)
+        if found.setdefault(name, asked) != asked:
+            raise BadConfig(
+                f"the workload {name} is named twice; a trial runs it once, with one set of options"
+            )
+    return found
 
 
 def defaults(name: str) -> dict[str, Any]:

@@ -33,7 +33,8 @@ def unique(who: Who, turn: int) -> str:
 
 
 _LIMITS: Mapping[str, tuple[float, float]] = {
-    **dict.fromkeys(("keys", "most", "points"), (1, math.inf)),
+    **dict.fromkeys(("keys", "most", "points", "steps", "length", "total", "amount"), (1, math.inf)),
+    "accounts": (2, 10_000),
     **dict.fromkeys(("every", "seconds", "swaps", "within"), (0.001, math.inf)),
     **dict.fromkeys(("removals", "shared"), (0, 0.999)),
     "ratio": (0.001, 0.999),

@@ -1,0 +1,151 @@
+"""The dependencies between transactions, and the cycles of them that an isolation level forbids.
+
+The graph and the names of its cycles are those of Adya (Weak Consistency, 1999). Snapshot isolation allows exactly the
+cycles with two anti-dependencies in a row (Cerone and Gotsman, Analysing Snapshot Isolation, 2016). Whether a forbidden
+cycle exists is decided in linear time; only the choice of a short one has a limit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+from laila.lab.checkers import cycles
+from laila.lab.checkers.operations import Op, short, times
+from laila.lab.checkers.verdict import Explanation
+
+G0 = "G0 (write cycle)"
+G1C = "G1c (circular information flow)"
+G_SINGLE = "G-single (a cycle with one missed append)"
+G_NONADJACENT = "G-nonadjacent (a cycle with missed appends, no two in a row)"
+G2 = "G2 (a cycle with two missed appends in a row)"
+REAL_TIME = "real-time cycle (stale read or reordered write)"
+
+WW, WR, RW, RT = range(4)
+"""The kinds of dependencies: write-write, write-read, read-write (anti-dependency), real time. Of several between two
+transactions the lowest counts, because it makes the most levels forbid a cycle.
+"""
+_BECAUSE = (
+    "{b} appended {element} to {key} after {a} had appended to it",
+    "{b} read the {element} that {a} appended to {key}",
+    "{a} read {key} without the {element} that {b} appended",
+    "{a} ended before {b} began",
+)
+_FORBIDDEN = ((G0,), (G1C,), (G_SINGLE, G_NONADJACENT), (G2,), (REAL_TIME,))
+"""The cycles that each search finds. A search allows more dependencies than the one before it."""
+_SNAPSHOTS = 2
+"""The search that takes no two anti-dependencies in a row."""
+LEVELS: Mapping[str, int] = {
+    "read-committed": 2,
+    "snapshot-isolation": 3,
+    "serializable": 4,
+    "strict-serializable": 5,
+}
+"""The isolation levels, and how many of the searches each needs."""
+TOLD = 6
+"""The most dependencies of a cycle that an explanation has."""
+
+Dependency = tuple[int, Any, Any]
+"""The kind, and the key and the element that show it."""
+
+
+class Dependencies:
+    """The graph of `ops`, which are in the order of their ends. A transaction's number is its index."""
+
+    def __init__(self, ops: Sequence[Op], isolation: str) -> None:
+        self.ops, self.searches = ops, LEVELS[isolation]
+        self.snapshots = self.searches > _SNAPSHOTS
+        """Whether the level forbids some cycles with anti-dependencies."""
+        self.edges: dict[int, dict[int, Dependency]] = {number: {} for number in range(len(ops))}
+
+    def add(self, first: int, second: int, kind: int, key: Any = None, element: Any = None) -> None:
+        """Record that `first` must come before `second`."""
+        edges = self.edges[first]
+        if first != second and (second not in edges or kind < edges[second][0]):
+            edges[second] = (kind, key, element)
+
+    def anomalies(self, committed: Collection[int]) -> Iterator[Explanation]:
+        """Yield a short forbidden cycle for each group of transactions that depend on each other."""
+        if self.searches == len(_FORBIDDEN):
+            self._add_real_time(committed)
+        suspects = {number for component in cycles.components(self.edges) for number in component}
+        for search in range(self.searches):
+            graph = self._graph(search, suspects)
+            for component in cycles.components(graph):
+                cycle = cycles.short_cycle(graph, component)
+                cycle = self._without_waits(_simple(cycle) if search == _SNAPSHOTS else cycle)
+                steps = [(a, b, self._edge(a, b)) for a, b in zip(cycle, [*cycle[1:], cycle[0]], strict=True)]
+                kind = _named([edge[0] for _, _, edge in steps])
+                if kind in _FORBIDDEN[search]:  # else an earlier search has reported this group
+                    yield self._explained(kind, steps)
+
+    def _edge(self, first: int, second: int) -> Dependency:
+        return self.edges[first].get(second, (RT, None, None))
+
+    def _add_real_time(self, committed: Collection[int]) -> None:
+        """Add an edge to each transaction from those that ended last before it began. The others follow from these."""
+        ops, ended = self.ops, 0
+        latest: list[int] = []
+        for number in sorted(committed, key=lambda number: ops[number].start):
+            while ops[ended].end < ops[number].start:
+                if ops[ended].ok:
+                    latest = [one for one in latest if ops[one].end >= ops[ended].start] + [ended]
+                ended += 1
+            for one in latest:
+                self.add(one, number, RT)
+
+    def _graph(self, search: int, nodes: Collection[int]) -> cycles.Graph:
+        """Return the graph of a search. That of snapshots has each transaction twice: 2n, and 2n + 1 for the end of an
+        anti-dependency, where no other one begins.
+        """
+        most = (WW, WR, RW, RW, RT)[search]
+        graph = {a: [b for b, edge in self.edges[a].items() if edge[0] <= most and b in nodes] for a in nodes}
+        if search != _SNAPSHOTS:
+            return graph
+        doubled = {2 * a: [2 * b + (self.edges[a][b][0] == RW) for b in graph[a]] for a in graph}
+        return doubled | {a + 1: [b for b in successors if b % 2 == 0] for a, successors in doubled.items()}
+
+    def _without_waits(self, cycle: Sequence[int]) -> list[int]:
+        """Leave out the transactions that a cycle enters and leaves by real time."""
+        around = zip([cycle[-1], *cycle], cycle, [*cycle[1:], cycle[0]], strict=False)
+        return [b for a, b, c in around if not self.edges[a][b][0] == self.edges[b][c][0] == RT]
+
+    def _explained(self, kind: str, steps: Sequence[tuple[int, int, Dependency]]) -> Explanation:
+        """Name the transactions T1, T2, … in the order of their starts, as the report lists them."""
+        last = max(range(len(steps)), key=lambda at: (self.ops[steps[at][0]].ok, steps[at][0]))
+        told = [*steps[last:], *steps[:last]][:TOLD]
+        numbers = sorted({n for a, b, _ in told for n in (a, b)}, key=lambda n: (self.ops[n].start, n))
+        names = {number: f"T{place}" for place, number in enumerate(numbers, 1)}
+        parts = [
+            f"{names[a]} must come before {names[b]}, because "
+            + _BECAUSE[how].format(a=names[a], b=names[b], key=key, element=short(element))
+            for a, b, (how, key, element) in told
+        ]
+        if len(steps) > TOLD:
+            parts.append(f"{len(steps) - TOLD} more dependencies lead back to {names[told[0][0]]}")
+        who = ", ".join(f"{names[n]} is by {self.ops[n].client} {times(self.ops[n])}" for n in numbers)
+        text = f"{'; '.join(parts)}. {who}"
+        return Explanation.of(kind, text, (self.ops[n] for n in numbers), self.ops[told[0][0]])
+
+
+def _simple(doubled: Sequence[int]) -> list[int]:
+    """Return the transactions of a cycle of the doubled graph, each once.
+
+    Where a cycle has both nodes of a transaction, the part from 2n + 1 to 2n is a forbidden cycle too. The shortest
+    such part has no other one in it.
+    """
+    places, size = {node: at for at, node in enumerate(doubled)}, len(doubled)
+    parts = [((places[n - 1] - at) % size, at) for n, at in places.items() if n % 2 and n - 1 in places]
+    length, begin = min(parts, default=(size, 0))
+    return [doubled[(begin + step) % size] // 2 for step in range(length)]
+
+
+def _named(kinds: Sequence[int]) -> str:
+    """Return the name of a cycle with these dependencies."""
+    if RT in kinds:
+        return REAL_TIME
+    if RW not in kinds:
+        return G1C if WR in kinds else G0
+    if kinds.count(RW) == 1:
+        return G_SINGLE
+    return G2 if any(kinds[at - 1] == kind == RW for at, kind in enumerate(kinds)) else G_NONADJACENT

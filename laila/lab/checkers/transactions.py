@@ -1,0 +1,241 @@
+"""Transactions over lists, judged against an isolation level as Elle does (Kingsbury and Alvaro, VLDB 2020).
+
+`txn` has its steps in `value`: `["append", key, element]` and `["r", key, null]`. `result` has the same steps with the
+lists that were read; null is an empty list. Each element is appended to its list once. So a read shows the order of all
+appends in it, and an append that no read has comes after the longest read. A transaction with unknown outcome has
+committed if a read has one of its elements; else it does not count.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from operator import attrgetter
+from typing import Any
+
+from laila.lab.checkers.dependencies import RW, WR, WW, Dependencies
+from laila.lab.checkers.operations import (
+    FAIL,
+    Op,
+    backwards,
+    concurrent,
+    plain,
+    said,
+    short,
+    tail,
+    without_collector,
+)
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude, nothing
+
+DURING, CLOSING = "lists", "final"
+"""The `key` of a transaction's operation. Final reads have CLOSING: they wait for all acknowledged appends."""
+G1A = "G1a (aborted read)"
+G1B = "G1b (intermediate read)"
+LOST_UPDATE = "lost update (two appends to the version that both had read)"
+DIVERGED = "incompatible order (two reads disagree on a list)"
+INTERNAL = "internal (a transaction contradicts its own appends)"
+PHANTOM = "garbage read (an element that no client appended)"
+DOUBLE = "duplicate (an element that is in a list twice)"
+LOST = "lost append (acknowledged, and in no final read)"
+UNREAD = 64
+"""The most transactions whose appends to one list no read has. Each needs an edge from every last reader."""
+
+
+@without_collector()
+def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
+    """Judge transactions against one of `dependencies.LEVELS`. Their steps must pass `protocol.misfit`.
+
+    Returns a judgement for each kind of anomaly that was found, the earliest first; without any, one judgement.
+    """
+    check = f"{isolation} transactions"
+    txns = sorted((op for op in ops if op.op == "txn"), key=attrgetter("end", "start", "client"))
+    if not txns:
+        return [nothing(check)]
+    lists = _lists(txns)
+    if reason := backwards(txns) or next((one.ambiguous for one in lists if one.ambiguous), ""):
+        return [conclude(check, DURING, len(txns), reason=reason)]
+    faults = [one.first_fault() or one.lost() for one in lists]
+    found = [why for why in faults if why is not None]
+    committed = {number for number, op in enumerate(txns) if op.ok}
+    committed.update(one.writers[element] for one in lists for element in one.places)
+    graph = Dependencies(txns, isolation)
+    for one, fault in zip(lists, faults, strict=True):
+        if fault is None:  # a list with a fault has no order, and would give cycles that never happened
+            found += one.connect(graph, committed)
+    found += graph.anomalies(committed)
+    return _by_kind(check, found, len(txns)) or [
+        conclude(check, DURING, len(txns), reason=_vacuous(txns, lists))
+    ]
+
+
+def _by_kind(check: str, found: Iterable[Explanation], operations: int) -> list[Judgement]:
+    """Make a judgement for each kind. Reports add up their operations, so all but the first count only their own."""
+    kinds: dict[str, list[Explanation]] = defaultdict(list)
+    for why in sorted(found, key=lambda why: why.offender.end):
+        kinds[why.kind].append(why)
+    counts = [len(whys[0].operations) for whys in kinds.values()]
+    counts[:1] = [max(operations - sum(counts[1:]), own) for own in counts[:1]]
+    return [
+        conclude(check, kind.partition(" (")[0], count, whys)
+        for (kind, whys), count in zip(kinds.items(), counts, strict=True)
+    ]
+
+
+@dataclass(slots=True)
+class _List:
+    """The appends and reads of one key. Transactions are indexes into `ops`, elements are in their `plain` form."""
+
+    key: Any
+    ops: Sequence[Op]
+    writers: dict[Hashable, int] = field(default_factory=dict)
+    appends: dict[int, list[Hashable]] = field(default_factory=dict)
+    """The elements of each transaction, in their order."""
+    turns: dict[Hashable, int] = field(default_factory=dict)
+    """The index of each element among those of its transaction."""
+    reads: list[tuple[int, list[Hashable], int]] = field(default_factory=list)
+    """The reader, the elements, and how many elements the reader had appended before; in the order of time."""
+    places: dict[Hashable, int] = field(default_factory=dict)
+    """The elements of the longest read, with their places in it."""
+    ambiguous: str = ""
+    """Why the list cannot be judged."""
+    incomplete: str = ""
+    """Why some of its dependencies are not in the graph."""
+
+    def first_fault(self) -> Explanation | None:
+        """Find the order of the elements. Returns the first read that is impossible at every level."""
+        longest: list[Hashable] = []
+        witness = 0
+        for reader, seen, own in self.reads:
+            common = min(len(seen), len(longest))
+            if seen[:common] != longest[:common]:
+                at = next(at for at in range(common) if seen[at] != longest[at])
+                but = f"but {said(self.ops[witness])} found {_shown(longest[at])} in that place"
+                return self._strange(reader, seen, at) or self._fault(
+                    DIVERGED, reader, seen, but, witness, at
+                )
+            for at in range(common, len(seen)):
+                if why := self._strange(reader, seen, at):
+                    return why
+                self.places[seen[at]] = at
+                longest, witness = seen, reader
+            if mine := self.appends.get(reader):
+                before = len(seen) - own
+                if seen[before:] != mine[:own] or self.places.get(mine[0], before) < before:
+                    had = _tail(mine[:own]) if own else f"nothing yet, and appended {_tail(mine)} later"
+                    return self._fault(INTERNAL, reader, seen, f"though it had appended {had}")
+        return None
+
+    def _strange(self, reader: int, seen: list[Hashable], at: int) -> Explanation | None:
+        """Return why a read cannot have its element at this place; None if it can."""
+        writer = self.writers.get(element := seen[at])
+        if writer is None:
+            return self._fault(PHANTOM, reader, seen, "which no client appended", at=at)
+        op, earlier = self.ops[writer], self.appends[writer][self.turns[element] - 1]
+        if op.outcome == FAIL:
+            return self._fault(G1A, reader, seen, f"which {said(op)} appended", writer, at)
+        if self.places.get(element, at) < at:
+            return self._fault(DOUBLE, reader, seen, "for the second time", writer, at)
+        if self.turns[element] and self.places.get(earlier, at) >= at:
+            but = f"though {said(op)} appended {_shown(earlier)} before it"
+            return self._fault(INTERNAL, reader, seen, but, writer, at)
+        return None
+
+    def _fault(
+        self, kind: str, reader: int, seen: list[Hashable], but: str, other: int | None = None, at: int = -1
+    ) -> Explanation:
+        """Explain a wrong read, or its element at the place `at`."""
+        op = self.ops[reader]
+        what = _tail(seen) if at < 0 else f"{_shown(seen[at])} as element number {at + 1}"
+        text = f"{said(op)} found {what} in {self.key}, {but}"
+        return Explanation.of(kind, text, (op, None if other is None else self.ops[other]), op)
+
+    def lost(self) -> Explanation | None:
+        """Return the first acknowledged append that no final read has; None if there is no final read."""
+        final = [(reader, seen) for reader, seen, _ in self.reads if self.ops[reader].key == CLOSING]
+        if not final:
+            return None
+        there, (reader, seen) = {element for _, seen in final for element in seen}, final[-1]
+        for element, writer in self.writers.items():
+            op = self.ops[writer]
+            if op.ok and element not in there and op.end < self.ops[reader].start:
+                return self._fault(LOST, reader, seen, f"without the {_shown(element)} of {said(op)}", writer)
+        return None
+
+    def connect(self, graph: Dependencies, committed: Collection[int]) -> Iterator[Explanation]:
+        """Add the list's dependencies to the graph. Yields intermediate reads and lost updates, which need no cycle."""
+        order = [(self.writers[element], _raw(element)) for element in self.places]
+        unread = [
+            (writer, _raw(elements[-1]))
+            for writer, elements in self.appends.items()
+            if writer in committed and elements[-1] not in self.places
+        ]
+        for (first, _), (second, element) in pairwise(order):
+            graph.add(first, second, WW, self.key, element)
+        for second, element in unread if order else ():
+            graph.add(order[-1][0], second, WW, self.key, element)
+        if len(unread) > UNREAD and graph.snapshots:
+            self.incomplete = (
+                f"no read has the appends of {len(unread)} transactions to {self.key}: their order is open"
+            )
+        updaters: dict[int, int] = {}
+        for reader, seen, own in self.reads:
+            if own:  # such a read shows no more than the place of the reader's own append
+                continue
+            if seen:
+                writer, element = order[len(seen) - 1]
+                if (last := self.appends[writer][-1]) != seen[-1]:
+                    but = f"in the middle of {said(self.ops[writer])}, which went on to append {_shown(last)}"
+                    yield self._fault(G1B, reader, seen, but, writer)
+                    continue
+                graph.add(writer, reader, WR, self.key, element)
+            if graph.snapshots:
+                for writer, element in order[len(seen) : len(seen) + 1] or unread[:UNREAD]:
+                    graph.add(reader, writer, RW, self.key, element)
+                if reader in self.appends and (other := updaters.setdefault(len(seen), reader)) != reader:
+                    but = f"as did {said(self.ops[other])}; then both appended to it, and both committed"
+                    yield self._fault(LOST_UPDATE, reader, seen, but, other)
+
+
+def _lists(ops: Sequence[Op]) -> list[_List]:
+    """Sort the steps of all transactions by their keys."""
+    lists: dict[Hashable, _List] = {}
+    for number, op in enumerate(ops):
+        for what, key, value in op.result if op.ok else op.value:
+            if (one := lists.get(name := plain(key))) is None:
+                one = lists[name] = _List(key, ops)
+            if what == "append":
+                if (element := plain(value)) in one.writers:
+                    one.ambiguous = (
+                        f"{short(value)} was appended to {key} twice, so a read does not show by whom"
+                    )
+                mine = one.appends.setdefault(number, [])
+                one.writers[element], one.turns[element] = number, len(mine)
+                mine.append(element)
+            elif op.ok:
+                one.reads.append((number, list(map(plain, value or ())), len(one.appends.get(number, ()))))
+    return list(lists.values())
+
+
+def _vacuous(ops: Sequence[Op], lists: Sequence[_List]) -> str:
+    """Return why a history without an anomaly proves nothing; empty when it proves something."""
+    if not any(one.reads and (one.places or any(ops[writer].ok for writer in one.appends)) for one in lists):
+        return "no list had both an acknowledged append and a read"
+    during = [op for op in ops if op.key != CLOSING]
+    if len(during) < len(ops) and not concurrent(during):  # only a run of the lab can be given more clients
+        return "no two transactions ran at the same time, so their isolation was not tested: use more clients"
+    return next((one.incomplete for one in lists if one.incomplete), "")
+
+
+def _raw(element: Hashable) -> Any:
+    """Return an element as explanations show it. The `plain` form of a float or a boolean has its JSON text last."""
+    return element[-1] if isinstance(element, tuple) else element
+
+
+def _shown(element: Hashable) -> str:
+    return short(_raw(element))
+
+
+def _tail(elements: Sequence[Hashable]) -> str:
+    return tail([_raw(element) for element in elements])

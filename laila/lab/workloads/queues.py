@@ -1,0 +1,70 @@
+"""The workload for message queues."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar
+
+from laila.lab.checkers import queues
+from laila.lab.checkers.operations import Op, plain
+from laila.lab.checkers.verdict import Judgement
+from laila.lab.workloads.base import Invocation, Keyed, Script, Who
+from laila.lab.workloads.builtin import Limited, unique
+
+_AGAIN = 0.1
+"""Seconds before an empty queue is asked again at the end."""
+
+
+@dataclass
+class MessageQueue(Limited, Keyed):
+    """Many clients enqueue and dequeue messages, and empty the queue at the end: none is lost, none comes twice."""
+
+    ratio: float = 0.55
+    """The share of enqueues. Above a half, so that the queue holds messages when a fault begins."""
+    redelivery: bool = False
+    """Whether the queue delivers at least once: a message may come twice, and a dequeue without answer loses none."""
+    within: float = 5.0
+    """Seconds at the end for which a client waits for the next missing message."""
+    pause: float = 0.01
+    """The longest pause between a client's operations, in seconds."""
+
+    name: ClassVar[str] = "queue"
+    summary: ClassVar[str] = (
+        "every acknowledged message is delivered, and only once unless redelivery is allowed"
+    )
+    ops: ClassVar[tuple[str, ...]] = ("enqueue", "dequeue")
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._acknowledged: set[Hashable] = set()
+        self._delivered: set[Hashable] = set()
+
+    def script(self, who: Who, chance: random.Random) -> Script:
+        key, turn = self.prefix + self.name, 0
+        while True:
+            pause, turn = chance.uniform(0, self.pause), turn + 1
+            if chance.random() < self.ratio:
+                done = yield Invocation("enqueue", key, unique(who, turn), pause=pause)
+                if done.ok:
+                    self._acknowledged.add(done.value)
+            else:
+                done = yield Invocation("dequeue", key, pause=pause)
+                self._delivered.add(plain(done.result))
+
+    def closing(self, who: Who) -> Script:
+        """Dequeue until the queue is empty and no message is missing, or no missing one came for `within` seconds."""
+        done = progress = yield Invocation("dequeue", self.prefix + self.name)
+        while True:
+            message = plain(done.result)
+            if message in self._acknowledged and message not in self._delivered:
+                progress = done
+            self._delivered.add(message)
+            complete = message is None and self._acknowledged <= self._delivered
+            if complete or done.start - progress.end > self.within:
+                return
+            done = yield Invocation("dequeue", done.key, pause=_AGAIN if message is None else 0.0)
+
+    def judge(self, ops: Sequence[Op]) -> list[Judgement]:
+        return queues.judge_all(ops, self.redelivery)

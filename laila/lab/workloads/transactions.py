@@ -1,0 +1,134 @@
+"""The workloads for stores with transactions: lists, whose reads show every dependency, and a bank."""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+from laila.errors import BadConfig
+from laila.lab.checkers import bank, transactions
+from laila.lab.checkers.dependencies import LEVELS
+from laila.lab.checkers.operations import Op, plain
+from laila.lab.checkers.verdict import Judgement
+from laila.lab.workloads.base import Invocation, Keyed, Script, Who
+from laila.lab.workloads.builtin import Limited
+
+_AT_ONCE = 16
+"""Lists that one final transaction reads."""
+_AGAIN = 0.1
+"""Seconds before a final read is repeated."""
+
+
+@dataclass
+class Transactions(Limited, Keyed):
+    """Many clients read and append to a few lists in transactions: does the store keep its isolation level?
+
+    The clients share the numbering of elements, so that each list has 1, 2, 3, …. A new list replaces a full one.
+    """
+
+    isolation: str = "serializable"
+    """The level that the store promises. The client or the store's configuration must choose it."""
+    keys: int = 4
+    """The number of lists in use at one time."""
+    steps: int = 4
+    """The most reads and appends of a transaction."""
+    ratio: float = 0.5
+    """The share of appends among the steps."""
+    length: int = 32
+    """The most elements of a list."""
+    within: float = 5.0
+    """Seconds at the end in which an acknowledged append must come to be read."""
+    pause: float = 0.01
+    """The longest pause between a client's transactions, in seconds."""
+
+    name: ClassVar[str] = "transactions"
+    summary: ClassVar[str] = (
+        "transactions over several lists keep their isolation level, and no append is lost"
+    )
+    ops: ClassVar[tuple[str, ...]] = ("txn",)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.isolation not in LEVELS:
+            raise BadConfig(
+                f"transactions has no isolation {self.isolation!r}; there are {', '.join(LEVELS)}"
+            )
+        self._lock = threading.Lock()
+        self._appends: dict[int, int] = {}
+        """The number of appends that were asked for, for each of the `keys` places of a list."""
+        self._due: dict[str, set[int]] = {}
+        """For every list, the acknowledged elements that no final read has had."""
+
+    def script(self, who: Who, chance: random.Random) -> Script:
+        while True:
+            steps = [self._step(chance) for _ in range(chance.randint(1, self.steps))]
+            done = yield Invocation("txn", transactions.DURING, steps, pause=chance.uniform(0, self.pause))
+            for what, key, element in steps if done.ok else ():
+                if what == "append":
+                    self._due[key].add(element)
+
+    def _step(self, chance: random.Random) -> list[Any]:
+        place, appends = chance.randrange(self.keys), chance.random() < self.ratio
+        with self._lock:
+            count = self._appends[place] = self._appends.get(place, 0) + appends
+            full, element = divmod(max(count - 1, 0), self.length)
+            key = f"{self.prefix}list-{full * self.keys + place}"
+            self._due.setdefault(key, set())
+        return ["append", key, element + 1] if appends else ["r", key, None]
+
+    def closing(self, who: Who) -> Script:
+        """Read all lists through each node. Read again those that lack an append: most levels allow stale reads."""
+        keys, pause, since = [] if who.number else list(self._due), 0.0, None
+        while keys:
+            for at in range(0, len(keys), _AT_ONCE):
+                steps = [["r", key, None] for key in keys[at : at + _AT_ONCE]]
+                done = yield Invocation("txn", transactions.CLOSING, steps, pause=0.0 if at else pause)
+                for _, key, elements in done.result:
+                    self._due[key].difference_update([plain(element) for element in elements or ()])
+            since = done.start if since is None else since
+            keys, pause = [key for key in keys if self._due[key] and done.start - since < self.within], _AGAIN
+
+    def judge(self, ops: Sequence[Op]) -> list[Judgement]:
+        return transactions.judge(ops, self.isolation)
+
+
+@dataclass
+class Bank(Limited, Keyed):
+    """Many clients move money between a few accounts and read all balances: the total holds, and none is negative."""
+
+    accounts: int = 5
+    total: int = 100
+    """The money in all accounts together. At the beginning it is spread evenly."""
+    amount: int = 10
+    """The most money of one transfer."""
+    ratio: float = 0.5
+    """The share of transfers; the rest are reads."""
+    pause: float = 0.01
+    """The longest pause between a client's operations, in seconds."""
+
+    name: ClassVar[str] = "bank"
+    summary: ClassVar[str] = "transfers between accounts keep the total, and overdraw no account"
+    ops: ClassVar[tuple[str, ...]] = ("open", "transfer", "balances")
+
+    def opening(self, who: Who) -> Script:
+        each, rest = divmod(self.total, self.accounts)
+        yield Invocation("open", self.prefix + self.name, [each + (n < rest) for n in range(self.accounts)])
+
+    def script(self, who: Who, chance: random.Random) -> Script:
+        while True:
+            pause = chance.uniform(0, self.pause)
+            if chance.random() < self.ratio:
+                payer, payee = chance.sample(range(self.accounts), 2)
+                transfer = {"from": payer, "to": payee, "amount": chance.randint(1, self.amount)}
+                yield Invocation("transfer", self.prefix + self.name, transfer, pause=pause)
+            else:
+                yield Invocation("balances", self.prefix + self.name, pause=pause)
+
+    def closing(self, who: Who) -> Script:
+        yield Invocation("balances", self.prefix + self.name)
+
+    def judge(self, ops: Sequence[Op]) -> list[Judgement]:
+        return bank.judge_all(ops, self.accounts, self.total)
