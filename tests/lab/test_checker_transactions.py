@@ -216,6 +216,17 @@ def test_a_store_passes_its_own_level_and_fails_the_next(store: str, kept: int, 
     assert kinds <= {kind_of(one) for judged in found[kept : kept + 1] for one in judged}
 
 
+def test_write_skew_does_not_hide_a_longer_cycle_that_snapshots_forbid() -> None:
+    ops = [
+        txn([["r", "x", []], ["append", "y", 1]], 0, 1),
+        txn([["r", "y", []], ["append", "x", 1]], 0, 2),
+        txn([["r", "y", [1]], ["append", "z", 1]], 0, 3),
+        txn([["r", "z", [1]], ["r", "y", []]], 0, 4),
+    ]
+    assert kind_of(*judge(ops[:3], SNAPSHOT)) == "ok"
+    assert kind_of(*judge(ops, SNAPSHOT)) == G_SINGLE
+
+
 # -- explanations
 
 
