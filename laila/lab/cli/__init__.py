@@ -71,6 +71,7 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
   laila lab check shared-volume --workloads lock,registrations --faults kill-holder,pause
   laila lab check mine.toml --faults all --time 300 --duration 20
   laila lab check mine.toml --faults isolate@leader:until=new-leader,kill@replica:for=30
+  laila lab check mine.toml --workloads transactions:isolation=snapshot-isolation,bank --clients 3
 """,
     "up": "  laila lab up\n  laila lab up shared-volume --driver process --json",
     "status": "  laila lab status\n  laila lab status RUN --json",
@@ -134,7 +135,10 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         ),
         option("--duration SECONDS", "of each fault without for= (default: as the topology says)"),
         option("--time SECONDS", "a trial for at least that long; the faults begin again"),
-        option("--workloads NAMES", "a trial with these, by commas (default: all that the topology offers)"),
+        option(
+            "--workloads NAMES",
+            "a trial with these, by commas, each as NAME[:OPTION=VALUE] (default: all that the topology offers)",
+        ),
         option("--clients N", "of each workload beside each node (default: 1)"),
         option("--out DIR=lab-runs", "where the run's folder goes (default: lab-runs)"),
         option("--keep", "leave the nodes running afterwards; end them with `lab down`"),
