@@ -161,6 +161,7 @@ def test_histories_that_are_measured_are_right_and_are_judged_by_both(tmp_path: 
     file = tmp_path / "history.jsonl"
     checker_works.write_lines(file, 500)
     numbers = checker_works.judged_file("file", file, 500)
+    numbers |= checker_works.judged_wrong("wrong", 500)
     numbers |= checker_works.judged("some", checker_works.zones, 500)
     numbers |= checker_works.judged("million", checker_works.search, 500)
     numbers |= checker_works.judged("swaps", checker_works.search, 500, 0.5)

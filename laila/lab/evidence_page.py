@@ -15,8 +15,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from laila.lab import causes
 from laila.lab.checkers.locks import ACQUIRE, tenures
-from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, short
+from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, short, shortened
 from laila.lab.history import Invoked, Told
 from laila.lab.result import RunResult
 from laila.lab.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
@@ -25,11 +26,11 @@ T = TypeVar("T")
 NAMES = 24
 """Names that are listed for one check."""
 WHYS = 12
-"""Contradictions that are drawn."""
+"""Causes that are drawn."""
 VERBS: Mapping[str, str] = {"get": "reads", "put": "writes", "cas": "swaps", "list": "lists"}
 """Verbs for operations, as the page shows them; other operations get an s."""
-SHOWN = 32
-"""The most characters of a value that the page shows."""
+SHOWN = 128
+"""The most characters of an error that the page shows."""
 TABLES = ("client", "node", "workload", "op", "key")
 EVENTS = 2000
 """The most events that are listed, the last ones."""
@@ -101,7 +102,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         },
         "shown": shown(result),
         "notShown": not_shown(result, environment),
-        "whys": whys(result.facts),
+        "whys": [_why(one) for one in causes_of(run)[:WHYS]],
         "faults": struck,
         "lanes": lanes,
         "ops": ops,
@@ -190,26 +191,26 @@ def _same(record: Mapping[str, Any], node: str, at: float) -> bool:
 # -- explanations of illegal histories ----------------------------------------------------------------------
 
 
-def whys(facts: Facts) -> list[dict[str, Any]]:
-    """The explanations of illegal histories, in the order of time."""
-    found = [_why(one) for one in facts.get("judgements", ()) if one.get("why")]
-    return sorted(found, key=lambda one: one["at"])[:WHYS]
+def causes_of(run: SavedRun) -> list[dict[str, Any]]:
+    """The causes of a run's illegal histories, as `causes.find` gives them."""
+    result = run.result
+    struck = faults(result.facts, run.told.events, result.seconds)
+    return causes.find(result.facts.get("judgements", ()), struck, result.started, run.path / "logs")
 
 
-def _why(judged: Mapping[str, Any]) -> dict[str, Any]:
-    why, rows = judged["why"], []
+def _why(cause: Mapping[str, Any]) -> dict[str, Any]:
+    why, rows = cause["why"], []
     for row in why["rows"]:
         same = {name: row[name] for name in ("client", "node", "outcome", "offender")}
         rows.append({**same, "from": row["start"], "to": row["end"], "said": told(row)})
-    bad = next((row for row in rows if row["offender"]), rows[-1] if rows else None)
     return {
-        "title": f"{judged['check']}, {judged['name']}" if judged["name"] else judged["check"],
-        "kind": why["kind"],
+        **{name: cause[name] for name in ("at", "node", "client", "fault", "log_title", "log", "count")},
+        "title": ", ".join(filter(None, (cause["check"], cause["names"][0]))),
+        "kind": why.get("title", why["kind"]),
         "text": why["text"],
+        "evidence": why.get("evidence", ""),
+        "names": len(cause["names"]),
         "rows": rows,
-        "at": 0.0 if bad is None else bad["from"] if bad["to"] is None else bad["to"],
-        "node": "" if bad is None else bad["node"],
-        "faults": judged["faults"],
     }
 
 
@@ -217,13 +218,13 @@ def told(row: Mapping[str, Any]) -> str:
     """An operation in a few words: `node1/0 writes 17`, `node2/0 reads nothing`."""
     op, value, result = row["op"], row.get("value"), row.get("result")
     verb = VERBS.get(op, f"{op}es" if op.endswith(("s", "sh", "ch", "x")) else f"{op}s")
-    words = [row["client"], verb, *([short(said(value))] if value is not None else [])]
+    words = [row["client"], verb, *([said(value)] if value is not None else [])]
     if row["outcome"] == FAIL:
         words.append("(refused)")
     elif row["outcome"] == UNKNOWN:
         words.append("(no answer)")
     elif result is not None or op in ("read", "get"):
-        found = "nothing" if result is None else short(said(result))
+        found = "nothing" if result is None else said(result)
         words.append(found if value is None else f"→ {found}")
     return " ".join(words)
 
@@ -377,7 +378,7 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
         "outcome": "".join(str(OUTCOMES.index(op.outcome)) for _, op in ops),
         "kind": [_number(kinds, (op.client, op.node, name, op.op, op.key)) for name, op in ops],
         "value": [_number(texts, said(op.value)) for _, op in ops],
-        "answer": [_number(texts, said(op.result) if op.ok else op.error[: 4 * SHOWN]) for _, op in ops],
+        "answer": [_number(texts, said(op.result) if op.ok else op.error[:SHOWN]) for _, op in ops],
         "kinds": [
             [_number(table, field) for table, field in zip(tables.values(), fields, strict=True)]
             for fields in kinds
@@ -408,11 +409,14 @@ def row(client: str, node: str) -> str:
 
 
 def said(value: Any) -> str:
-    """A value as the page shows it, shortened to SHOWN characters."""
+    """A value as the page shows it: short, and different from other values. Both values of a swap are shown."""
     if value is None:
         return ""
-    text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"), default=str)
-    return text if len(text) <= SHOWN else f"{text[: SHOWN - 1]}…"
+    if isinstance(value, str):
+        return short(value)
+    if isinstance(value, list) and len(value) == 2 and all(isinstance(one, str) for one in value):
+        return f"[{short(value[0])}, {short(value[1])}]"
+    return shortened(json.dumps(value, separators=(",", ":"), default=str))
 
 
 def _number(known: dict[T, int], thing: T) -> int:

@@ -14,8 +14,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from laila.lab import report, run_folder, saved_history
+from laila.lab import causes, report, run_folder, saved_history
 from laila.lab.checkers.verdict import Judgement, Verdict, worst, worst_first
+from laila.lab.evidence_page import causes_of
 from laila.lab.result import RunResult, RunVerdict, StepResult
 
 STATES: Mapping[Verdict, str] = {Verdict.OK: "ok", Verdict.ILLEGAL: "failed", Verdict.UNKNOWN: "error"}
@@ -35,7 +36,9 @@ class Rechecked:
     same: bool
     """Whether every judgement, and the verdict, is the same as in the run."""
     text: str
-    """A text with the verdict, the differences, and the judgements."""
+    """A text with the verdict, the differences, the causes, and the judgements."""
+    causes: tuple[Mapping[str, Any], ...] = ()
+    """The causes of illegal judgements, as `laila.lab.causes.find` gives them."""
 
 
 def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
@@ -62,7 +65,9 @@ def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
         if write:
             report.publish(replace(run, result=result))
         same = not differing and not run.interrupted and result.verdict is run.result.verdict
-        return Rechecked(result.verdict, found, same, _text(run, result, found, differing))
+        why_illegal = tuple(causes_of(replace(run, result=result)))
+        text = _text(run, result, found, differing, causes.as_text(why_illegal))
+        return Rechecked(result.verdict, found, same, text, why_illegal)
 
 
 # -- comparison with the run --------------------------------------------------------------------------------
@@ -138,7 +143,11 @@ def _by_its_judge(step: StepResult) -> bool:
 
 
 def _text(
-    run: run_folder.SavedRun, result: RunResult, found: Sequence[Judgement], differing: Sequence[str]
+    run: run_folder.SavedRun,
+    result: RunResult,
+    found: Sequence[Judgement],
+    differing: Sequence[str],
+    why: str,
 ) -> str:
     operations = sum(one.operations for one in found)
     lines = [f"{result.verdict.value}: {len(found)} histories of {operations:,} operations judged again"]
@@ -152,8 +161,9 @@ def _text(
         lines[0] += ", each as the run judged it"
     if not run.interrupted and result.verdict is not RunVerdict.OK:
         lines.append(result.sentence)
+    lines += [why] if why else []
     shown = worst_first(found)
-    lines += [f"  {one} ({one.operations:,} operations)" for one in shown[:LISTED]]
+    lines += [f"  {replace(one, why=None)} ({one.operations:,} operations)" for one in shown[:LISTED]]
     if len(shown) > LISTED:
         counts = Counter(one.verdict.value for one in found)
         told = ", ".join(f"{count} {verdict}" for verdict, count in counts.items())

@@ -83,7 +83,7 @@ def _plain(data: Mapping[str, Any]) -> str:
     """Results and skipped parts as a plain list, for browsers without scripts."""
     words = {"ok": "ok", "illegal": "FAILED", "unknown": "unknown"}
     lines = [f"{words[one['verdict']]}: {one['check']}" for one in data["shown"]]
-    lines += [f"{one['title']}: {one['kind']}: {one['text']}" for one in data["whys"]]
+    lines += [f"{one['title']}: {one['kind']}: {one['text']}; fault: {one['fault']}" for one in data["whys"]]
     lines += [f"not shown: {one['what']}{': ' * bool(one['why'])}{one['why']}" for one in data["notShown"]]
     return "".join(f"<li>{html.escape(line)}</li>" for line in lines)
 
@@ -138,7 +138,7 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
         yield _case(f"{prefix}.steps", step.title, step.state, step.detail, step.evidence, step.seconds)
     for one in result.facts.get("judgements", ()):
         why, judged = one.get("why"), f"{one['operations']} operations judged"
-        text = f"{why['kind']}: {why['text']}" if why else one.get("reason") or judged
+        text = f"{why.get('title', why['kind'])}: {why['text']}" if why else one.get("reason") or judged
         name = " ".join(filter(None, (one["check"], str(one["name"]))))
         group = ".".join(filter(None, (prefix, "judgements", one.get("workload"))))
         more = (f"{judged}, {one['faults']} contradictions",) if why else ()

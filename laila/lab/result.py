@@ -69,6 +69,8 @@ class RunResult:
         if self.verdict is RunVerdict.OK:
             return self._good + self._caveats
         if bad:
+            if bad[0].key.startswith("judge-") and (causes := self.facts.get("causes")):  # the first in time
+                bad.sort(key=lambda step: not step.detail.startswith(causes[0]["headline"]))
             return f"{bad[0].title}: {bad[0].detail}"
         return "It ended too early for a verdict."
 

@@ -27,6 +27,7 @@ from laila.lab.result import RunResult, StepResult
 
 HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
 REPORT, JUNIT = "report.html", "junit.xml"
+_OPERATION = '{"what":"invoke"'
 
 
 def make(out: str | Path, run_id: str) -> Path:
@@ -49,7 +50,7 @@ def save_logs(folder: Path, driver: Driver) -> None:
     """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""
     for node in driver.topology.all_nodes:
         try:
-            text = driver.logs(node.name)
+            text = driver.timed_logs(node.name)
         except Exception as error:
             text = f"no log: {error}\n".encode()
         (folder / "logs" / f"{node.name}.log").write_bytes(text)
@@ -96,7 +97,7 @@ class SavedRun:
 
 
 def read(folder: str | Path, *, history: bool = True) -> SavedRun:
-    """Read a run's folder. `history=False` skips the history if there is a result.
+    """Read a run's folder. `history=False` skips the operations if there is a result.
 
     Raises BadConfig when it is not the folder of a run, or when its result cannot be read.
     """
@@ -106,7 +107,8 @@ def read(folder: str | Path, *, history: bool = True) -> SavedRun:
     environment = _json(path / ENVIRONMENT) or {}
     found = _json(path / RESULT)
     told = Told()
-    for _, record, _ in saved_history.parsed(lines(path)) if history or found is None else ():
+    wanted = (line for line in lines(path) if history or found is None or not line.startswith(_OPERATION))
+    for _, record, _ in saved_history.parsed(wanted):
         with contextlib.suppress(KeyError, TypeError, ValueError):  # a damaged line
             told.take(record)
     if found is None:

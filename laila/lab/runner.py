@@ -14,7 +14,7 @@ import threading
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -25,6 +25,7 @@ from laila.lab.checks import CheckPlan, starting_steps, trials
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Thresholds, Unsupported
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
+from laila.lab.evidence_page import causes_of
 from laila.lab.faults import healing
 from laila.lab.history import History
 from laila.lab.process_id import ProcessId
@@ -176,6 +177,8 @@ def write_result(
         facts={**facts, "operations": dict(context.history.counts)},
         left_behind=tuple(left),
     )
+    if found := causes_of(SavedRun(folder, result, context.history, environment)):
+        result = replace(result, facts={**result.facts, "causes": found})
     run_folder.write_json(folder / RESULT, result.to_dict())
     report.publish(SavedRun(folder, result, context.history, environment))
     return result

@@ -7,7 +7,6 @@ reported by number. Then a violation becomes unknown, because an unreadable line
 
 from __future__ import annotations
 
-import gc
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,7 +16,7 @@ from typing import Any
 
 from laila.errors import BadConfig
 from laila.lab.checkers import atomic
-from laila.lab.checkers.operations import INVOKED, Op
+from laila.lab.checkers.operations import INVOKED, Op, without_collector
 from laila.lab.checkers.verdict import Judgement, Verdict, conclude, worst_first
 from laila.lab.history import OLDER, WORKLOAD, older_operations
 from laila.lab.workloads import make
@@ -42,6 +41,7 @@ class SavedHistory:
     """Line number (the first is 1) and reason."""
 
 
+@without_collector()
 def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     """Judge every workload, in the order in which they first appear; damaged lines come last."""
     saved = read(lines)
@@ -57,9 +57,7 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
 def read(lines: Iterable[str | bytes]) -> SavedHistory:
     """Read all lines. A bad line never raises; it goes to `damaged`."""
     saved = SavedHistory()
-    collects = gc.isenabled()
-    gc.disable()  # it would scan all records again and again, and none of them is garbage
-    try:
+    with without_collector():
         for number, record, wrong in parsed(lines):
             try:
                 if not wrong:
@@ -69,9 +67,6 @@ def read(lines: Iterable[str | bytes]) -> SavedHistory:
                 wrong = f"it is no record of an operation: {what}"
             if wrong:
                 saved.damaged.append((number, wrong))
-    finally:
-        if collects:
-            gc.enable()
     return saved
 
 
@@ -103,7 +98,8 @@ def _keep(record: Any, saved: SavedHistory) -> None:
     if what == INVOKED:
         workload = record["workload"]
         op = Op.from_record(record)
-        if wrong := misfit(op):
+        # reads and writes may have any value; not asking saves a second in a million operations
+        if op.op not in ("read", "write") and (wrong := misfit(op)):
             raise ValueError(wrong)
         saved.options.setdefault(workload, {})
         saved.ops[workload].append(op)

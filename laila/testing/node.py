@@ -10,6 +10,8 @@ from typing import Any
 
 from laila.common.deprecation import warn_renamed
 from laila.common.line_channel import Output
+from laila.errors import BadConfig
+from laila.lab import causes, run_folder
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
 
@@ -99,10 +101,19 @@ class TrialResult:
     def ok(self) -> bool:
         return self.verdict == Verdict.OK.value
 
+    def _causes(self) -> str:
+        """The causes with their circumstances, which are in the folder; without it, the illegal judgements."""
+        try:
+            return causes.as_text(run_folder.read(self.folder, history=False).result.facts["causes"])
+        except (BadConfig, KeyError):
+            return "\n".join(str(one) for one in self.judgements if one.verdict is Verdict.ILLEGAL)
+
     def check(self) -> TrialResult:
         """Return this result if the verdict is ok; else raise AssertionError with the problems and the report."""
         if self.ok:
             return self
-        lines = [str(one) for one in self.judgements if one.verdict is not Verdict.OK]
+        lines = [str(one) for one in self.judgements if one.verdict is Verdict.UNKNOWN]
+        if self.verdict == Verdict.ILLEGAL.value:
+            lines.insert(0, self._causes())
         text = "\n".join(filter(None, [f"verdict: {self.verdict}", self.trouble, *lines]))
         raise AssertionError(f"{text}\nreport: {self.folder / 'report.html'}\nagain: {self.command}")

@@ -127,7 +127,7 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
     with History(path / "history.jsonl") as history:
         for node in NODES:
             history.event("up", f"{node} started", node=node, at=history.began + 0.01)
-            (path / "logs" / f"{node}.log").write_text("started\n")
+            (path / "logs" / f"{node}.log").write_text(f"2027-01-15T08:00:00.010Z {node} <started>\n")
         history.workload("register", workload.settings())
         for op in ops:
             history.invoke("register", op)

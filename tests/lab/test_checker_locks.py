@@ -127,10 +127,33 @@ def test_two_holders_are_named_with_the_time_for_which_both_had_it() -> None:
     assert found.why is not None
     assert found.why.kind == locks.OVERLAP
     assert found.why.text == (
-        "node1/0 (token 1, from 1.0000 to 3.0000 s) and node2/0 (token 2, from 2.0000 to 4.0000 s), both for "
-        "1000.000 ms"
+        "two clients held it, with tokens 1 and 2, for 1000.000 ms: node1/0 (from 1.0000 to 3.0000 s) and node2/0 "
+        "(from 2.0000 to 4.0000 s)"
     )
     assert (found.why.offender.client, len(found.why.operations)) == ("node2/0", 4)
+
+
+@pytest.mark.parametrize(
+    ("second", "kind", "words"),
+    [
+        (
+            held(0.5, 2, 4, "node2/0", 75),
+            locks.OVERLAP,
+            "two clients held it, both with token 75, for 1000.000 ms: ",
+        ),
+        (
+            held(0.5, 4, 5, "node2/0", 75),
+            locks.UNRISEN,
+            "two clients held it in turn, both with token 75: node1/0 ",
+        ),
+        (held(4, 5, 6, "node1/0", 3), locks.UNRISEN, "one client held it twice, with tokens 75 and 3: "),
+        (held(0.5, 2, 4, "node2/0"), locks.OVERLAP, "two clients held it, for 1000.000 ms: "),
+    ],
+)
+def test_holders_and_tokens_are_named_in_plain_words(second: list[Op], kind: str, words: str) -> None:
+    found = judged(held(0, 1, 3, "node1/0", 75), second)
+    assert found.why is not None
+    assert (found.why.kind, found.why.text[: len(words)], found.faults) == (kind, words, 1)
 
 
 @pytest.mark.parametrize("token", [1, 0, 2])

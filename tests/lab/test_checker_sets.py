@@ -69,7 +69,7 @@ def test_one_acknowledged_element_that_is_dropped_from_a_later_list_is_found(see
 def test_an_element_that_is_lost_is_named_with_who_lacks_it() -> None:
     found = judged(add("a", 0, 1), add("b", 2, 3), listed("a", 4, 5), listed("a", 6, 7, "node3/0"))
     assert found.why is not None
-    assert (found.why.kind, found.faults) == (sets.LOST, 2)
+    assert (found.why.kind, found.faults) == (sets.LOST, 1)
     assert found.why.text == (
         "the list of 1 by node2/0 (4.0000 to 5.0000 s) lacks agent b, and it began after the addition of b by node1/0 "
         "(2.0000 to 3.0000 s) was acknowledged"
@@ -110,7 +110,7 @@ def test_a_set_that_forgets_everything_is_counted_and_told_in_one_sentence() -> 
     adds = [add(f"e{n}", n, n + 0.5) for n in range(500)]
     lists = [done("list", 600 + n, 600.5 + n, "node2/0", result=[]) for n in range(200)]
     found = judged(*adds, *lists)
-    assert found.faults == 500 * 200
+    assert found.faults == 500, "each element counts once"
     assert found.why is not None
     assert "lacks agent e0" in found.why.text
 

@@ -139,7 +139,7 @@ def test_nodes_that_stay_different_are_named_with_what_differs() -> None:
     )
     assert found.why is not None
     assert found.why.kind == convergence.DIFFERENT
-    assert found.why.text == "5 s after all was healed: b is 22222222 on n1 and 33333333 on n2"
+    assert found.why.text == "5 s after all was healed: b is '22222222' on n1 and '33333333' on n2"
 
 
 def test_a_name_that_a_node_does_not_have_is_named() -> None:
@@ -147,7 +147,7 @@ def test_a_name_that_a_node_does_not_have_is_named() -> None:
         *((node, at, SAME if node == "n1" else {"a": "1" * 8}) for node in ("n1", "n2") for at in (0, 6))
     )
     assert found.why is not None
-    assert "b is 22222222 on n1 and nothing on n2" in found.why.text
+    assert "b is '22222222' on n1 and nothing on n2" in found.why.text
 
 
 def test_nodes_that_are_equal_too_late_are_named() -> None:

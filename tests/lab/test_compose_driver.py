@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -243,6 +244,7 @@ def test_services_that_are_no_nodes_are_started_when_their_time_comes(tmp_path: 
         driver.kill("web")
         driver.start("web")
         until(lambda: driver.logs("web").count(b"awake") == 2, "its words of both starts")
+        assert len(re.findall(rb"(?m)^\d{4}-\d\d-\d\dT\S+ awake", driver.timed_logs("web"))) == 2
 
 
 def test_a_node_waits_for_nodes_that_it_needs(tmp_path: Path) -> None:

@@ -81,6 +81,7 @@ def test_every_kind_of_fault_that_a_judge_can_name_has_a_history() -> None:
     )
 
     words = {"CHECK", "CHECK_END", "DURING", "CLOSING", "READ", "WRITE", "MARK", "USUAL"}
+    words |= {"UNTESTED", "LOST_WRITE", "STALE_READ"}
     judges = (
         atomic,
         convergence,

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from laila.cli.main import main
+from laila.lab import evidence_page
 from laila.lab.checkers.operations import short
 
 
@@ -44,6 +45,15 @@ def test_times_that_are_none_are_refused(
 ) -> None:
     assert main(["lab", "fault", *words]) == 2
     assert said in capsys.readouterr().err
+
+
+def test_different_values_look_different() -> None:
+    long = [f"replica1/register/0#2.2.{turn}:{'x' * 50}" for turn in range(200)]
+    values = [*long, *(f"{'x' * 50}{turn}{'x' * 50}" for turn in range(200)), 1, "1", None, "None", "", " "]
+    for show in (short, evidence_page.said):
+        assert len({show(value) for value in values}) == len(values)
+        assert max(len(show(value)) for value in values) == 40
+    assert short(long[17]).startswith("replica1/register/0#2.2.17:")
 
 
 def test_a_value_that_cannot_be_shown_is_told_in_characters_that_can() -> None:

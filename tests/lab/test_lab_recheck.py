@@ -60,7 +60,8 @@ def test_a_failed_run_fails_again_with_the_same_explanation(bad: Made) -> None:
     (why,) = [one.why for one in found.judgements if one.why is not None]
     (was,) = [one.why for one in bad.judgements if one.why is not None]
     assert why == was
-    assert f"  linearizable register {why.offender.key}: illegal, {why.kind}" in found.text
+    assert f"linearizable register {why.offender.key}: stale read ({why.kind}) at " in found.text
+    assert why.text in found.text
 
 
 def test_a_run_that_lied_is_found_out(bad: Made) -> None:
@@ -306,7 +307,7 @@ def test_each_of_these_judges_is_asked(tmp_path: Path, phase: str) -> None:
     (one,) = [one for one in found.judgements if one.verdict is ILLEGAL]
     assert one.why is not None
     assert one.why.kind == kind
-    assert re.search(f"differs: the run said ok, now it is .*: illegal, {kind}", found.text)
+    assert re.search(f"differs: the run said ok, now it is .*: illegal, .*{kind}", found.text)
 
 
 def test_what_only_the_lock_protected_is_judged_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

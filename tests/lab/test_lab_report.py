@@ -126,7 +126,7 @@ def test_operations_of_checks_are_drawn_where_they_worked(tmp_path: Path) -> Non
     assert found["tables"]["workload"] == ["memory", "after", "down"]
     assert [found["texts"][answer] for answer in found["answer"]] == [
         "",
-        "refused, as it must: EntryNotFo…",
+        "refused, as it must: EntryNotFound",
         "EntryNotFound: why",
         "PeerLost: why",
         "PeerLost: why",
@@ -277,6 +277,7 @@ def test_what_was_not_shown_has_its_reason_once() -> None:
         ({"op": "read", "result": 17}, "c reads 17"),
         ({"op": "read"}, "c reads nothing"),
         ({"op": "cas", "value": [1, 2], "result": True}, "c swaps [1,2] → true"),
+        ({"op": "cas", "value": ["a" * 40, "b"], "result": False}, f"c swaps [{'a' * 40}, b] → false"),
         ({"op": "acquire", "result": {"token": 3}}, 'c acquires {"token":3}'),
         ({"op": "release", "outcome": "unknown", "end": None}, "c releases (no answer)"),
         ({"op": "write", "value": "x", "outcome": "fail"}, "c writes x (refused)"),

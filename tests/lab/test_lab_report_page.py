@@ -272,6 +272,11 @@ def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: W
     offender = window.text("#whys .acts .bad .said")
     assert offender.startswith(f"{why.offender.client} reads {why.offender.result[:20]}")
     assert window.text("#whys .card p") == f"{why.text}."
+    assert window.text("#whys h3").startswith(f"Stale read ({why.kind})")
+    facts = window.text("#whys dl")
+    assert f"{why.offender.node} answered the client {why.offender.client}" in facts
+    assert "none was active; partition@node2/node1 (6.00 to 10.50 s) was healed" in facts
+    assert window.text("#whys pre") == f"0.01 s  {why.offender.node} <started>"
     lefts = window.run(
         "return [...document.querySelectorAll('#whys .bar')].map(one => one.getBoundingClientRect().left)"
     )

@@ -23,6 +23,8 @@ def main() -> None:
             say({"made": True})
         elif work == "file":
             say(dict(checker_works.judged_file(work, Path(file), int(count))))
+        elif work == "wrong":
+            say(dict(checker_works.judged_wrong(work, int(count))))
         else:
             judge = checker_works.zones if name == "laila" else checker_works.search
             share = SWAPS if work == "swaps" else 0.0

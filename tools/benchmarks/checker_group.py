@@ -21,11 +21,12 @@ from .results import Results
 
 PATIENCE = 600.0
 MILLION = 1_000_000
-COUNTS = {"some": 100_000, "million": MILLION, "file": MILLION, "swaps": 100_000}
+COUNTS = {"some": 100_000, "million": MILLION, "wrong": MILLION, "file": MILLION, "swaps": MILLION}
 
 CONTENDERS: dict[str, Facts] = {
     "laila": Facts(
-        "checker_works", "zones", "zones", environment="artifacts", works=("some", "million", "file"), checkout=True
+        "checker_works", "zones", "zones", environment="artifacts", works=("some", "million", "wrong", "file"),
+        checkout=True,
     ),
     "search": Facts(
         "checker_works", "search", "Wing-Gong-Lowe", environment="artifacts", works=("some", "million", "swaps"),
@@ -47,14 +48,16 @@ def _table(work: str, words: str) -> tuple[Table, ...]:
 TABLES: dict[str, tuple[Table, ...]] = {
     "some": _table("some", "100,000 reads and writes of 4 names"),
     "million": _table("million", "1,000,000 reads and writes of 4 names"),
+    "wrong": _table("wrong", "the same with stale reads through one node in the second half"),
     "file": _table("file", "the same from the lines of a history.jsonl, with integrity"),
-    "swaps": _table("swaps", "100,000 reads, writes and swaps of 4 names"),
+    "swaps": _table("swaps", "1,000,000 reads, writes and swaps of 4 names"),
 }
 
+_MILLIONS = (("million", "laila"), ("wrong", "laila"), ("file", "laila"), ("swaps", "search"))
 BARS: tuple[Bar, ...] = (
     *(Bar(f"{work}.rate", 100_000) for work in ("some", "million")),
-    *(Bar(f"{work}.seconds", 10, at_most=True) for work in ("million", "file")),
-    *(Bar(f"{work}.peak", 1000, at_most=True) for work in ("million", "file")),
+    *(Bar(f"{work}.computing", 10, at_most=True, subject=name) for work, name in _MILLIONS),
+    *(Bar(f"{work}.peak", 1000, at_most=True, subject=name) for work, name in _MILLIONS),
 )
 
 
@@ -93,8 +96,7 @@ GROUP = Group(
     works=tuple(COUNTS),
     tables=TABLES,
     references=(),
-    note="Each work is one history that is right, judged once per repetition; one that is wrong takes about as long by "
-    "zones, and by the search until its bounds at most.",
+    note="Each work is one history, judged once per repetition. A wrong one takes the search until its bounds at most.",
     bars=BARS,
     steps=steps,
     do=do,

@@ -12,13 +12,15 @@ import os
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from laila.lab import saved_history
 from laila.lab.checkers import atomic, integrity, swaps
-from laila.lab.checkers.operations import OK, UNKNOWN, Op, by_key
-from laila.lab.checkers.verdict import Judgement, Verdict, worst
+from laila.lab.checkers.operations import OK, UNKNOWN, Op
+from laila.lab.checkers.verdict import Judgement, Verdict, judge_each, worst
 from laila.lab.checkers.wing_gong import Bounds
 
 from . import memory
@@ -40,12 +42,7 @@ def zones(ops: Sequence[Op]) -> list[Judgement]:
 
 def search(ops: Sequence[Op]) -> list[Judgement]:
     """Registers, with or without swaps, by the search for an order."""
-    found = []
-    for key, of_key in by_key(ops, ("read", "write", "cas")).items():
-        calls = [call for op in of_key if (call := swaps.call_of(op)) is not None]
-        done = swaps.decide(calls, PATIENT)
-        found.append(Judgement(swaps.CHECK, key, done.verdict, len(calls), reason=done.reason))
-    return found
+    return judge_each(swaps.CHECK, ops, swaps.OPS, partial(swaps.judge, bounds=PATIENT, needs_swap=False))
 
 
 def register(count: int, share_of_swaps: float = 0.0) -> Iterator[Op]:
@@ -89,6 +86,15 @@ def judged(work: str, judge: Judge, count: int, share_of_swaps: float = 0.0) -> 
     return _timed(work, count, lambda: judge(ops))
 
 
+def judged_wrong(work: str, count: int) -> Numbers:
+    """The same, but the reads through one node return the values of the middle of the history from then on."""
+    ops, stuck = list(register(count)), dict[str, Any]()
+    for number in range(count // 2, count):
+        if (op := ops[number]).op == "read" and op.node == NODES[0]:
+            ops[number] = replace(op, result=stuck.setdefault(op.key, op.result))
+    return _timed(work, count, lambda: zones(ops), Verdict.ILLEGAL)
+
+
 def judged_file(work: str, path: Path, count: int) -> Numbers:
     """From the lines of a saved history, with integrity as well."""
 
@@ -99,12 +105,14 @@ def judged_file(work: str, path: Path, count: int) -> Numbers:
     return _timed(work, count, judge)
 
 
-def _timed(work: str, count: int, judge: Callable[[], list[Judgement]]) -> Numbers:
+def _timed(
+    work: str, count: int, judge: Callable[[], list[Judgement]], known: Verdict = Verdict.OK
+) -> Numbers:
     """The peak is all that the process had resident, with the operations that it judged."""
     begin, worked = time.perf_counter(), time.process_time()
     found: Any = judge()
     seconds, computing = time.perf_counter() - begin, time.process_time() - worked
-    check(worst(found) is Verdict.OK, f"a right history is {worst(found).value}")
+    check(worst(found) is known, f"a history that is {known.value} was judged {worst(found).value}")
     peak = memory.peak(os.getpid()) / MIB
     numbers = {"rate": count / seconds, "seconds": seconds, "computing": computing, "peak": peak}
     return {f"{work}.{name}": number for name, number in numbers.items()}

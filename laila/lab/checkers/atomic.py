@@ -12,16 +12,19 @@ Korach ("Testing shared memories", 1997):
   in between, so a cluster has a zone: from the earliest end to the latest start in it.
 - A history is correct when no read ends before its write starts, and no two clusters must each come before the other. A
   cluster must come before another one if one of its operations ended before one of the other started.
+
+The reads join their clusters in the order of their ends, so each step judges a longer prefix of the history. A read
+that makes the prefix illegal is wrong: it is counted and left out. The first one is explained.
 """
 
 from __future__ import annotations
 
-import bisect
 import math
 import operator
 from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 
+from laila.lab.checkers.missed_writes import lost_or_stale
 from laila.lab.checkers.operations import FAIL, OK, Op, plain, said, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
@@ -33,17 +36,6 @@ EARLY = "a value before its write was begun"
 LOST = "an acknowledged write that is not there"
 STALE = "a value older than an acknowledged one"
 BACK = "a value older than one that was read before"
-
-EXPLAINED = 10_000
-"""The most contradictions that are compared for the smallest explanation; all are counted."""
-LOOKED = 2_000_000
-"""The most reads that are examined to make explanations smaller."""
-
-Contradiction = tuple[int | None, ...]
-"""Operations by number; the last one is the read with the wrong answer. A read that its write cannot have caused is
-(read,) or (write, read). Else it is (a, b, c, d): `a` of the older value ended before `b` of the newer one began, and
-`c` of the newer one ended before `d` of the older one began. `a` is None when the older value is the initial one.
-"""
 
 
 def judge_all(ops: Iterable[Op]) -> list[Judgement]:
@@ -58,10 +50,18 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     zones = _Zones(made, seen)
     if reason := zones.undecidable():
         return conclude(CHECK, key, len(zones.ops), reason=reason)
-    count, found = zones.contradictions()
-    refused = {plain(op.value): op for op in ops if op.op == WRITE and op.outcome == FAIL}
-    faults = [] if found is None else [zones.explain(found, refused)]
-    return conclude(CHECK, key, len(zones.ops), faults, _vacuous(made, seen), count=count)
+    wrong = zones.wrong_reads()
+    if (first := next(wrong, None)) is None:
+        return conclude(CHECK, key, len(zones.ops), reason=_vacuous(made, seen))
+    number, newer = first
+    if newer is None:
+        value = zones.values[number]
+        writes = [op for op in ops if op.op == WRITE and plain(op.value) == value]
+        why = impossible(zones.ops[number], min(writes, key=lambda op: op.outcome == FAIL, default=None))
+        assert why is not None
+    else:
+        why = lost_or_stale(zones.explain(number, newer), ops)
+    return conclude(CHECK, key, len(zones.ops), [why], count=1 + sum(1 for _ in wrong))
 
 
 def _vacuous(made: Sequence[Op], seen: Sequence[Op]) -> str:
@@ -106,11 +106,7 @@ class _Zones:
         self.ended = [*self.ends[: self.count], -math.inf]
         """The earliest end in each cluster; -inf for the initial value."""
         self.begun = [*self.starts[: self.count], -math.inf]
-        """The latest start in each cluster."""
-        self.first = [*range(self.count), -1]
-        """The operation of each cluster that ended first."""
-        self.last = [*range(self.count), -1]
-        """The operation of each cluster that began last."""
+        """The latest start in each cluster, of the write and the reads that have joined."""
 
     def undecidable(self) -> str:
         """Return why this history cannot be judged; empty when it can."""
@@ -129,138 +125,83 @@ class _Zones:
             return f"{said(self.ops[wrong])} ended before it began: its times are unusable"
         return ""
 
-    def contradictions(self) -> tuple[int, Contradiction | None]:
-        """Return the number of contradictions and the smallest one; (0, None) when the history is correct."""
-        strays, pairs = self._gather(), self._conflicts()
-        if strays:
-            return len(strays) + len(pairs), min(map(self._stray, strays), key=self._size)
-        return len(pairs), self._smallest(pairs) if pairs else None
+    def wrong_reads(self) -> Iterator[tuple[int, int | None]]:
+        """Yield each wrong read in the order of the ends, with the cluster that replaced its value before it began.
 
-    def explain(self, found: Contradiction, refused: Mapping[Hashable, Op]) -> Explanation:
-        """Explain a contradiction in words; `refused` are the writes that were refused, by value."""
-        offender = self.ops[found[-1] or 0]
-        if len(found) < 4:
-            write = self.ops[found[0] or 0] if len(found) == 2 else refused.get(plain(offender.result))
-            why = impossible(offender, write)
-            assert why is not None
-            return why
-        ended, begun, seen, _ = (None if number is None else self.ops[number] for number in found)
-        assert begun is not None and seen is not None  # noqa: PT018  one fact
-        kind = BACK if seen.op == READ else LOST if ended is None else STALE
+        The cluster is None for a read that no write can have caused.
+        """
+        reads, clusters = self._reads()
+        starts, ended, begun = self.starts, self.ended, self.begun
+        order = sorted(range(self.count + 1), key=ended.__getitem__)
+        reached = [0] * len(order)
+        """For each cluster, the place in `order` up to which its zone reaches."""
+        for place, own in enumerate(order, 1):
+            reached[own] = place
+        follower: dict[int, int] = {}
+        """For a cluster, one that must come after it."""
+        for read, own in zip(reads, clusters, strict=True):
+            if own is None:
+                yield read, None
+            elif (start := starts[read]) > begun[own]:
+                if own in follower and ended[follower[own]] < start:
+                    yield read, follower[own]
+                    continue
+                place = reached[own]
+                while place < len(order) and ended[other := order[place]] < start:
+                    if begun[other] > ended[own]:
+                        follower[own] = other
+                        yield read, other
+                        break
+                    place += 1
+                else:
+                    if place > reached[own]:  # these clusters ended within its zone, so they come before it
+                        follower.update(dict.fromkeys(order[reached[own] : place], own))
+                    begun[own], reached[own] = start, place
+
+    def _reads(self) -> tuple[list[int], list[int | None]]:
+        """Return the reads in the order of their ends, and their clusters; and complete `ended`.
+
+        A read has no cluster if its value has no write, or if it ended before that write began.
+        """
+        ends, ended, written = self.ends, self.ended, self.begun
+        reads = sorted(range(self.count, len(ends)), key=ends.__getitem__)
+        clusters = [self.cluster.get(self.values[read]) for read in reads]
+        for place, (read, own) in enumerate(zip(reads, clusters, strict=True)):
+            if own is not None and ends[read] < ended[own]:
+                if ends[read] < written[own]:
+                    clusters[place] = None
+                else:
+                    ended[own] = ends[read]
+        return reads, clusters
+
+    def explain(self, read: int, newer: int) -> Explanation:
+        """Explain the first wrong read, in as few operations as possible; writes are preferred to reads.
+
+        `older`, of its value, ended before `begun`, of a newer value, began. `seen`, of that newer value, ended before
+        the read began. Mostly `begun` and `seen` are one operation.
+        """
+        ops, starts, ends, offender = self.ops, self.starts, self.ends, self.ops[read]
+        own = self.cluster[self.values[read]]
+        # all operations that ended before the read began are right, and so belong to a cluster
+        between = (n for n, end in enumerate(ends) if end < offender.start and starts[n] > self.ended[own])
+        if (both := next((n for n in between if self.values[n] != self.values[read]), None)) is not None:
+            begun = seen = ops[both]
+        else:
+            begun = next(op for op in self._members(newer) if op.start == self.begun[newer])
+            seen = next(op for op in self._members(newer) if op.outcome == OK and op.end < offender.start)
+        before = (op for op in self._members(own) if op.outcome == OK and op.end < begun.start)
+        older = None if own == self.count else next(before)
+        kind = BACK if seen.op == READ else LOST if older is None else STALE
         text = (
             f"{said(offender)} began after {said(seen)} {'had ended' if kind == BACK else 'was acknowledged'}"
         )
-        if ended is not None and begun is seen:
-            text += f", and that one after {said(ended)} had ended"
-        elif ended is not None:
-            text += f", and {said(ended)} had ended before {said(begun)} was begun"
-        return Explanation.of(kind, text, (ended, begun, seen, offender), offender)
+        if older is not None and begun is seen:
+            text += f", and that one after {said(older)} had ended"
+        elif older is not None:
+            text += f", and {said(older)} had ended before {said(begun)} was begun"
+        return Explanation.of(kind, text, (older, begun, seen, offender), offender)
 
-    def _gather(self) -> list[int]:
-        """Add the reads to the clusters of their writes.
-
-        Returns the reads without a write, and those that ended before their write began: each is a contradiction.
-        """
-        cluster, ended, begun, first, last = self.cluster, self.ended, self.begun, self.first, self.last
-        count = self.count
-        written = [*self.starts[:count], -math.inf]
-        strays: list[int] = []
-        columns = zip(self.values[count:], self.starts[count:], self.ends[count:], strict=True)
-        for number, (value, start, end) in enumerate(columns, count):
-            own = cluster.get(value)
-            if own is None or end < written[own]:
-                strays.append(number)
-                continue
-            if end < ended[own]:
-                ended[own], first[own] = end, number
-            if start > begun[own]:
-                begun[own], last[own] = start, number
-        return strays
-
-    def _conflicts(self) -> list[tuple[int, int]]:
-        """Return pairs of clusters that must each come before the other.
-
-        At least one of two such clusters has a forward zone (an operation ended before its last one began), and the
-        zone of the other one overlaps it. Each cluster that overlaps an earlier forward zone gives one pair.
-        """
-        ended, begun = self.ended, self.begun
-        forward = [n for n in range(self.count + 1) if ended[n] < begun[n]]
-        forward.sort(key=ended.__getitem__)
-        starts = [ended[n] for n in forward]
-        farthest: list[int] = []
-        found = []
-        far = -1
-        for n in forward:
-            if far >= 0 and ended[n] < begun[far]:
-                found.append((far, n))
-            if far < 0 or begun[n] > begun[far]:
-                far = n
-            farthest.append(far)
-        if not forward:
-            return []
-        for n in range(self.count + 1):
-            if ended[n] >= begun[n]:
-                turn = bisect.bisect_left(starts, begun[n])
-                if turn and ended[n] < begun[farthest[turn - 1]]:
-                    found.append((farthest[turn - 1], n))
-        return found
-
-    def _smallest(self, pairs: Sequence[tuple[int, int]]) -> Contradiction:
-        """Return the contradiction with the fewest operations, then the earliest, of the first `EXPLAINED` pairs."""
-        chosen = pairs[:EXPLAINED]
-        members: dict[int, list[int]] = {n: [] for pair in chosen for n in pair}
-        for number, value in enumerate(self.values[self.count :], self.count):
-            own = self.cluster.get(value)
-            if own in members:
-                members[own].append(number)
-        budget = LOOKED
-        found = []
-        for one, other in chosen:
-            older, newer = (one, other) if self._is_older(one, other) else (other, one)
-            inside = members[newer] if len(members[newer]) <= budget else []
-            budget -= len(inside)
-            found.append(self._contradiction(older, newer, inside))
-        return min(found, key=self._size)
-
-    def _stray(self, read: int) -> Contradiction:
-        own = self.cluster.get(self.values[read])
-        return (read,) if own is None else (own, read)
-
-    def _size(self, found: Contradiction) -> tuple[int, float]:
-        return len(set(found) - {None}), self.ends[found[-1] or 0]
-
-    def _is_older(self, one: int, other: int) -> bool:
-        """Whether `one` is the older value: the initial value, or the one written first.
-
-        If the writes overlap, it is the value that was read later.
-        """
-        if self.count in (one, other):
-            return one == self.count
-        if self.ends[one] < self.starts[other] or self.ends[other] < self.starts[one]:
-            return self.ends[one] < self.starts[other]
-        if self.last[one] < self.count:
-            return False
-        return self.last[other] < self.count or self.begun[one] >= self.begun[other]
-
-    def _contradiction(self, older: int, newer: int, inside: Sequence[int]) -> Contradiction:
-        """Return the contradiction with the fewest operations; writes are preferred to reads."""
-        offender, starts, ends = self.last[older], self.starts, self.ends
-        limit, until = self.ended[older], starts[offender]
-        known = list(dict.fromkeys((newer, self.first[newer], self.last[newer])))
-        begins = [n for n in known if starts[n] > limit]
-        seen = [n for n in known if ends[n] < until]
-        both = [n for n in begins if n in seen][:1]
-        if not both:
-            both = next(([n] for n in inside if starts[n] > limit and ends[n] < until), [])
-        choices = [
-            (a, b, c, offender)
-            for a in ([None] if older == self.count else [older, self.first[older]])
-            for b in (*both, *begins)
-            for c in (*both, *seen)
-            if a is None or ends[a] < starts[b]
-        ]
-        return min(choices, key=self._weight)
-
-    def _weight(self, chosen: Sequence[int | None]) -> tuple[int, int]:
-        told = [number for number in chosen if number is not None]
-        return len(set(told)), sum(number >= self.count for number in told)
+    def _members(self, cluster: int) -> Iterator[Op]:
+        """Yield the write of a cluster, then its reads."""
+        value = None if cluster == self.count else self.values[cluster]
+        return (op for op, own in zip(self.ops, self.values, strict=True) if own == value)

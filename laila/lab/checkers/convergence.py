@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from laila.lab.checkers.operations import OK, Op
+from laila.lab.checkers.operations import OK, Op, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude
 
 CHECK = "convergence"
@@ -68,4 +68,4 @@ def _said(one: Op, other: Op) -> str:
 
 
 def _short(op: Op, key: str) -> str:
-    return op.result[key][:8] if key in op.result else "nothing"
+    return short(op.result[key]) if key in op.result else "nothing"

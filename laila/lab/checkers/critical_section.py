@@ -41,7 +41,7 @@ def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) 
     if why is not None and why.kind in (atomic.LOST, atomic.STALE, atomic.BACK):
         why = replace(why, kind=LOST)
     more = [*_overtaken(ops, tokens), *(() if leased else _replaced_twice(ops))]
-    faults = sorted(more if why is None else [why, *more], key=lambda one: one.offender.end)
+    faults = more if why is None else [why, *more]
     return conclude(CHECK, key, found.operations, faults, found.reason, count=found.faults + len(more))
 
 

@@ -30,7 +30,8 @@ def whole(value: Any) -> bool:
 def judge(ops: Iterable[Op], name: str = "all values") -> Judgement:
     """Judge all reads that found a value, of all keys."""
     read = [op for op in ops if op.op == "read" and op.outcome == OK and op.result is not None]
-    damaged = sorted((op for op in read if not whole(op.result)), key=lambda op: op.end)
+    good = set(filter(whole, {op.result for op in read if isinstance(op.result, str)}))
+    damaged = [op for op in read if not isinstance(op.result, str) or op.result not in good]
     faults = [Explanation(DAMAGED, f"of {op.key}: {said(op)}", (op,), op) for op in damaged]
     reason = "" if read else "no read found anything, so nothing was compared"
     return conclude(CHECK, name, len(read), faults, reason)

@@ -58,8 +58,7 @@ def judge(
         return conclude(CHECK, key, count, reason=reason)
     faults = [*overlaps(taken.tenures), *unrisen(taken.tenures), *(() if lease > 0 else strays(taken))]
     if faults:
-        faults.sort(key=lambda fault: (fault.offender.end, len(fault.operations)))
-        return conclude(CHECK, key, count, faults)
+        return conclude(CHECK, key, count, faults, count=len({id(fault.offender) for fault in faults}))
     units = calls_of(taken, leased=lease > 0)
     found = decide(units, bounds)
     if found.blocked is not None:
@@ -82,7 +81,7 @@ def overlaps(held: Sequence[LockInterval]) -> list[Explanation]:
         last = max(before, key=lambda other: other.until, default=None)
         if last is not None and one.got < last.until:
             both = min(one.until, last.until) - one.got
-            text = f"{last} and {one}, both for {both * 1000:.3f} ms"
+            text = f"two clients held it{_tokens(last, one)}, for {both * 1000:.3f} ms: {last} and {one}"
             found.append(Explanation.of(OVERLAP, text, (*last.ops, *one.ops), one.acquired))
         if one.shared not in longest or one.until > longest[one.shared].until:
             longest[one.shared] = one
@@ -104,9 +103,18 @@ def unrisen(held: Sequence[LockInterval]) -> list[Explanation]:
         # a hold that lasted was there when its answer came; any other one began some time after its request
         turn = bisect.bisect_left(ends, one.got if one.lasted else one.acquired.start)
         if turn and _number(one) < _number(before := greatest[turn - 1]) + (not one.shared):
-            operations = (before.acquired, one.acquired)
-            found.append(Explanation(UNRISEN, f"{one} had it after {before}", operations, one.acquired))
+            who = "one client held it twice" if before.client == one.client else "two clients held it in turn"
+            text = f"{who}{_tokens(before, one)}: {before}, then {one}"
+            found.append(Explanation(UNRISEN, text, (before.acquired, one.acquired), one.acquired))
     return found
+
+
+def _tokens(first: LockInterval, second: LockInterval) -> str:
+    if first.token is None or second.token is None:
+        return ""
+    if first.token == second.token:
+        return f", both with token {first.token}"
+    return f", with tokens {first.token} and {second.token}"
 
 
 def strays(taken: LockTaken) -> list[Explanation]:
@@ -251,10 +259,8 @@ class LockInterval:
         return (self.acquired,) if self.released is None else (self.acquired, self.released)
 
     def __str__(self) -> str:
-        token = "shared, " if self.shared else ""
-        token += "" if self.token is None else f"token {self.token}, "
         until = f"to {self.until:.4f} s" if self.until < math.inf else "on"
-        return f"{self.client} ({token}from {self.got:.4f} {until})"
+        return f"{self.client} ({'shared, ' if self.shared else ''}from {self.got:.4f} {until})"
 
 
 @dataclass(slots=True)

@@ -7,10 +7,14 @@ effect. One with unknown outcome (`unknown`) has no end.
 
 from __future__ import annotations
 
+import gc
 import json
 import math
+import re
+import zlib
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, fields
 from operator import attrgetter
 from sys import intern
@@ -21,6 +25,8 @@ OUTCOMES = (OK, FAIL, UNKNOWN)
 INVOKED = "invoke"
 """The `what` of an operation's line in a history."""
 _NUMBERS = frozenset((int, float))
+_AMBIGUOUS = re.compile(r"-?\d+(\.\d+)?|True|False|None|true|false|null|\s.*|.*\s|")
+"""Texts that look like another value unless they are in quotes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,10 +117,32 @@ _client, _node, _op, _key, _value, _result, _start, _end, _outcome, _error = (
 )
 
 
+@contextmanager
+def without_collector() -> Iterator[None]:
+    """Stop the garbage collector in the block: it would scan all operations again and again, and none is garbage."""
+    collects = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if collects:
+            gc.enable()
+
+
 def short(value: Any) -> str:
-    """Return a short, printable form of a value for explanations."""
-    text = value if isinstance(value, str) and value.isprintable() else repr(value)
-    return text if len(text) <= 24 else f"{text[:20]}…"
+    """Return a printable form of a value, of at most 40 characters, in which different values look different.
+
+    A longer one keeps its beginning and gets a hash of the whole: `node1/register/0.0.17:xxxxxxxxxx…#3fa2c1`.
+    """
+    bare = isinstance(value, str) and value.isprintable() and not _AMBIGUOUS.fullmatch(value)
+    return shortened(value if bare else repr(value))
+
+
+def shortened(text: str) -> str:
+    """Return a text of up to 40 characters as it is, and of a longer one the first 32 and a hash."""
+    if len(text) <= 40:
+        return text
+    return f"{text[:32]}…#{zlib.crc32(text.encode('utf-8', 'surrogatepass')) >> 8:06x}"
 
 
 def said(op: Op) -> str:

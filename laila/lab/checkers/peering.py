@@ -52,7 +52,6 @@ def _during(asked: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgemen
             shared[one, other] += until - since
             if here.up != there.up and until - since > grace:
                 found.append(_one_sided(here, there, since, until, grace))
-    found.sort(key=lambda why: why.offender.end)
     few = [
         f"the two ends of {one} and {other} were seen together for {seconds:.1f} s, and may differ for {grace:g} s"
         for (one, other), seconds in shared.items()

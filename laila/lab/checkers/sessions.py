@@ -10,6 +10,7 @@ import operator
 from collections.abc import Iterable, Sequence
 
 from laila.lab.checkers.atomic import impossible
+from laila.lab.checkers.missed_writes import lost_or_stale
 from laila.lab.checkers.operations import OK, Op, by_client, said
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
@@ -42,7 +43,9 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         faults, times = _of_client(own, writes)
         found += faults
         compared += times
-    found.sort(key=lambda why: (len(why.operations), why.offender.end))
+    first = min(found, key=lambda why: why.offender.end, default=None)
+    if first is not None and first.kind in (BACKWARDS, OWN):
+        return conclude(CHECK, key, count, [lost_or_stale(first, ops)], count=len(found))
     reason = (
         "" if compared else "no client read it twice, or after it wrote it, so there was nothing to compare"
     )

@@ -3,16 +3,20 @@
 `add` and `remove` have the element in `value`, `list` has all elements in `result`. Every element is added once, and
 removed once at most. An addition with unknown outcome may take effect at any later time, or never, but an element that
 was listed once must stay, until a client begins to remove it.
+
+A missing element is a *lost write* if the last list through every node lacks it; else the list is a *stale read*. Each
+wrong element counts once, however many lists show it.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from laila.lab.checkers.operations import FAIL, OK, Op, backwards, plain, said, short
-from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
+from laila.lab.checkers.verdict import LOST_WRITE, STALE_READ, Explanation, Judgement, conclude, judge_each
 
 CHECK = "set"
 LOST = "an acknowledged element is not there"
@@ -44,8 +48,7 @@ def judge(ops: Sequence[Op], key: str, noun: str = "element") -> Judgement:
     removed = {plain(op.value): op for op in ops if op.op == "remove" and op.outcome != FAIL}
     listings = _Listings(added, removed, lists, noun)
     faults = listings.faults()
-    told = sorted(listings.told, key=lambda why: (why.offender.end, len(why.operations)))
-    return conclude(CHECK, key, count, told, _vacuous(adds, lists, noun), count=faults)
+    return conclude(CHECK, key, count, faults, _vacuous(adds, lists, noun), count=len(listings.wrong))
 
 
 class _Listings:
@@ -56,23 +59,23 @@ class _Listings:
     ) -> None:
         self.added, self.removed, self.lists, self.noun = added, removed, lists, noun
         self.shown = [dict.fromkeys(plain(one) for one in op.result) for op in lists]
-        self.told: list[Explanation] = []
-        """The first fault of each kind in each list."""
+        self.wrong: set[Hashable] = set()
+        """The elements that a list has or lacks wrongly."""
 
-    def faults(self) -> int:
-        """Return the number of wrong elements in all lists together."""
-        strange = sum(self._strange(op, shown) for op, shown in zip(self.lists, self.shown, strict=True))
-        return strange + self._missing()
+    def faults(self) -> list[Explanation]:
+        """Return the first fault of each list with an element too many, and of the first list that lacks one."""
+        strange = [self._strange(op, shown) for op, shown in zip(self.lists, self.shown, strict=True)]
+        return [why for why in (*strange, self._missing()) if why is not None]
 
-    def _strange(self, op: Op, shown: dict[Hashable, None]) -> int:
-        """Count the elements that the list must not have."""
-        kinds: Counter[str] = Counter()
+    def _strange(self, op: Op, shown: dict[Hashable, None]) -> Explanation | None:
+        """Explain the first element that the list must not have."""
+        told: list[Explanation] = []
 
         def tell(kind: str, element: Hashable, but: str, *others: Op) -> None:
-            kinds[kind] += 1
-            if kinds[kind] == 1:
+            self.wrong.add(element)
+            if not told:
                 text = f"{said(op)} has {self.noun} {short(element)}, {but}"
-                self.told.append(Explanation.of(kind, text, (op, *others), op))
+                told.append(Explanation.of(kind, text, (op, *others), op))
 
         for element in shown:
             add = self.added.get(element)
@@ -88,10 +91,10 @@ class _Listings:
             for element, times in Counter(plain(one) for one in op.result).items():
                 if times > 1:
                     tell(DOUBLE, element, f"{times} times")
-        return kinds.total()
+        return told[0] if told else None
 
-    def _missing(self) -> int:
-        """Count the elements that lists lack, though they were acknowledged, or listed, before these lists began."""
+    def _missing(self) -> Explanation | None:
+        """Explain the first list that lacks an element which was acknowledged, or listed, before the list began."""
         first: dict[Hashable, Op] = {}  # the list with the element that ended first
         for op, shown in sorted(zip(self.lists, self.shown, strict=True), key=lambda pair: pair[0].end):
             first |= dict.fromkeys(shown.keys() - first.keys(), op)
@@ -99,25 +102,45 @@ class _Listings:
         due += [(add.end, one) for one, add in self.added.items() if add.outcome == OK]
         due.sort(key=lambda pair: pair[0])
         there: set[Hashable] = set()
-        turn, count = 0, 0
+        missed: set[Hashable] = set()
+        earliest: tuple[Op, set[Hashable]] | None = None
+        turn = 0
         for op, shown in zip(self.lists, self.shown, strict=True):
             while turn < len(due) and due[turn][0] < op.start:
                 there.add(due[turn][1])
                 turn += 1
-            lacking: dict[str, list[tuple[Hashable, Op]]] = {LOST: [], GONE: []}
-            for element in there - shown.keys():
-                removal, add = self.removed.get(element), self.added[element]
-                if removal is None or removal.start >= op.end:
-                    known = add.outcome == OK and add.end < op.start
-                    lacking[LOST if known else GONE].append((element, add if known else first[element]))
-            for kind, found in lacking.items():
-                count += len(found)
-                if found:
-                    element, before = min(found, key=lambda pair: pair[1].end)
-                    was = "was acknowledged" if kind == LOST else "had ended, which has it"
-                    text = f"{said(op)} lacks {self.noun} {short(element)}, and it began after {said(before)} {was}"
-                    self.told.append(Explanation.of(kind, text, (op, before), op))
-        return count
+            gone = there - shown.keys()
+            lacking = {one for one in gone if one not in self.removed or self.removed[one].start >= op.end}
+            missed |= lacking
+            if lacking and (earliest is None or op.end < earliest[0].end):
+                earliest = op, lacking
+        self.wrong |= missed
+        if earliest is None:
+            return None
+        op, lacking = earliest
+        acknowledged = {one for one in lacking if self.added[one].ok and self.added[one].end < op.start}
+        element = next(one for _, one in due if one in (acknowledged or lacking))
+        add, known = self.added[element], bool(acknowledged)
+        before, was = (add, "was acknowledged") if known else (first[element], "had ended, which has it")
+        text = f"{said(op)} lacks {self.noun} {short(element)}, and it began after {said(before)} {was}"
+        why = Explanation.of(LOST if known else GONE, text, (op, before), op)
+        return self._lost_or_stale(why, element, missed)
+
+    def _lost_or_stale(self, why: Explanation, element: Hashable, missed: set[Hashable]) -> Explanation:
+        """Add the anomaly of a missed element, and the numbers of lost and stale ones among all that were missed."""
+        last = {op.node: (op, shown) for op, shown in zip(self.lists, self.shown, strict=True)}
+        # a node that listed nothing after the offender began, perhaps because it is down, shows nothing
+        final = [shown for op, shown in last.values() if op.start >= why.offender.start]
+        lost = {one for one in missed if one not in self.removed and not any(one in shown for shown in final)}
+        if element in lost:
+            anomaly, evidence = LOST_WRITE, "no node has it in the end"
+        elif any(element in shown for shown in final):
+            anomaly, evidence = STALE_READ, "a node has it in the end"
+        else:
+            anomaly, evidence = STALE_READ, "it may also be lost: a client removed it later"
+        if len(missed) > 1:
+            evidence += f"; of {len(missed):,} {self.noun}s that lists lacked, {len(lost):,} are lost"
+        return replace(why, anomaly=anomaly, evidence=evidence)
 
 
 def _vacuous(adds: Sequence[Op], lists: Sequence[Op], noun: str) -> str:

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from laila.lab.checkers.atomic import impossible
+from laila.lab.checkers.missed_writes import lost_or_stale
 from laila.lab.checkers.operations import FAIL, OK, Op, backwards, plain, said, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 from laila.lab.checkers.wing_gong import (
@@ -33,6 +34,7 @@ TWICE = "one value was swapped twice"
 READ_WRONG = "a read that no order of the operations allows"
 SWAP_WRONG = "a swap that no order of the operations allows"
 KEPT_WRONG = "a swap that was refused though its value was there"
+UNTESTED = "no operation followed an acknowledged change, so there is nothing to judge"
 
 MOST = 12
 """The most operations that an explanation lists."""
@@ -47,27 +49,33 @@ def judge_all(ops: Iterable[Op], bounds: Bounds = USUAL) -> list[Judgement]:
     return judge_each(CHECK, ops, OPS, partial(judge, bounds=bounds))
 
 
-def judge(ops: Sequence[Op], key: str, bounds: Bounds = USUAL) -> Judgement:
-    """Judge one register, which holds None at the beginning."""
+def judge(ops: Sequence[Op], key: str, bounds: Bounds = USUAL, *, needs_swap: bool = True) -> Judgement:
+    """Judge one register, which holds None at the beginning.
+
+    `needs_swap`: a correct history is unknown unless a swap succeeded.
+    """
     calls = [call for op in ops if (call := call_of(op)) is not None]
-    count = sum(not call.open for call in calls)
+    count = sum(call.end < math.inf for call in calls)
     if reason := backwards(call.op for call in calls):
         return conclude(CHECK, key, count, reason=reason)
     found = decide(calls, bounds)
-    faults = [] if found.blocked is None else [explained(calls, found.blocked, ops)]
-    return conclude(CHECK, key, count, faults, found.reason or _vacuous(ops))
+    if found.blocked is not None:
+        return conclude(CHECK, key, count, [lost_or_stale(explained(calls, found.blocked, ops), ops)])
+    if (
+        needs_swap
+        and not found.reason
+        and not any(op.op == "cas" and op.ok and op.result is True for op in ops)
+    ):
+        return conclude(CHECK, key, count, reason="no swap succeeded, so there is nothing to judge")
+    return conclude(CHECK, key, count, reason=found.reason or ("" if tested(ops) else UNTESTED))
 
 
-def _vacuous(ops: Sequence[Op]) -> str:
-    """Return why a correct history proves nothing; empty when it proves something."""
+def tested(ops: Sequence[Op]) -> bool:
+    """Whether a read or a swap followed an acknowledged change. Else a correct history proves nothing."""
     done = [op for op in ops if op.outcome == OK]
-    changes = [op for op in done if op.op == "write" or (op.op == "cas" and op.result is True)]
-    if not any(op.op == "cas" and op.result is True for op in changes):
-        return "no swap succeeded, so there is nothing to judge"
-    first = min(op.end for op in changes)
-    if not any(op.start > first and op.op != "write" for op in done):
-        return "no operation followed an acknowledged change, so there is nothing to judge"
-    return ""
+    changes = (op.end for op in done if op.op == "write" or (op.op == "cas" and op.result is True))
+    first = min(changes, default=math.inf)
+    return any(op.start > first and op.op != "write" for op in done)
 
 
 # -- the model
@@ -136,7 +144,8 @@ def explained(calls: Sequence[ModelCall], blocked: ModelCall, ops: Sequence[Op])
     def related(unit: Unit) -> bool:
         return value in unit[0].what[1:]
 
-    units: list[Unit] = [(call,) for call in calls if not call.open]
+    # only the shortest illegal prefix: with later answers, the explanation could be that of a later contradiction
+    units: list[Unit] = [(call,) for call in calls if call.end <= own.end]
     kept = [call for unit in smallest(units, own, _Parts(calls).judge, related) for call in unit]
     kept.sort(key=lambda call: (call.start, call.end))
     return _worded(kept, own, calls, ops)
@@ -202,10 +211,7 @@ def _worded(
     if len(chosen) <= MOST:
         return Explanation(kind, f"no order fits all of: {_listed(chosen)}", chosen, offender.op)
     told = (*(op for op in chosen[-MOST:] if op is not offender.op), offender.op)
-    text = (
-        f"{said(offender.op)}: no order of the {len(chosen)} operations until then has a place for it; which of them "
-        "contradict each other was not found in time"
-    )
+    text = f"{said(offender.op)} fits no order of {len(chosen)} operations; the last others: {_listed(told[-4:-1])}"
     return Explanation(kind, text, told, offender.op)
 
 

@@ -7,7 +7,9 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-from laila.lab.checkers.operations import Op, by_key
+from laila.lab.checkers.operations import Op, by_key, without_collector
+
+LOST_WRITE, STALE_READ = "lost write", "stale read"
 
 
 class Verdict(enum.Enum):
@@ -28,6 +30,18 @@ class Explanation:
     operations: tuple[Op, ...]
     offender: Op
     """The operation with the wrong answer; the report puts the mark at its end."""
+    anomaly: str = ""
+    """`LOST_WRITE` or `STALE_READ`, if the offender missed a write; else empty."""
+    evidence: str = ""
+    """What the later operations show about the missed write."""
+
+    @property
+    def title(self) -> str:
+        """The anomaly and the kind: `stale read (a value older than an acknowledged one)`."""
+        return f"{self.anomaly} ({self.kind})" if self.anomaly else self.kind
+
+    def __str__(self) -> str:
+        return f"{self.title}: {self.text}" + (f"; {self.evidence}" if self.evidence else "")
 
     @classmethod
     def of(cls, kind: str, text: str, operations: Iterable[Op | None], offender: Op) -> Explanation:
@@ -38,7 +52,8 @@ class Explanation:
     def to_dict(self) -> dict[str, Any]:
         """For the report and for `result.json`."""
         rows = [{**one.to_record(), "offender": one is self.offender} for one in self.operations]
-        return {"kind": self.kind, "text": self.text, "rows": rows}
+        texts = {name: getattr(self, name) for name in ("kind", "anomaly", "title", "text", "evidence")}
+        return {**texts, "rows": rows}
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +66,7 @@ class Judgement:
     operations: int
     """The number of operations that were judged."""
     why: Explanation | None = None
-    """The smallest explanation of an illegal history."""
+    """The explanation of the first wrong answer of an illegal history, by the times of the answers."""
     faults: int = 0
     """The number of contradictions that were found."""
     reason: str = ""
@@ -60,7 +75,7 @@ class Judgement:
     """The workload that did the operations."""
 
     def __str__(self) -> str:
-        said = self.reason if self.why is None else f"{self.why.kind}: {self.why.text}"
+        said = self.reason if self.why is None else str(self.why)
         return f"{self.check} {self.name}: {self.verdict.value}" + (f", {said}" if said else "")
 
     def to_dict(self) -> dict[str, Any]:
@@ -82,10 +97,12 @@ def conclude(
 ) -> Judgement:
     """Judge by the faults, else by the reason why nothing could be decided; without both it is ok.
 
-    The first fault is the explanation. `count`: how many there are, if not all are given.
+    The explanation is the fault whose offender ended first; of several, the one that is given first. `count`: how many
+    faults there are, if not all are given.
     """
     if faults:
-        return Judgement(check, name, Verdict.ILLEGAL, operations, faults[0], count or len(faults))
+        first = min(faults, key=lambda why: why.offender.end)
+        return Judgement(check, name, Verdict.ILLEGAL, operations, first, count or len(faults))
     return Judgement(check, name, Verdict.UNKNOWN if reason else Verdict.OK, operations, reason=reason)
 
 
@@ -93,7 +110,8 @@ def judge_each(
     check: str, ops: Iterable[Op], kinds: Sequence[str], judge: Callable[[Sequence[Op], str], Judgement]
 ) -> list[Judgement]:
     """Judge the operations of these kinds on each key, sorted by key."""
-    return [judge(of_key, key) for key, of_key in sorted(by_key(ops, kinds).items())] or [nothing(check)]
+    with without_collector():
+        return [judge(of_key, key) for key, of_key in sorted(by_key(ops, kinds).items())] or [nothing(check)]
 
 
 def nothing(check: str) -> Judgement:

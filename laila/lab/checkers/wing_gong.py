@@ -20,6 +20,7 @@ import math
 import time
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any, Final
 
 from laila.lab.checkers.operations import Op
@@ -54,7 +55,7 @@ class Bounds:
 USUAL: Final = Bounds()
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)  # not frozen: that makes a million of them take a second longer
 class ModelCall:
     """A call; `what` is for the model. With an infinite end it may take effect any time after its start, or never."""
 
@@ -110,9 +111,9 @@ class _Point:
 
 class _Search:
     def __init__(self, initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds) -> None:
-        ordered = sorted(calls, key=lambda call: call.start)
-        self.closed = [call for call in ordered if not call.open]
-        self.opened = [call for call in ordered if call.open]
+        ordered = sorted(calls, key=attrgetter("start"))
+        self.closed = [call for call in ordered if call.end < math.inf]
+        self.opened = [call for call in ordered if call.end == math.inf]
         self.initial, self.step, self.bounds = initial, step, bounds
         self.starts = [call.start for call in self.closed]
         self.ends = [call.end for call in self.closed]

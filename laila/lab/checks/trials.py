@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import faults, workloads
+from laila.lab import causes, faults, workloads
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Unsupported
 from laila.lab.checks.links import all_up
@@ -331,13 +331,10 @@ def verdict_of(workload: str, context: CheckContext) -> str:
     if not found:
         context.need_safe()
         raise LabError("nothing was judged")
-    if bad := [one for one in found if one.verdict is Verdict.ILLEGAL]:
-        first = min(bad, key=lambda one: one.why.offender.end if one.why else 0.0)
-        kind = first.why.kind if first.why else "illegal"
+    if groups := causes.grouped(one.to_dict() for one in found):
+        firsts = {(group[0]["check"], group[0]["name"]) for group in groups}
         context.fail(
-            f"{sum(one.faults for one in bad)} contradictions in {len(bad)} of {len(found)} histories, "
-            f"first {kind}",
-            [str(one) for one in bad],
+            causes.headline(groups[0]), [str(one) for one in found if (one.check, one.name) in firsts]
         )
     if undecided := [str(one) for one in found if one.verdict is Verdict.UNKNOWN]:
         raise LabError("; ".join(undecided)[:500])

@@ -32,6 +32,7 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "fault heal": ("commands.heal", "heal faults"),
     "fault list": ("commands.list_faults", "the kinds of faults, and those in effect now"),
     "recheck": ("commands.recheck", "judge the history of a run again"),
+    "judge": ("commands.judge", "judge a history file of laila, Jepsen or Porcupine"),
     "report": ("commands.report", "draw the report of a run again, from its files"),
     "doctor": ("doctor.doctor", "what this machine can and cannot do, with reasons and remedies"),
     "client": ("client", "work beside a node: JSON lines in, JSON lines out (see docs/lab.md)"),
@@ -55,6 +56,7 @@ EXAMPLES: Mapping[str, str] = {
   laila lab check replicated --faults kill,partition --time 60   one trial, faults in turns, for a minute
   laila lab check mine.toml --keep                your own topology; the nodes stay afterwards
   laila lab recheck lab-runs/RUN                  judge a run's history again
+  laila lab judge history.edn --as cas            judge a history of Jepsen or Porcupine
   laila lab doctor                                what this machine can and cannot do
   laila lab up && laila lab status                a lab that stays
   laila lab fault inject pause@node2              break it by hand; laila lab fault heal heals it
@@ -84,6 +86,13 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
   laila lab fault heal                               all that is broken
 """,
     "recheck": "  laila lab recheck lab-runs/RUN\n  laila lab recheck lab-runs/RUN --write --json",
+    "judge": """\
+  laila lab judge store/latest/history.edn --as cas --initial 0
+  laila lab judge etcd_000.log --as cas
+  laila lab judge lab-runs/RUN/history.jsonl --as set --json
+
+exit codes: 0 ok, 1 illegal, 2 unknown or error
+""",
     "report": "  laila lab report lab-runs/RUN\n  laila lab report lab-runs/RUN --out report.html",
     "doctor": """\
   laila lab doctor
@@ -163,6 +172,12 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     ],
     "fault list": [_RUN],
     "recheck": [_FOLDER, option("--write", "write the new verdicts into report and junit.xml")],
+    "judge": [
+        option("FILE", "laila's JSON lines, Jepsen's EDN, or log lines as in Porcupine's tests"),
+        option("--as MODEL", "register, cas or set", dest="model", required=True),
+        option("--initial VALUE=nil", "the value of each register at the beginning, in EDN (default: nil)"),
+        option("--search SECONDS=20", "the most processor time for the search of one key (default: 20)"),
+    ],
     "report": [_FOLDER, option("--out FILE", "where to (default: report.html in the folder)")],
     "doctor": [option("[TOPOLOGY]", "a .toml file, or a shipped topology")],
     "client": [

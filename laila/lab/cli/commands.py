@@ -1,7 +1,8 @@
 """The commands of `laila lab`, except `doctor` and the programs beside nodes.
 
-`check` makes a run; `recheck` judges its history again, and `report` draws its page again. `up`, `status`, `logs`,
-`exec`, `fault` and `down` are for labs that stay, and `gc` is for abandoned runs.
+`check` makes a run; `recheck` judges its history again, and `report` draws its page again. `judge` takes a history
+file of any tool. `up`, `status`, `logs`, `exec`, `fault` and `down` are for labs that stay, and `gc` is for abandoned
+runs.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Any
 from laila.cli.output import show, table, tell
 from laila.errors import BadConfig, LabError
 from laila.lab import (
+    causes,
     drivers,
     faults,
     persistent_labs,
@@ -33,12 +35,15 @@ from laila.lab import (
 )
 from laila.lab import recheck as rechecking
 from laila.lab import report as page
+from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.checks import CheckPlan
 from laila.lab.checks.trials import TrialOptions
 from laila.lab.drivers import Choice
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import FaultContext, FaultSpec
 from laila.lab.faults.fault_journal import JournalEntry
+from laila.lab.history_files import edn
+from laila.lab.history_files.judge import JudgeOptions, judge_file
 from laila.lab.topology import Topology, shared_volume
 
 REPEATED = (
@@ -60,7 +65,10 @@ def check(options: argparse.Namespace) -> int:
         if missing := drivers.capabilities(choice.name).lines():
             shown.say(f"not shown by the {choice.name} driver: {'; '.join(missing)}")
         result, folder = runner.check(order, shown)
-    text = f"\n{result.verdict.value.upper()}: {result.sentence}\nreport: {folder / run_folder.REPORT}"
+    text = f"\n{result.verdict.value.upper()}: {result.sentence}"
+    if found := result.facts.get("causes"):
+        text += f"\n{causes.as_text(found)}"
+    text += f"\nreport: {folder / run_folder.REPORT}"
     if result.verdict.exit_code:
         text += f"\nrepeat: {result.command}"
     tell(options, {**result.to_dict(), "folder": str(folder)}, text)
@@ -138,8 +146,22 @@ def _command(options: argparse.Namespace, driver: str, seed: int) -> str:
 def recheck(options: argparse.Namespace) -> int:
     found = rechecking.recheck(options.folder, write=options.write)
     judged = [one.to_dict() for one in found.judgements]
-    tell(options, {"verdict": found.verdict.value, "same": found.same, "judgements": judged}, found.text)
+    told = {"verdict": found.verdict.value, "same": found.same, "judgements": judged, "causes": found.causes}
+    tell(options, told, found.text)
     return found.verdict.exit_code
+
+
+def judge(options: argparse.Namespace) -> int:
+    if not 0 < options.search < math.inf:
+        raise BadConfig(f"--search takes seconds above 0, not {options.search:g}")
+    try:
+        ((_, initial),) = edn.values(options.initial)
+    except ValueError:
+        raise BadConfig(f'--initial takes one value, such as 0 or "a", not {options.initial!r}') from None
+    found = judge_file(options.file, options.model, JudgeOptions(initial, Bounds(options.search)))
+    judged = [one.to_dict() for one in found.judgements]
+    tell(options, {"verdict": found.verdict.value, "judgements": judged}, found.text)
+    return {"ok": 0, "illegal": 1, "unknown": 2}[found.verdict.value]
 
 
 def report(options: argparse.Namespace) -> None:

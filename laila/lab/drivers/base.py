@@ -203,6 +203,10 @@ class Driver(abc.ABC):
     def logs(self, name: str) -> bytes:
         """The node's whole output, of all its starts."""
 
+    def timed_logs(self, name: str) -> bytes:
+        """The same with the time (RFC 3339) before each line, if the driver knows when the node wrote it."""
+        return self.logs(name)
+
     @abc.abstractmethod
     def address(self, name: str) -> NodeAddress: ...
 

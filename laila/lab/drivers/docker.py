@@ -248,6 +248,10 @@ class DockerDriver(Driver):
         container = self._find(name)
         return b"" if container is None else bytes(container.logs(stdout=True, stderr=True))
 
+    def timed_logs(self, name: str) -> bytes:
+        container = self._find(name)
+        return b"" if container is None else bytes(container.logs(stdout=True, stderr=True, timestamps=True))
+
     def address(self, name: str) -> NodeAddress:
         networks = self._container(name).attrs["NetworkSettings"]["Networks"]
         ip = networks.get(self._name("network"), {}).get("IPAddress", "")

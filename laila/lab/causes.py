@@ -1,0 +1,157 @@
+"""The causes of an illegal verdict, each with its first bad operation and the circumstances of that operation.
+
+Contradictions of one kind in one check are one cause, on however many names they occur. The circumstances are the node
+that answered, the faults at that time, and the last lines of the node's log. All of it comes from the files of a run,
+so `laila lab recheck` finds the same.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+Record = Mapping[str, Any]
+LINES = 5
+"""The lines of a log that are shown."""
+WIDTH = 300
+"""The most characters of such a line."""
+RECENT = 3
+"""The most faults that are named although they were over."""
+_STAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:?\d\d)")
+"""A time with its zone (RFC 3339), as container engines and laila's nodes write it."""
+_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+
+
+def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
+    """Group illegal judgements (`Judgement.to_dict`) by cause. Causes and their judgements are in the order of time."""
+    groups: dict[tuple[str, str], list[Record]] = {}
+    for one in sorted((one for one in judgements if one.get("why")), key=lambda one: _times(one["why"])[2]):
+        groups.setdefault((one["check"], one["why"].get("anomaly") or one["why"]["kind"]), []).append(one)
+    return list(groups.values())
+
+
+def headline(group: Sequence[Record]) -> str:
+    """Return a cause in one line: its kind, the time and the node of its first bad operation, and its count."""
+    why, count = group[0]["why"], sum(one["faults"] for one in group)
+    text = f"{why.get('title', why['kind'])} at {_times(why)[2]:.2f} s through {_offender(why)['node']}"
+    names = f" on {len(group)} names" if len(group) > 1 else ""
+    return text + (f", the first of {count:,} contradictions{names}" if count > 1 else "")
+
+
+def find(
+    judgements: Iterable[Record], faults: Sequence[Record], started: float, logs: Path
+) -> list[dict[str, Any]]:
+    """Return the causes as JSON objects, in the order of time; none if no judgement is illegal.
+
+    `faults` are as `FaultRecord.to_dict` gives them. `started` is the beginning of the run in seconds since the epoch,
+    and `logs` the folder with a `<node>.log` for each node.
+    """
+    files = {file.stem: file for file in logs.glob("*.log")}
+    found = []
+    for group in grouped(judgements):
+        first, why = group[0], group[0]["why"]
+        node, at = _offender(why)["node"], _times(why)[2]
+        about, lines = _log(files.get(node), started, at)
+        found.append(
+            {
+                "headline": headline(group),
+                "check": first["check"],
+                "names": [one["name"] for one in group],
+                "count": sum(one["faults"] for one in group),
+                "why": why,
+                "at": at,
+                "node": node,
+                "client": _offender(why)["client"],
+                "fault": _faults(faults, *_times(why)),
+                "log_title": about,
+                "log": lines,
+            }
+        )
+    return found
+
+
+def as_text(causes: Iterable[Record]) -> str:
+    """Return the causes that `find` gave, for a terminal."""
+    lines = []
+    for one in causes:
+        why = one["why"]
+        lines += [
+            f"{one['check']} {one['names'][0]}: {one['headline']}",
+            f"  why: {'; '.join(filter(None, (why['text'], why.get('evidence'))))}",
+            f"  node: {one['node']} answered the client {one['client']}",
+            f"  fault: {one['fault']}",
+            f"  log: {one['log_title']}",
+            *(f"    {line}" for line in one["log"]),
+        ]
+    return "\n".join(lines)
+
+
+def _offender(why: Record) -> Record:
+    rows: Sequence[Record] = why["rows"]
+    return next((row for row in rows if row["offender"]), rows[-1])
+
+
+def _times(why: Record) -> tuple[float, float, float]:
+    """The start of the first operation of an explanation, and the start and the end of the bad one."""
+    bad = _offender(why)
+    end = bad["start"] if bad["end"] is None else bad["end"]
+    return min(row["start"] for row in why["rows"]), bad["start"], end
+
+
+def _faults(faults: Sequence[Record], since: float, start: float, end: float) -> str:
+    """Name the faults during an operation, and those that ended after `since`; without both, the last one before it.
+
+    A lost write shows only after the fault that destroyed it, so the earlier faults matter too.
+    """
+    begun = sorted((one for one in faults if one["from"] <= end), key=lambda one: one["healed"])
+    if not begun:
+        return "no fault had begun yet" if faults else "the run had no faults"
+    active = [one for one in begun if one["healed"] >= start]
+    over = [one for one in begun if since <= one["healed"] < start][-RECENT:]
+    texts = [f"{_named(one)} was {'active' if start <= one['to'] else 'being healed'}" for one in active]
+    texts += [
+        f"{_named(one)} was healed {start - one['healed']:.2f} s before"
+        for one in reversed(over if over or active else begun[-1:])
+    ]
+    return "; ".join(texts if active else ["none was active", *texts])
+
+
+def _named(fault: Record) -> str:
+    where = "" if "@" in fault["spec"] or not fault["nodes"] else f" on {', '.join(fault['nodes'])}"
+    return f"{fault['spec']}{where} ({fault['from']:.2f} to {fault['to']:.2f} s)"
+
+
+def _log(file: Path | None, started: float, until: float) -> tuple[str, list[str]]:
+    """Return a title, and the last lines that a node wrote until a time of the run, each with its time.
+
+    A line without a time belongs to the line before it. Of a log without any time the last lines are returned.
+    """
+    if file is None or not file.is_file():
+        return "the run has no log of this node", []
+    last: deque[tuple[float | None, str]] = deque(maxlen=LINES)
+    at = None
+    with file.open(encoding="utf-8", errors="replace") as lines:
+        for line in lines:
+            if stamp := _STAMP.search(line, 0, 100):
+                try:
+                    at = datetime.fromisoformat(stamp[0]).timestamp() - started
+                except ValueError:  # such as month 13
+                    stamp = None
+            text = line[stamp.end() :] if stamp and not stamp.start() else line
+            if text.strip() and (at is None or at <= until):
+                last.append((at, text))
+    shown = [("" if when is None else f"{when:.2f} s  ") + _printable(text) for when, text in last]
+    if not shown:
+        return f"{file.stem} had written nothing until then", []
+    if at is None:
+        return f"the log of {file.stem} has no times; its last lines in the whole run", shown
+    return f"the last lines of {file.stem} until then", shown
+
+
+def _printable(line: str) -> str:
+    text = "".join(one if one.isprintable() else " " for one in _COLOUR.sub("", line[: 2 * WIDTH])).strip()
+    return text if len(text) <= WIDTH else f"{text[:WIDTH]}…"

@@ -1,0 +1,155 @@
+"""Jepsen's histories as operations: from EDN, and from log lines such as those of Porcupine's tests.
+
+A history is a sequence of events (https://github.com/jepsen-io/history). A process invokes an operation, and its next
+event completes it: `ok`, `fail` (it had no effect) or `info` (unknown). An operation without a completion is unknown.
+Only the order of the events counts, so the time of an event is its index.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, short, shortened
+from laila.lab.history_files import edn
+from laila.lab.workloads.protocol import misfit
+
+Event = tuple[int, Any]
+"""The position of an event in the text, in characters, and its map."""
+_OUTCOMES = {"ok": OK, "fail": FAIL, "info": UNKNOWN}
+_LOGGED = re.compile(
+    r"(?<!\S)(\d++|:nemesis)[ \t]++:(invoke|ok|fail|info)[ \t]++:(\S++)([^\n]*+)",
+)
+"""An event in a log: `INFO  jepsen.util - 3 :ok :cas [1 2]`; process, type, function, then value and error."""
+
+
+class BadEvent(edn.EdnError):
+    """An event does not fit the history or the model."""
+
+
+@dataclass(slots=True)
+class JepsenHistory:
+    """The operations of the clients, and the index and function of each event of the nemesis, which injects faults."""
+
+    ops: list[Op] = field(default_factory=list)
+    nemesis: list[tuple[int, str]] = field(default_factory=list)
+
+
+def is_edn(text: str) -> bool:
+    """Whether the text begins as an EDN history does: with a comment, a tag, or a map, perhaps in a list."""
+    return re.match(r"[\s,]*+(?:[(\[][\s,]*+)?(?:[{;#)\]])", text) is not None
+
+
+def read(text: str, functions: Mapping[str, str]) -> JepsenHistory:
+    """Read a history in EDN or in log lines. `functions` maps each `:f` that it may have to the name of the operation.
+
+    Raises EdnError, with the position, for text that is no such history.
+    """
+    history = JepsenHistory()
+    pairs = list(_pairs(edn.values(text, unwrap=True) if is_edn(text) else _logged(text), history))
+    reads = [pair.value for pair in pairs if pair.function == "read"]
+    keyed = bool(reads) and all(map(_is_pair, reads))  # jepsen.independent: a read asks for [key nil]
+    for pair in pairs:
+        try:
+            history.ops.append(_operation(pair, functions, keyed))
+        except ValueError as error:
+            raise BadEvent(str(error), pair.position) from None
+    return history
+
+
+def _logged(text: str) -> Iterator[Event]:
+    """Yield the events of a log. Its other lines are messages for people."""
+    for match in _LOGGED.finditer(text):
+        process, kind, function, rest = match.groups()
+        try:  # an error follows the value, and need not be EDN
+            value = None if process == ":nemesis" else next(edn.values(rest), (0, None))[1]
+        except edn.EdnError as error:
+            raise BadEvent(str(error), match.end()) from None
+        yield match.end(), {"process": process.lstrip(":"), "type": kind, "f": function, "value": value}
+
+
+@dataclass(slots=True)
+class _Pair:
+    """An invocation and its completion. `position` is that of the later one."""
+
+    position: int
+    process: str
+    function: str
+    value: Any
+    start: int
+    end: float = math.inf
+    outcome: str = UNKNOWN
+    result: Any = None
+    error: str = ""
+
+
+def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
+    """Yield each operation when it is invoked, and complete it later. Events of the nemesis go to `history`."""
+    running: dict[str, _Pair] = {}
+    index = -1
+    for position, event in events:
+        if not isinstance(event, dict) or "type" not in event or "process" not in event:
+            raise BadEvent(f"an event is a map with :type and :process, not {short(event)}", position)
+        given = event.get("index")
+        index = given if type(given) is int and index < given < 2**53 else index + 1
+        # Elle's histories may leave out the function
+        process, kind, function = str(event["process"]), str(event["type"]), str(event.get("f", "txn"))
+        if process == "nemesis":
+            history.nemesis.append((index, function))
+        elif kind == "invoke":
+            if process in running:
+                raise BadEvent(
+                    f"process {shortened(process)} invokes before its last operation is complete", position
+                )
+            running[process] = _Pair(position, process, function, event.get("value"), index)
+            yield running[process]
+        elif kind not in _OUTCOMES:
+            raise BadEvent(f"a :type is :invoke, :ok, :fail or :info, not {short(kind)}", position)
+        elif (pair := running.pop(process, None)) is None or (kind == "ok" and function != pair.function):
+            raise BadEvent(
+                f"process {shortened(process)} completes an operation that it did not invoke", position
+            )
+        else:
+            pair.position, pair.outcome, pair.result = position, _OUTCOMES[kind], event.get("value")
+            pair.end = math.inf if kind == "info" else index
+            pair.error = "" if event.get("error") is None else short(event["error"])
+
+
+def _operation(pair: _Pair, functions: Mapping[str, str], keyed: bool) -> Op:
+    """Convert a pair of events. Raises ValueError."""
+    if (name := functions.get(pair.function)) is None:
+        known = ", ".join(f":{one}" for one in functions)
+        raise ValueError(f"this model has {known}, and no :{short(pair.function)}; choose another with --as")
+    key, value, result = "", pair.value, pair.result if pair.outcome == OK else None
+    if keyed:
+        if not _is_pair(value) or (pair.outcome == OK and not _is_pair(result)):
+            raise ValueError("the reads ask for [key nil], so every value must be [key value]")
+        key, value, result = str(value[0]), value[1], result and result[1]
+    if pair.function == "read":
+        value, result = None, [] if name == "list" and result is None else result
+    elif name == "cas":
+        result = True if pair.outcome == OK else None
+    elif name != "txn":
+        result = None
+    op = Op(
+        f"process {pair.process}",
+        "",
+        name,
+        key,
+        value,
+        result,
+        pair.start,
+        pair.end,
+        pair.outcome,
+        pair.error,
+    )
+    if wrong := misfit(op):
+        raise ValueError(wrong)
+    return op
+
+
+def _is_pair(value: Any) -> bool:
+    return isinstance(value, list) and len(value) == 2
