@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from laila.lab.checkers import atomic
-from laila.lab.checkers.operations import OK, UNKNOWN, Op, by_key, plain, said, short
+from laila.lab.checkers.operations import OK, UNKNOWN, Op, by_key, plain, said, short, without_collector
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude
 
 CHECK = "nothing lost under a lock"
@@ -21,6 +21,7 @@ LOST = "an update under the lock was lost"
 OVERTAKEN = "a write by an overtaken holder is visible"
 
 
+@without_collector()
 def judge_all(ops: Iterable[Op], fenced: bool = False, leased: bool = False) -> list[Judgement]:
     """Judge each key that was read or written, sorted; `ops` are also those on the locks."""
     having: dict[str, Any] = {}

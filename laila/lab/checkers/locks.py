@@ -17,7 +17,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, backwards, by_client
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, backwards, by_client, without_collector
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, nothing
 from laila.lab.checkers.wing_gong import (
     IMPOSSIBLE,
@@ -41,6 +41,7 @@ MOST = 12
 _TAKE, _GIVE = range(2)
 
 
+@without_collector()
 def judge_all(
     ops: Iterable[Op], lease: float = 0.0, bounds: Bounds = USUAL, waits: int = 1
 ) -> list[Judgement]:
