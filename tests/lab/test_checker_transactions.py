@@ -229,8 +229,8 @@ def test_a_cycle_is_explained_in_words_and_in_the_report() -> None:
         "T1 must come before T2, because T1 read x without the 2 that T2 appended. "
         "T1 is by n/0 (1.0000 to 3.0000 s), T2 is by n/1 (2.0000 to 4.0000 s)"
     )
-    (why,) = evidence_page.whys({"judgements": [found.to_dict()]})
-    assert [(row["said"], row["offender"]) for row in why["rows"]] == [
+    rows = found.to_dict()["why"]["rows"]
+    assert [(evidence_page.told(row), row["offender"]) for row in rows] == [
         ("n/0 reads x [], appends 1 to y", False),
         ("n/1 reads y [], appends 2 to x", True),
     ]

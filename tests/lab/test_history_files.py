@@ -82,6 +82,12 @@ ADDED = "0 invoke add 1; 0 ok add 1; 0 invoke add 2; 0 info add 2; 1 invoke read
 KEYED = (
     "0 invoke write [7 1]; 0 ok write [7 1]; 0 invoke write [8 2]; 0 ok write [8 2]; 0 invoke read [7 nil]; "
 )
+SKEW = (
+    "0 invoke txn [[:r :x nil] [:append 2 1]]; 1 invoke txn [[:r 2 nil] [:append :x 1]]; "
+    "0 ok txn [[:r :x nil] [:append 2 1]]; 1 {} txn [[:r 2 []] [:append :x 1]]; "
+    "2 invoke txn [[:r :x nil]]; 2 ok txn [[:r :x {}]]"
+)
+"""Write skew if process 1 commits: it and process 0 each append to the list that the other one found empty."""
 
 
 @pytest.mark.parametrize("form", [as_edn, as_vector, as_log])
@@ -120,6 +126,15 @@ KEYED = (
         ("set", ADDED + "1 ok read [2 1]", 0, "ok"),
         ("set", ADDED + "1 ok read #{2}", 1, "lost write"),
         ("set", ADDED + "1 ok read nil", 1, "lacks element 1"),
+        ("append", SKEW.format("ok", "[1]"), 1, "illegal: 3 operations, serializable transactions\nG2"),
+        ("append", SKEW.format("fail", "[1]"), 1, "G1a"),
+        (
+            "append",
+            SKEW.format("fail", "nil") + "; 2 invoke txn [[:r 2 nil]]; 2 ok txn [[:r 2 [1]]]",
+            0,
+            "ok",
+        ),
+        ("append", SKEW.format("info", "[1]"), 0, "ok"),
     ],
 )
 def test_a_history_of_jepsen_gets_its_verdict(
@@ -127,6 +142,13 @@ def test_a_history_of_jepsen_gets_its_verdict(
 ) -> None:
     found, text = judge(form(short), model)
     assert (found, words in text) == (code, True), text
+
+
+def test_transactions_are_judged_at_the_level_that_is_given_or_recorded(judge: Judge) -> None:
+    without_function = as_edn(SKEW.format("ok", "[1]")).replace(":f :txn,", "")
+    assert judge(without_function, "append", "--isolation", "snapshot-isolation")[0] == 0
+    recorded = ours("transactions-right-write-skew-under-snapshot-isolation")
+    assert [judge(recorded, "append", *words)[0] for words in ((), ("--isolation", "serializable"))] == [0, 1]
 
 
 def test_a_register_may_begin_with_a_value(judge: Judge) -> None:
@@ -208,6 +230,9 @@ def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
         ("{:a 1}", ("cas",), "an event is a map with :type and :process"),
         (ours("cas-two-winners"), ("register",), "has cas, which this model has not"),
         (ours("damaged-last-line-is-half-a-line"), ("register",), "it is no JSON"),
+        (as_edn("0 invoke txn [[:w 1 1]]"), ("append",), "line 1: a transaction is a list of"),
+        (as_edn(SKEW.format("ok", "[1]")), ("append", "--isolation", "some"), "there are read-committed"),
+        ("", ("cas", "--isolation", "serializable"), "--isolation goes with --as append"),
         ("", ("queue",), "--as takes register, cas, set"),
         ("", ("set", "--initial", "0"), "--initial is for registers"),
         ("", ("cas", "--initial", "[1"), "--initial takes one value"),
@@ -231,6 +256,7 @@ def test_no_damage_gives_a_traceback(tmp_path: Path) -> None:
         form(short)
         for form in (as_edn, as_vector, as_log)
         for short in (
+            SKEW.format("ok", "[1]"),
             ADDED + "1 ok read #{1}",
             KEYED + "0 ok read [7 1]",
             TWO + "0 invoke cas [1 3]; 0 ok cas 1",

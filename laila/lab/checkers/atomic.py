@@ -135,8 +135,8 @@ class _Zones:
         order = sorted(range(self.count + 1), key=ended.__getitem__)
         reached = [0] * len(order)
         """For each cluster, the place in `order` up to which its zone reaches."""
-        for place, own in enumerate(order, 1):
-            reached[own] = place
+        for place, cluster in enumerate(order, 1):
+            reached[cluster] = place
         follower: dict[int, int] = {}
         """For a cluster, one that must come after it."""
         for read, own in zip(reads, clusters, strict=True):

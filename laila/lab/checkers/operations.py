@@ -136,7 +136,7 @@ def short(value: Any) -> str:
     A longer one keeps its beginning and gets a hash of the whole: `node1/register/0.0.17:xxxxxxxxxx…#3fa2c1`.
     """
     bare = isinstance(value, str) and value.isprintable() and not _AMBIGUOUS.fullmatch(value)
-    return shortened(value if bare else repr(value))
+    return shortened(value if bare else json.dumps(value) if isinstance(value, bool) else repr(value))
 
 
 def shortened(text: str) -> str:

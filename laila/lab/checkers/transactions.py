@@ -8,6 +8,7 @@ committed if a read has one of its elements; else it does not count.
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -230,7 +231,7 @@ def _vacuous(ops: Sequence[Op], lists: Sequence[_List]) -> str:
 
 def _raw(element: Hashable) -> Any:
     """Return an element as explanations show it. The `plain` form of a float or a boolean has its JSON text last."""
-    return element[-1] if isinstance(element, tuple) else element
+    return json.loads(element[-1]) if isinstance(element, tuple) else element
 
 
 def _shown(element: Hashable) -> str:

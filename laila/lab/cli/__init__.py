@@ -89,6 +89,7 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
     "recheck": "  laila lab recheck lab-runs/RUN\n  laila lab recheck lab-runs/RUN --write --json",
     "judge": """\
   laila lab judge store/latest/history.edn --as cas --initial 0
+  laila lab judge history.edn --as append --isolation snapshot-isolation
   laila lab judge etcd_000.log --as cas
   laila lab judge lab-runs/RUN/history.jsonl --as set --json
 
@@ -178,8 +179,17 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
     "recheck": [_FOLDER, option("--write", "write the new verdicts into report and junit.xml")],
     "judge": [
         option("FILE", "laila's JSON lines, Jepsen's EDN, or log lines as in Porcupine's tests"),
-        option("--as MODEL", "register, cas or set", dest="model", required=True),
+        option(
+            "--as MODEL",
+            "register, cas, set, or append (transactions over lists)",
+            dest="model",
+            required=True,
+        ),
         option("--initial VALUE=nil", "the value of each register at the beginning, in EDN (default: nil)"),
+        option(
+            "--isolation LEVEL",
+            "for append: read-committed, snapshot-isolation, serializable (default), strict-serializable",
+        ),
         option("--search SECONDS=20", "the most processor time for the search of one key (default: 20)"),
     ],
     "report": [_FOLDER, option("--out FILE", "where to (default: report.html in the folder)")],

@@ -158,7 +158,9 @@ def judge(options: argparse.Namespace) -> int:
         ((_, initial),) = edn.values(options.initial)
     except ValueError:
         raise BadConfig(f'--initial takes one value, such as 0 or "a", not {options.initial!r}') from None
-    found = judge_file(options.file, options.model, JudgeOptions(initial, Bounds(options.search)))
+    found = judge_file(
+        options.file, options.model, JudgeOptions(initial, Bounds(options.search), options.isolation or "")
+    )
     judged = [one.to_dict() for one in found.judgements]
     tell(options, {"verdict": found.verdict.value, "judgements": judged}, found.text)
     return {"ok": 0, "illegal": 1, "unknown": 2}[found.verdict.value]

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.lab import saved_history
+from laila.lab import saved_history, workloads
 from laila.lab.checkers import atomic, sets, swaps
 from laila.lab.checkers.operations import Op, short, without_collector
 from laila.lab.checkers.verdict import Judgement, Verdict, judge_each, worst, worst_first
@@ -35,6 +35,8 @@ class JudgeOptions:
     """The value of each register at the beginning; None: empty."""
     bounds: Bounds = USUAL
     """The limits of the search, for each key."""
+    isolation: str = ""
+    """The level that transactions must keep; empty: the one in a history of laila, else serializable."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +67,11 @@ def _registers(check: str, ops: Sequence[Op], options: JudgeOptions) -> list[Jud
     return judge_each(check, ops, swaps.OPS, judge)
 
 
+def _transactions(ops: Sequence[Op], options: JudgeOptions) -> list[Judgement]:
+    level = {"isolation": options.isolation} if options.isolation else {}
+    return workloads.make("transactions", **level).judge(ops)
+
+
 MODELS: Mapping[str, HistoryModel] = {
     "register": HistoryModel(
         "register", {"read": "read", "write": "write"}, partial(_registers, atomic.CHECK)
@@ -73,6 +80,7 @@ MODELS: Mapping[str, HistoryModel] = {
     "set": HistoryModel(
         "set", {"add": "add", "remove": "remove", "read": "list"}, lambda ops, _: sets.judge_all(ops)
     ),
+    "append": HistoryModel("transactions", {"txn": "txn"}, _transactions),
 }
 
 
@@ -96,24 +104,31 @@ def judge_file(path: str | Path, model: str, options: JudgeOptions | None = None
     options = options or JudgeOptions()
     if options.initial is not None and "write" not in MODELS[model].functions:
         raise BadConfig(f"--initial is for registers; --as {model} begins empty")
+    if options.isolation and model != "append":
+        raise BadConfig("--isolation goes with --as append")
     with without_collector():
-        ops, nemesis = _read(Path(path), MODELS[model])
-        found = MODELS[model].judge(ops, options)
+        ops, nemesis, isolation = _read(Path(path), MODELS[model])
+        found = MODELS[model].judge(ops, replace(options, isolation=options.isolation or isolation))
     found.sort(key=lambda one: one.why.offender.end if one.why else 0.0)
     counted = worst_first([one for one in found if one.reason != swaps.UNTESTED] or found)
     untested = len(found) - len(counted)
-    text = _text(counted, untested, nemesis or ())
+    text = _text(counted, untested, nemesis or (), by_key=model != "append")
     if nemesis is not None:
         text = _TIMES.sub(lambda at: f"index {at[3] or f'{at[1]} to {at[2]}'}", text)
     return JudgedFile(worst(counted), tuple(worst_first(found)), text)
 
 
-def _read(path: Path, model: HistoryModel) -> tuple[list[Op], list[tuple[int, str]] | None]:
-    """Return the operations, and for a history of Jepsen the events of its nemesis."""
+def _read(path: Path, model: HistoryModel) -> tuple[list[Op], list[tuple[int, str]] | None, str]:
+    """Return the operations, the events of the nemesis if Jepsen wrote the file, and the isolation that it names."""
     try:
         with path.open("rb") as file:
             if _OURS.match(file.peek(100)):
-                return _ours(path, saved_history.read(file), model), None
+                saved = saved_history.read(file)
+                return (
+                    _ours(path, saved, model),
+                    None,
+                    saved.options.get(model.workload, {}).get("isolation", ""),
+                )
             text = file.read().decode("utf-8-sig", "surrogateescape")
     except OSError as error:
         hint = "; `laila lab recheck` takes the folder of a run" if path.is_dir() else ""
@@ -125,7 +140,7 @@ def _read(path: Path, model: HistoryModel) -> tuple[list[Op], list[tuple[int, st
         raise BadConfig(f"{path}, line {line}: {error}") from error
     if not history.ops and not history.nemesis:
         raise _no_operations(path)
-    return history.ops, history.nemesis
+    return history.ops, history.nemesis, ""
 
 
 def _ours(path: Path, saved: saved_history.SavedHistory, model: HistoryModel) -> list[Op]:
@@ -149,21 +164,21 @@ def _no_operations(path: Path) -> BadConfig:
     )
 
 
-def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int, str]]) -> str:
-    keys = f" on {len(found):,} keys" if len(found) > 1 else ""
-    lines = [
-        f"{worst(found).value}: {sum(one.operations for one in found):,} operations{keys}, {found[0].check}"
-    ]
+def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int, str]], by_key: bool) -> str:
+    """`by_key`: each judgement is of one key. Else each is of all operations, and of one kind of anomaly."""
+    keys = f" on {len(found):,} keys" if by_key and len(found) > 1 else ""
+    count = sum(one.operations for one in found) if by_key else found[0].operations
+    lines = [f"{worst(found).value}: {count:,} operations{keys}, {found[0].check}"]
     if untested:
         lines[0] += f"; {untested:,} more keys have nothing to judge"
     bad = [one for one in found if one.verdict is not Verdict.OK]
     for one in bad[:LISTED]:
-        count = f" (the first of {one.faults:,} contradictions)" if one.faults > 1 else ""
-        lines.append(f"{f'key {one.name}: ' if one.name else ''}{one.why or one.reason}{count}")
+        first = f" (the first of {one.faults:,} contradictions)" if one.faults > 1 else ""
+        lines.append(f"{f'key {one.name}: ' if by_key and one.name else ''}{one.why or one.reason}{first}")
         if before := [event for event in nemesis if one.why and event[0] < one.why.offender.end]:
             lines.append(
                 f"  the last event of the nemesis before it: :{short(before[-1][1])} (index {before[-1][0]})"
             )
     if len(bad) > LISTED:
-        lines.append(f"and {len(bad) - LISTED:,} more keys; --json lists all")
+        lines.append(f"and {len(bad) - LISTED:,} more; --json lists all")
     return "\n".join(lines)
