@@ -98,7 +98,8 @@ def _keep(record: Any, saved: SavedHistory) -> None:
     if what == INVOKED:
         workload = record["workload"]
         op = Op.from_record(record)
-        if wrong := misfit(op):
+        # reads and writes may have any value; not asking saves a second in a million operations
+        if op.op not in ("read", "write") and (wrong := misfit(op)):
             raise ValueError(wrong)
         saved.options.setdefault(workload, {})
         saved.ops[workload].append(op)

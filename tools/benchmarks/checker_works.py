@@ -13,13 +13,15 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from laila.lab import saved_history
 from laila.lab.checkers import atomic, integrity, swaps, transactions
-from laila.lab.checkers.operations import OK, UNKNOWN, Op, by_key
-from laila.lab.checkers.verdict import Judgement, Verdict, worst
+from laila.lab.checkers.operations import OK, UNKNOWN, Op
+from laila.lab.checkers.verdict import Judgement, Verdict, judge_each, worst
 from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.workloads.base import Who
 from laila.lab.workloads.transactions import Transactions
@@ -43,12 +45,7 @@ def zones(ops: Sequence[Op]) -> list[Judgement]:
 
 def search(ops: Sequence[Op]) -> list[Judgement]:
     """Registers, with or without swaps, by the search for an order."""
-    found = []
-    for key, of_key in by_key(ops, ("read", "write", "cas")).items():
-        calls = [call for op in of_key if (call := swaps.call_of(op)) is not None]
-        done = swaps.decide(calls, PATIENT)
-        found.append(Judgement(swaps.CHECK, key, done.verdict, len(calls), reason=done.reason))
-    return found
+    return judge_each(swaps.CHECK, ops, swaps.OPS, partial(swaps.judge, bounds=PATIENT, needs_swap=False))
 
 
 def register(count: int, share_of_swaps: float = 0.0) -> Iterator[Op]:
@@ -129,6 +126,15 @@ def judged(work: str, judge: Judge, count: int, share_of_swaps: float = 0.0) -> 
     """Operations that are in memory."""
     ops = list(register(count, share_of_swaps))
     return _timed(work, count, lambda: judge(ops))
+
+
+def judged_wrong(work: str, count: int) -> Numbers:
+    """The same, but the reads through one node return the values of the middle of the history from then on."""
+    ops, stuck = list(register(count)), dict[str, Any]()
+    for number in range(count // 2, count):
+        if (op := ops[number]).op == "read" and op.node == NODES[0]:
+            ops[number] = replace(op, result=stuck.setdefault(op.key, op.result))
+    return _timed(work, count, lambda: zones(ops), Verdict.ILLEGAL)
 
 
 def judged_file(work: str, path: Path, count: int) -> Numbers:

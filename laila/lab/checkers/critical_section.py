@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from laila.lab.checkers import atomic
-from laila.lab.checkers.operations import OK, UNKNOWN, Op, by_key, plain, said, short
+from laila.lab.checkers.operations import OK, UNKNOWN, Op, by_key, plain, said, short, without_collector
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude
 
 CHECK = "nothing lost under a lock"
@@ -21,6 +21,7 @@ LOST = "an update under the lock was lost"
 OVERTAKEN = "a write by an overtaken holder is visible"
 
 
+@without_collector()
 def judge_all(ops: Iterable[Op], fenced: bool = False, leased: bool = False) -> list[Judgement]:
     """Judge each key that was read or written, sorted; `ops` are also those on the locks."""
     having: dict[str, Any] = {}
@@ -41,7 +42,7 @@ def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) 
     if why is not None and why.kind in (atomic.LOST, atomic.STALE, atomic.BACK):
         why = replace(why, kind=LOST)
     more = [*_overtaken(ops, tokens), *(() if leased else _replaced_twice(ops))]
-    faults = sorted(more if why is None else [why, *more], key=lambda one: one.offender.end)
+    faults = more if why is None else [why, *more]
     return conclude(CHECK, key, found.operations, faults, found.reason, count=found.faults + len(more))
 
 

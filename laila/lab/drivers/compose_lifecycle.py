@@ -19,6 +19,7 @@ from laila.errors import LabError
 from laila.lab.drivers.base import DOWN, NodeState
 from laila.lab.drivers.compose_file import COMPLETED, HEALTHY, STARTED, last_words
 from laila.lab.drivers.compose_project import STRANGER, ComposeProject
+from laila.lab.drivers.containers import output_of
 from laila.lab.polling import wait_until
 from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
@@ -84,15 +85,8 @@ def _health(container: Any) -> dict[str, Any]:
     return container.attrs["State"].get("Health") or {}
 
 
-def _output(container: Any, tail: int | str = "all") -> bytes:
-    """The output of a container. The engine refuses the request for one with the logging driver `none`."""
-    if container is None or container.attrs["HostConfig"]["LogConfig"]["Type"] == "none":
-        return b""
-    return bytes(container.logs(tail=tail, stdout=True, stderr=True))
-
-
 def _said(container: Any) -> str:
-    said = last_words(_output(container, _LOG_LINES).decode("utf-8", "replace"), _LOG_LINES)
+    said = last_words(output_of(container, tail=_LOG_LINES).decode("utf-8", "replace"), _LOG_LINES)
     return f"; its last output: {said}" if said else ""
 
 
@@ -193,9 +187,6 @@ class ComposeLifecycle(ComposeProject):
     def kill(self, name: str) -> None:
         self._hold_down(name)
         super().kill(name)
-
-    def logs(self, name: str) -> bytes:
-        return self._asking(f"read the log of {name}", lambda: _output(self._find(name)))
 
     # -- inside
 

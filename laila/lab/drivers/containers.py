@@ -229,3 +229,10 @@ def new_key() -> bytes:
     """A fresh Ed25519 private key, as ssh reads it."""
     key = Ed25519PrivateKey.generate()
     return key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())
+
+
+def output_of(container: Any, **options: Any) -> bytes:
+    """The output of a container, if there is one. The engine refuses the request with the logging driver `none`."""
+    if container is None or container.attrs["HostConfig"]["LogConfig"]["Type"] == "none":
+        return b""
+    return bytes(container.logs(stdout=True, stderr=True, **options))

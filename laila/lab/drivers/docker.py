@@ -245,8 +245,12 @@ class DockerDriver(Driver):
         return "" if container is None else str(container.attrs["State"]["StartedAt"])
 
     def logs(self, name: str) -> bytes:
-        container = self._find(name)
-        return b"" if container is None else bytes(container.logs(stdout=True, stderr=True))
+        return self._asking(f"read the log of {name}", lambda: containers.output_of(self._find(name)))
+
+    def timed_logs(self, name: str) -> bytes:
+        return self._asking(
+            f"read the log of {name}", lambda: containers.output_of(self._find(name), timestamps=True)
+        )
 
     def address(self, name: str) -> NodeAddress:
         networks = self._container(name).attrs["NetworkSettings"]["Networks"]
