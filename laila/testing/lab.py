@@ -35,6 +35,8 @@ from laila.testing.node import Node, TrialResult
 ClientFactory = Callable[[Node], Any]
 """Makes a client of a node: an object with `invoke(op)`, and `close()` if it needs that."""
 OUT = "lab-runs"
+EVIDENCE = "evidence: "
+"""The beginning of the note of an error that names its report."""
 RAN = "ran when the test began"
 
 
@@ -345,7 +347,7 @@ class Lab:
     def leave_for(self, error: Exception) -> Path | None:
         """The same for an error, which gets a note with the path of the report."""
         if (folder := self.leave(f"{type(error).__name__}: {error}")) is not None:
-            error.add_note(f"evidence: {folder / 'report.html'}")
+            error.add_note(f"{EVIDENCE}{folder / 'report.html'}")
         return folder
 
     def keep(self) -> str:

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 _FAILED = pytest.StashKey[str]()
 """How the test failed."""
+_ATTEMPTS = pytest.StashKey[list["_Attempt"]]()
+"""The failed attempts of a test. A plugin such as pytest-rerunfailures runs the same item again."""
 _LABS = pytest.StashKey["Labs"]()
 _OF_WORKERS = "laila_labs"
 
@@ -89,6 +91,16 @@ class Labs:
             lab.close()
 
 
+@dataclass(frozen=True, slots=True)
+class _Attempt:
+    """A failed attempt of a test: its error, its evidence, its lines in the summary, and the id of its kept lab."""
+
+    failure: str
+    folders: list[Path]
+    lines: list[str]
+    kept: str = ""
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
@@ -129,11 +141,12 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab of the topology that the marker `lab` names, whose nodes are ready."""
     from laila.errors import LailaError
     from laila.lab.checks import NEED_CLOCKS, NEED_DISK
-    from laila.testing.lab import Lab
+    from laila.testing.lab import EVIDENCE, Lab
 
     config = request.config
     labs, out = config.stash[_LABS], config.invocation_params.dir / config.getoption("--lab-out")
     what, options = _wanted(request)
+    request.node.stash[_FAILED] = ""
     try:
         order = _order(request)
         needs = order.kinds() & (NEED_DISK | NEED_CLOCKS)
@@ -144,30 +157,29 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         )
     except LailaError as error:
         evidence = getattr(error, "__notes__", [])
-        labs.said += [f"{request.node.nodeid}: {one}" for one in evidence]
+        reports = [Path(one.removeprefix(EVIDENCE)) for one in evidence if one.startswith(EVIDENCE)]
+        _failed(request.node, str(error), [report.parent for report in reports])
         pytest.fail("\n".join([f"no lab for this test: {error}", *evidence]), pytrace=False)
     name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.driver.run.run_id}")
     found.begin(name, f"pytest '{request.node.nodeid}' --lab-seed {found.seed}", order)
     yield found
     if labs.lab is not found:
         return  # the session has ended in the middle of the test
-    failure = request.node.stash.get(_FAILED, "")
-    if failure:
-        left = [*(ran.folder for ran in found.runs), found.leave(failure)]
-        labs.said += [f"{request.node.nodeid}: {folder / 'report.html'}" for folder in left if folder]
-        if config.getoption("--lab-keep") == "failed":
-            labs.lab = None
-            labs.said.append(f"{request.node.nodeid}: its nodes go on running; {found.keep()}")
+    if failure := request.node.stash[_FAILED]:
+        left = [folder for folder in (*(ran.folder for ran in found.runs), found.leave(failure)) if folder]
+        keep = config.getoption("--lab-keep") == "failed"
+        _failed(request.node, f"{failure} (--lab-seed {found.seed})", left, found if keep else None)
         labs.drop()
         return
-    _clean(found)
+    _clean([ran.folder for ran in found.runs], found.out)
     try:
         found.mend()
     except BaseException as error:
         if isinstance(error, LailaError) and (folder := found.leave_for(error)):
-            labs.said.append(f"{request.node.nodeid}: {folder / 'report.html'}")
+            _failed(request.node, str(error), [folder])
         labs.drop()
         raise
+    _remove_attempts(request.node, found.out)
 
 
 @pytest.fixture
@@ -236,9 +248,37 @@ def _refuse(text: str) -> NoReturn:
     pytest.fail(text, pytrace=False)
 
 
-def _clean(lab: Lab) -> None:
-    """Remove the evidence of runs that went well."""
-    for ran in lab.runs:
-        shutil.rmtree(ran.folder, ignore_errors=True)
+def _failed(item: pytest.Item, failure: str, folders: list[Path], keep: Lab | None = None) -> None:
+    """Record a failed attempt, and name its evidence in the summary. The nodes of `keep` go on running."""
+    labs = item.config.stash[_LABS]
+    lines = [f"{item.nodeid}: {folder / 'report.html'}" for folder in folders]
+    if keep is not None:
+        labs.lab = None
+        lines.append(f"{item.nodeid}: its nodes go on running; {keep.keep()}")
+    labs.said += lines
+    attempt = _Attempt(failure, folders, lines, "" if keep is None else keep.driver.run.run_id)
+    item.stash.setdefault(_ATTEMPTS, []).append(attempt)
+
+
+def _remove_attempts(item: pytest.Item, out: Path) -> None:
+    """Remove the evidence and the kept labs of a test that has passed at last. The summary keeps each error."""
+    from laila.lab import persistent_labs, run_registry
+
+    said, attempts = item.config.stash[_LABS].said, item.stash.get(_ATTEMPTS, [])
+    while attempts:
+        attempt = attempts.pop(0)
+        for run in run_registry.runs():
+            if run.run_id == attempt.kept:
+                persistent_labs.down(run)
+        _clean(attempt.folders, out)
+        said[:] = [line for line in said if line not in attempt.lines]
+        lines = [line for line in attempt.failure.splitlines() if not line.startswith("report: ")]
+        said.append(f"{item.nodeid}: passed when it ran again, after {'; '.join(lines)}")
+
+
+def _clean(folders: list[Path], out: Path) -> None:
+    """Remove folders of evidence, and `out` if it is empty then."""
+    for folder in folders:
+        shutil.rmtree(folder, ignore_errors=True)
     with contextlib.suppress(OSError):  # it does not exist, or has evidence of other tests
-        lab.out.rmdir()
+        out.rmdir()

@@ -330,6 +330,48 @@ def test_a_lab_can_be_kept_after_a_failure(tmp_path: Path, workers: tuple[str, .
     assert run_registry.runs() == []
 
 
+RERUNS = """
+from _pytest.runner import runtestprotocol
+
+def pytest_runtest_protocol(item, nextitem):
+    for attempt in range(3):
+        reports = runtestprotocol(item, log=False, nextitem=nextitem)
+        if all(report.passed for report in reports):
+            break
+    for report in reports:
+        item.ihook.pytest_runtest_logreport(report=report)
+    return True
+"""
+"""A conftest.py that runs a failed test again, as pytest-rerunfailures does."""
+FLAKY = f"""{HEAD}
+from laila.errors import LabError
+from laila.testing import lab as module
+steps, attempts = module.starting_steps, []
+
+def fails_once(shape):
+    module.starting_steps = steps
+    raise LabError("no start")
+module.starting_steps = fails_once
+
+def test_it(lab):
+    attempts.append(lab)
+    note(lab, len(attempts))
+    assert len(attempts) == 2, "on purpose"
+"""
+
+
+def test_a_test_that_passes_when_it_runs_again_leaves_only_its_errors(tmp_path: Path) -> None:
+    done = run(tmp_path, "--lab-keep", "failed", "--lab-seed", "17", conftest=RERUNS, test_it=FLAKY)
+    left = run_registry.runs()
+    for one in left:
+        laila_lab("down", one.run_id)
+    assert (done.returncode, left, (tmp_path / "lab-runs").exists()) == (0, [], False), done.stdout
+    assert [pid for run_id in notes(tmp_path).values() for pid in processes_of(run_id)] == []
+    first, second, _ = done.stdout.partition("= labs =")[2].splitlines()[1:]
+    assert first == "test_it.py::test_it: passed when it ran again, after no start"
+    assert re.search("after AssertionError: on purpose.*--lab-seed 17", second)
+
+
 def test_an_interrupted_session_leaves_nothing(tmp_path: Path) -> None:
     text = f"{HEAD}\ndef test_it(lab):\n    note(lab, 'up')\n    import time\n    time.sleep(60)\n"
     (tmp_path / "test_it.py").write_text(text)
