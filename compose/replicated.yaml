@@ -31,8 +31,7 @@ x-node: &node
     interval: 10s
     timeout: 10s # a node that is only slow on a busy machine is not ill
     retries: 3
-    start_period: 20s
-    start_interval: 1s
+    start_period: 20s # no start_interval: compose refuses it on podman 4 and before Docker 25
   deploy:
     resources:
       limits: {cpus: "1.0", memory: 512M, pids: 256}

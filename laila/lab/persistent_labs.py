@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from laila.common.host_port import format_address
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry, topology_file
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.faults import fault_journal, healing
 from laila.lab.process_id import ProcessId
 from laila.lab.runner import undisturbed
@@ -50,11 +49,13 @@ def view(driver: Driver) -> list[dict[str, Any]]:
     for name in driver.topology.names:
         state = driver.state(name)
         node: dict[str, Any] = {"name": name, "state": state.value, "address": "", "page": "", "peers": ()}
-        if state is not NodeState.ABSENT:
-            address = driver.address(name)
-            node["address"] = str(address) if address.port else address.host
-            page = format_address(address.host, address.status_port)
-            node["page"] = f"http://{page}/" if address.status_port else ""
+        if state in ALIVE:
+            with suppress(LabError):  # it is on no network, or this machine does not reach its page
+                address = driver.address(name)
+                node["address"] = str(address) if address.port else address.host
+                node["page"] = (
+                    f"http://{driver.reach(name, address.status_port)}/" if address.status_port else ""
+                )
             node["peers"] = _peers(driver, name) if state is NodeState.RUNNING else ()
         found.append(node)
     return found

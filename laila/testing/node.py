@@ -30,7 +30,9 @@ class Node:
         return self._driver.exec(self.name, argv, timeout=timeout)
 
     def address(self, port: int) -> str:
-        """The `host:port` at which this machine reaches a port of the node. It may change after `start`."""
+        """The `host:port` at which this machine reaches a port of the node. It may change after `start`, so ask for it
+        before each connection: it comes from a cache. Raises LabError for a node that neither runs nor is paused.
+        """
         return self._driver.reach(self.name, port)
 
     @property

@@ -178,8 +178,12 @@ class DriverConformance:
         assert self.identity(driver, node) == identity
 
     def test_a_stopped_node_ends_by_itself(self, driver: Driver, node: str) -> None:
+        reached = not driver.capabilities.pods and driver.reach(node, 7400)
         assert driver.stop(node, grace=15) == 0
         assert driver.state(node) is NodeState.EXITED
+        if reached:
+            with pytest.raises(LabError, match="cannot reach node1: it is exited"):
+                driver.reach(node, 7400)
         with pytest.raises(LabError, match="exited"):
             driver.stop(node)
 
@@ -210,8 +214,12 @@ class DriverConformance:
 
     def test_a_paused_node_can_be_killed(self, driver: Driver, node: str) -> None:
         driver.pause(node)
+        reached = not driver.capabilities.pods and driver.reach(node, 7400)
         driver.kill(node)
         assert driver.state(node) is NodeState.EXITED
+        if reached:
+            with pytest.raises(LabError, match="cannot reach node1: it is exited"):
+                driver.reach(node, 7400)
 
     # -- files, places, secrets
 

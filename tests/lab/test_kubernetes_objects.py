@@ -335,7 +335,6 @@ def test_nodes_of_others_are_no_pods() -> None:
 
 def test_pods_are_not_reached_from_here(nobody: str) -> None:
     driver = KubernetesDriver(run_of(replicated()), replicated())
-    assert not driver.near
     with pytest.raises(LabError, match=r"kubectl -n laila-lab-.* port-forward node1-0 7480"):
         driver.reach("node1", 7480)
     driver.close()

@@ -555,7 +555,7 @@ def test_a_topology_file_names_hosts() -> None:
     assert drivers.choose("auto", topology_file.from_toml(text)).name == "ssh"
 
 
-def test_sockets_take_the_address_of_a_host_with_ipv6() -> None:
+def test_sockets_take_the_address_of_a_host_with_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     """Faults of processes probe a node's port there. Only the text of an address has brackets."""
     shape = replicated(3)
     for name in shape.names:
@@ -563,6 +563,7 @@ def test_sockets_take_the_address_of_a_host_with_ipv6() -> None:
     run = run_registry.Run("unsaved", "ssh", shape.to_dict(), "check", ProcessId.of(os.getpid()))
     driver = drivers.make(run, shape)
     driver.run = replace(run, facts={"places": {"node1": "/run"}, "ports": {"node1": [7400, 7480]}})
+    monkeypatch.setattr(driver, "state", lambda name: NodeState.RUNNING)
     address = driver.address("node1")
     assert socket.getaddrinfo(address.host, address.status_port, flags=socket.AI_NUMERICHOST)
     assert str(address) == driver.door("node1") == driver.reach("node1", 7400) == "[fd00::5]:7400"

@@ -12,11 +12,11 @@ pytestmark = pytest.mark.lab("app.toml")
 
 class Client:
     def __init__(self, node):
-        self.url = f"http://{node.address(8000)}/"
+        self.node = node
 
     def invoke(self, op):  # what it raises is an outcome that nobody knows
         method, body = ("PUT", json.dumps(op.value).encode()) if op.op == "write" else ("GET", None)
-        request = urllib.request.Request(self.url + op.key, body, method=method)
+        request = urllib.request.Request(f"http://{self.node.address(8000)}/{op.key}", body, method=method)
         with urllib.request.urlopen(request, timeout=2) as answer:
             return ok(json.loads(answer.read()) if op.op == "read" else None)
 

@@ -13,8 +13,9 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.lab.checkers.operations import short
-from laila.lab.checks.base import CheckContext, remaining
+from laila.lab.checks.base import CheckContext, Unsupported, remaining
 from laila.lab.checks.links import all_up
+from laila.lab.drivers.base import FaultCapability
 from laila.lab.topology import STORE
 from laila.lab.trials.client import ProgramClient
 
@@ -94,6 +95,8 @@ def what_was_read_stays(context: CheckContext) -> str:
     it to a quorum. To prove that, the node with that replica is paused right after the read, and every other node must
     return the same version.
     """
+    if why := context.driver.lever(FaultCapability.PAUSE):
+        raise Unsupported(why)
     wrong: list[str] = []
     context.each(lambda node: _store(context, node))
     for node in context.names:

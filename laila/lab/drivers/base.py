@@ -21,6 +21,7 @@ from laila.common.line_channel import LineChannel, Output, Program, run_to_end
 from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import RemoteClient
+from laila.lab.drivers.address_cache import AddressCache
 from laila.lab.drivers.cgroups import Usage
 from laila.lab.drivers.disks import Disks
 from laila.lab.run_registry import Run
@@ -56,10 +57,12 @@ class DriverCapabilities:
 
 
 class FaultCapability(enum.Enum):
-    """Driver features that faults need, besides starting, stopping, killing and pausing nodes. `Driver.lever` says why
+    """Driver features that faults need, besides starting, stopping and killing nodes. `Driver.lever` says why
     one is missing.
     """
 
+    PAUSE = "pause"
+    """A node can be frozen. Drivers have it unless they say otherwise."""
     PACKETS = "packets"
     """An agent with root rights in the node's own network namespace, with iptables."""
     LINKS = "links"
@@ -125,8 +128,6 @@ class Driver(abc.ABC):
     capabilities: ClassVar[DriverCapabilities]
     places: ClassVar[Mapping[str, str]]
     """The paths of `state` and `secret` in a node with files of its own."""
-    near: ClassVar[bool] = True
-    """Whether this machine reaches the nodes' addresses. Where it does not, another machine may answer at them."""
     guest: bool = False
     """Whether the nodes' machines or containers stay when the run is removed. A fault that could not be undone then
     stays too.
@@ -136,6 +137,7 @@ class Driver(abc.ABC):
         self.run = run
         self.topology = topology
         self._noting = threading.Lock()
+        self._address_cache = AddressCache()
 
     # -- the run
 
@@ -217,7 +219,17 @@ class Driver(abc.ABC):
         """
 
     def reach(self, name: str, port: int) -> str:
-        """The `host:port` at which this machine reaches a port of the node."""
+        """The `host:port` at which this machine reaches a port of a running or paused node, from a cache. Raises
+        LabError for other nodes, and for a port that this machine does not reach.
+        """
+        return self._address_cache.get(name, port, self._reach, self._local_pid)
+
+    def _local_pid(self, name: str) -> int:
+        """The pid of the node's main process on this machine; 0 when there is none."""
+        return 0
+
+    def _reach(self, name: str, port: int) -> str:
+        self.need(name, ALIVE, "reach")
         address = self.address(name)
         # The process driver chooses other ports.
         own = {PEER_PORT: address.port, STATUS_PORT: address.status_port}
@@ -235,7 +247,7 @@ class Driver(abc.ABC):
         """Why faults that need this capability cannot be done here, and what to do about it; empty when they can."""
         if lever is FaultCapability.SLOW_DISK:
             return self.lever(FaultCapability.DISK) or cgroups.hindrance(cgroups.IO)
-        why = self._levers.get(lever, f"the {self.name} driver cannot do it")
+        why = {FaultCapability.PAUSE: "", **self._levers}.get(lever, f"the {self.name} driver cannot do it")
         return why if isinstance(why, str) else why()
 
     @property

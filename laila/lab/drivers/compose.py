@@ -23,6 +23,7 @@ import laila.lab.drivers.compose_file as compose_file
 import laila.lab.drivers.containers as containers
 import laila.lab.drivers.disks as disks
 import laila.lab.drivers.engine as engine
+import laila.lab.drivers.podman as podman
 from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
@@ -43,6 +44,8 @@ from laila.lab.topology import HERE, ClientSpec, Topology
 
 FILES_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
 _LOG_LINES = 5
+_BETWEEN_CHECKS = 1.0
+"""Seconds after a failed health check that the lab has asked for."""
 
 
 def met(container: Any, condition: str, what: str) -> bool:
@@ -59,7 +62,12 @@ def met(container: Any, condition: str, what: str) -> bool:
         return bool(ended)
     if state["Status"] != "running":
         return False
-    return condition == STARTED or _health(container) in ("", "none", "healthy")
+    if condition == STARTED or _health(container) in ("", "none", "healthy"):
+        return True
+    if podman.check_health(container.client, container.id):
+        container.reload()
+        time.sleep(0 if _health(container) == "healthy" else _BETWEEN_CHECKS)
+    return _health(container) == "healthy"
 
 
 def wait(container: Any, condition: str, timeout: float, what: str) -> None:
@@ -177,7 +185,7 @@ class ComposeDriver(ComposeProject):
         self.need(name, NodeState.RUNNING, "start a client of")
         files = read_files(spec)
         if spec.where == HERE:
-            argv, environment = client_call(spec, name, number, str(self.address(name)), spec.directory)
+            argv, environment = client_call(spec, name, number, self.reach(name, spec.port), spec.directory)
             return self.local.open(name, argv, environment, spec.directory)
         self.carry(name, FILES_DIR, files)
         argv, environment = client_call(spec, name, number, f"{LOOPBACK}:{spec.port}", FILES_DIR)
@@ -217,29 +225,7 @@ class ComposeDriver(ComposeProject):
 
     def address(self, name: str) -> NodeAddress:
         """See Driver.address. A node that is not laila's has the port of the topology's client, and no status page."""
-        port, status = self._ports(name)
-        host, reached = self._reached_at(name, port)
-        return NodeAddress(host, reached, self._reached_at(name, status)[1] if status else 0)
-
-    def reach(self, name: str, port: int) -> str:
-        host, reached = self._reached_at(name, port)
-        return f"{host}:{reached}"
-
-    def _reached_at(self, name: str, port: int) -> tuple[str, int]:
-        """The container's own address where the engine runs on this machine, else the port that the container publishes
-        here. Raises LabError when it does not publish the port.
-        """
-        settings = self._container(name).attrs["NetworkSettings"]
-        if not self._elsewhere or not port:
-            addresses = (one.get("IPAddress") for _, one in sorted(settings["Networks"].items()))
-            return next(filter(None, addresses), name), port
-        published = (settings.get("Ports") or {}).get(f"{port}/tcp")
-        if not published:
-            raise LabError(
-                f"port {port} of {name} is not reached from this machine, because {self._elsewhere}: it must be "
-                "published, on a network that is not internal"
-            )
-        return LOOPBACK, int(published[0]["HostPort"])
+        return NodeAddress(super().address(name).host, *self._ports(name))
 
     def inside(self, name: str) -> Inside:
         self.node(name)

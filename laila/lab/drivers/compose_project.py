@@ -16,6 +16,7 @@ from typing import Any
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.compose_file as compose_file
 import laila.lab.drivers.disks as disks
+import laila.lab.drivers.podman as podman
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
 from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, node_environment
@@ -29,7 +30,7 @@ from laila.lab.drivers.docker import (
     DockerDriver,
     in_memory,
 )
-from laila.lab.drivers.engine import NODE_LABEL, connect, tar_of
+from laila.lab.drivers.engine import NODE_LABEL, connect, has_start_interval, tar_of
 from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, SHIPPED, Topology
 
@@ -115,6 +116,7 @@ class ComposeProject(DockerDriver):
         fitted = compose_file.fit(table, self.project, self._labels(), labels, publish)
         self._add_disks(fitted, names)
         self._add_clocks(fitted, names)
+        fit_to_engine(fitted, self._engine)
         return fitted
 
     def _add_disks(self, table: Table, names: Mapping[str, str]) -> None:
@@ -207,6 +209,18 @@ def read_services(file: str, topology: Topology, environment: Mapping[str, str] 
     return table
 
 
+def fit_to_engine(table: Table, client: Any) -> None:
+    """Adapt health checks to this engine. Raises LabError when a network of the table would carry nothing."""
+    internal = any((network or {}).get("internal") for network in (table.get("networks") or {}).values())
+    if internal and (why := podman.blocked_networks(client)):
+        raise LabError(why)
+    for check in filter(None, (service.get("healthcheck") for service in table["services"].values())):
+        if not has_start_interval(client):
+            check.pop("start_interval", None)
+        if "test" in check:
+            check["test"] = podman.health_command(client, check["test"])
+
+
 def services_running(project: str) -> dict[str, bool]:
     """The services of a project in the engine, and whether each is a laila node. Raises BadConfig that lists the
     existing projects.
@@ -273,6 +287,9 @@ def agree(table: Table, topology: Topology) -> None:
             topology, node.name, lambda peer: f"{peer}:{PEER_PORT}", PLACES
         )
         service["secrets"] = [_secret(node.secret)]
+        service["healthcheck"]["start_interval"] = (
+            "1s"  # the file has none, so that it starts on every engine
+        )
         _mount(table, service, topology, node.name)
 
 

@@ -10,15 +10,18 @@ from __future__ import annotations
 
 import contextlib
 import io
+import ipaddress
 import socket
 import struct
 import tarfile
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Program
 from laila.errors import LabError
 from laila.lab.drivers.cgroups import Usage
@@ -90,9 +93,10 @@ class ContainerProgram(Program):
     def _facts(self) -> dict[str, Any]:
         """The engine's facts about the program; empty when its container is gone."""
         try:
-            return dict(self._api.exec_inspect(self._id))
+            facts = dict(self._api.exec_inspect(self._id))
         except Exception:  # errors of the SDK or of its HTTP transport
             return {}
+        return {**facts, "ExitCode": None} if facts.get("Running") else facts  # podman says 0 until it ends
 
     def cut(self) -> None:
         with contextlib.suppress(OSError):
@@ -103,6 +107,49 @@ class ContainerProgram(Program):
         self._raw._response.close()
         self._raw.close()
         self._socket.close()  # the SDK's own objects leave it open
+
+
+# -- addresses and processes
+
+
+def host_of(engine: Any, container: Any) -> str:
+    """The IP address of a running container on its first network. Raises LabError when it has none. Its name is no
+    substitute, because this machine may resolve that name to another server.
+    """
+    mode = str(container.attrs["HostConfig"].get("NetworkMode"))
+    if mode == "host":
+        return "127.0.0.1"
+    if mode.startswith("container:"):
+        return host_of(engine, engine.containers.get(mode.partition(":")[2]))
+    places = [place for _, place in sorted((container.attrs["NetworkSettings"]["Networks"] or {}).items())]
+    found = [place.get(key) for key in ("IPAddress", "GlobalIPv6Address") for place in places]
+    if not (address := next(filter(None, found), "")):
+        raise LabError(f"the container {container.name} has no address: it does not run, or is on no network")
+    return str(address)
+
+
+def published(container: Any, port: int, machine: str) -> str:
+    """The `host:port` at which this machine reaches a published TCP port; empty when there is none. `machine` is the
+    engine's machine, if that is another one: then its loopback addresses are of no use.
+    """
+    for one in (container.attrs["NetworkSettings"].get("Ports") or {}).get(f"{port}/tcp") or ():
+        host = ipaddress.ip_address(one.get("HostIp") or "0.0.0.0")  # noqa: S104  podman leaves it empty
+        if not (machine and host.is_loopback):
+            reached = (machine or "127.0.0.1") if host.is_unspecified else str(host)
+            return format_address(reached, int(one["HostPort"]))
+    return ""
+
+
+def local_pid(container: Any) -> int:
+    """The pid of a container's main process on this machine; 0 when there is none. The engine's pid may be that of
+    another machine or pid namespace, and belong to another process here.
+    """
+    pid = int(container.attrs["State"]["Pid"])
+    try:
+        seen = [Path(f"/proc/{pid}/{name}").read_text(errors="replace") for name in ("cgroup", "mountinfo")]
+    except OSError:
+        return 0
+    return pid if any(container.id in text for text in seen) else 0
 
 
 # -- files

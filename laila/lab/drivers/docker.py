@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import importlib
 import platform
+import re
 import tarfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -27,6 +29,8 @@ import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.containers as containers
 import laila.lab.drivers.disks as disks
+import laila.lab.drivers.podman as podman
+from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output, Program, run_to_end
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import supervisor
@@ -44,6 +48,7 @@ from laila.lab.drivers.base import (
     node_environment,
 )
 from laila.lab.drivers.cgroups import Usage
+from laila.lab.drivers.endpoint import EngineEndpoint
 from laila.lab.drivers.engine import (
     CONTROLLER_LABEL,
     MODE_LABEL,
@@ -54,6 +59,7 @@ from laila.lab.drivers.engine import (
     connect,
     elsewhere,
     labelled,
+    no_cgroups,
     short,
     tar_of,
 )
@@ -70,7 +76,14 @@ CLOCKS_DIR = "/run/laila-clocks"
 """The directory of the library that shifts clocks, and of a file with the shift of each node."""
 PLACES = {"state": STATE_DIR, "secret": SECRET_FILE}
 NODE_UID = 10001
-_STATES = {"running": NodeState.RUNNING, "paused": NodeState.PAUSED, "created": NodeState.ABSENT}
+_STATES = {
+    "running": NodeState.RUNNING,
+    "stopping": NodeState.RUNNING,
+    "paused": NodeState.PAUSED,
+    "created": NodeState.ABSENT,
+}
+_NOT_STARTED = re.compile(rb"OCI runtime exec failed.*|Error: .*: OCI .*")
+"""The output of Docker and of podman for a program that could not be started."""
 _REMOVAL = {"container": {"force": True, "v": True}, "network": {}, "volume": {"force": True}}
 
 
@@ -88,7 +101,10 @@ class DockerDriver(Driver):
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
-        self._engine = connect()
+        known = run.facts.get("engine")
+        self._engine = connect(endpoint=EngineEndpoint(**known) if known else None)
+        if not known and run.path.is_dir():  # later commands find the nodes also under another docker context
+            self.note(engine=asdict(self._engine.endpoint))
         self._errors: Any = importlib.import_module("docker.errors")
         self._types: Any = importlib.import_module("docker.types")
 
@@ -198,6 +214,7 @@ class DockerDriver(Driver):
         self._launch(name, container)
 
     def _launch(self, name: str, container: Any) -> None:
+        self._address_cache.drop(name)
         self._asking(f"start {name}", container.start)
         if self.lever(FaultCapability.DISK) or self.state(name) is not NodeState.RUNNING:
             return  # there are no disks, or the node has ended already
@@ -211,7 +228,9 @@ class DockerDriver(Driver):
         self.need(name, NodeState.RUNNING, "stop")
         container = self._container(name)
         self._asking(f"stop {name}", lambda: container.stop(timeout=max(1, round(grace))))
-        return int(container.wait(timeout=30)["StatusCode"])
+        code = int(container.wait(timeout=30)["StatusCode"])
+        self._address_cache.drop(name)
+        return code
 
     def kill(self, name: str) -> None:
         self.need(name, ALIVE, "kill")
@@ -220,6 +239,7 @@ class DockerDriver(Driver):
         wait_until(
             lambda: self.state(name) is NodeState.EXITED, 10.0, f"{name} to die of SIGKILL", every=0.02
         )
+        self._address_cache.drop(name)
 
     def pause(self, name: str) -> None:
         self.need(name, NodeState.RUNNING, "pause")
@@ -249,9 +269,25 @@ class DockerDriver(Driver):
         return b"" if container is None else bytes(container.logs(stdout=True, stderr=True))
 
     def address(self, name: str) -> NodeAddress:
-        networks = self._container(name).attrs["NetworkSettings"]["Networks"]
-        ip = networks.get(self._name("network"), {}).get("IPAddress", "")
-        return NodeAddress(ip or name, PEER_PORT, STATUS_PORT)
+        """See Driver.address. Raises LabError for a node that does not run."""
+        self.need(name, ALIVE, "reach")
+        return NodeAddress(containers.host_of(self._engine, self._container(name)), PEER_PORT, STATUS_PORT)
+
+    def _reach(self, name: str, port: int) -> str:
+        """The container's own address where the engine runs on this machine, else the port that it publishes."""
+        self.need(name, ALIVE, "reach")
+        container = self._container(name)
+        if not self._elsewhere or not port:
+            return format_address(containers.host_of(self._engine, container), port)
+        if address := containers.published(container, port, self._engine.endpoint.machine):
+            return address
+        raise LabError(
+            f"port {port} of {name} is not reached from this machine, because {self._elsewhere}: publish it "
+            f'(`ports: ["{port}"]`) on a network that is not internal, or run the client beside the node'
+        )
+
+    def _local_pid(self, name: str) -> int:
+        return 0 if (container := self._find(name)) is None else containers.local_pid(container)
 
     def door(self, name: str, seen_from: str = "") -> str:
         self.node(name)
@@ -264,7 +300,8 @@ class DockerDriver(Driver):
         return {
             FaultCapability.CLOCK: lambda: clock_shift.lever(self),
             FaultCapability.DISK: self._missing_disks,
-            FaultCapability.LIMITS: "",
+            FaultCapability.PAUSE: lambda: no_cgroups(self._engine),
+            FaultCapability.LIMITS: lambda: no_cgroups(self._engine) or podman.no_updates(self._engine),
             FaultCapability.PACKETS: lambda: self.lacks("drop"),
             FaultCapability.MOUNTS: lambda: self.agents.mounts(),
         }
@@ -342,8 +379,8 @@ class DockerDriver(Driver):
 
     def exec(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
         output = super().exec(name, argv, timeout=timeout)
-        if output.code in (126, 127) and output.stdout.startswith(b"OCI runtime exec failed"):
-            raise LabError(f"cannot run {argv[0]!r}: {output.stdout.decode('utf-8', 'replace').strip()}")
+        if output.code in (126, 127) and (said := _NOT_STARTED.match(output.stdout or output.stderr)):
+            raise LabError(f"cannot run {argv[0]!r}: {said[0].decode('utf-8', 'replace').strip()}")
         return output
 
     def _started(self, name: str, argv: Sequence[str], *, stdin: bool, **more: Any) -> Program:
@@ -385,8 +422,10 @@ class DockerDriver(Driver):
 
     def _engine_facts(self, images: Iterable[str]) -> dict[str, str]:
         version = self._engine.version()
+        name = "podman " if podman.version(self._engine) else ""
         return {
-            "engine": f"{version.get('Version')} ({version.get('Os')}/{version.get('Arch')})",
+            "engine": f"{name}{version.get('Version')} ({version.get('Os')}/{version.get('Arch')})",
+            "engine at": str(self._engine.endpoint),
             "image": ", ".join(images),
             "kernel": str(version.get("KernelVersion")),
         }

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import importlib
 import io
-import os
 import platform
 import socket
 import tarfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from functools import partial
 from typing import Any
 
+import laila.lab.drivers.podman as podman
 from laila.errors import LabError
+from laila.lab.drivers.endpoint import EngineEndpoint
 
 RUN_LABEL = "laila.lab.run"
 NODE_LABEL = "laila.lab.node"
@@ -22,67 +23,94 @@ MODE_LABEL = "laila.lab.mode"
 CONTROLLER_LABEL = "laila.lab.controller"
 
 
-def connect(timeout: int = 60) -> Any:
-    """Connect to the engine that the environment names. Raises LabError that says what to do."""
+def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
+    """Connect to an engine, by default that of the command `docker`. Returns the SDK's client, with the additional
+    attribute `endpoint`. Raises LabError that says what to do.
+    """
     try:
         docker = importlib.import_module("docker")
     except ImportError as error:
         raise LabError("the docker driver needs the Docker SDK: pip install 'laila-kit[lab]'") from error
-    _try_socket()
+    endpoint = endpoint or EngineEndpoint.current()
     try:
-        client = docker.from_env(timeout=timeout)
-    except docker.errors.DockerException as error:
-        raise _no_engine(short(error)) from error
+        _try_socket(endpoint.socket)
+        return _client(docker, endpoint, timeout)
+    except Exception as error:  # the SDK lets errors of requests, urllib3 and paramiko through
+        reason = f"{endpoint}: {getattr(error, 'strerror', None) or short(error)}"
+        raise LabError(
+            f"no container engine answers ({reason}); start one, or use --driver process"
+        ) from error
+
+
+def _client(docker: Any, endpoint: EngineEndpoint, timeout: int) -> Any:
+    tls = docker.TLSConfig(**options) if (options := endpoint.tls_options()) else False
+    # With a version the SDK sends no request yet.
+    client = docker.DockerClient(endpoint.host, tls=tls, timeout=timeout, version="1.41")
+    client.endpoint, api = endpoint, client.api
     # No proxy applies to a local socket, and requests would search the environment for one at each call.
-    client.api.trust_env = not client.api.base_url.startswith("http+docker://")
+    api.trust_env = not api.base_url.startswith("http+docker://")
+    if tls:  # requests prefers REQUESTS_CA_BUNDLE to the authority of a session, but not to that of a request
+        api.request = partial(api.request, verify=api.verify)
     try:
-        client.ping()
-    except Exception as error:  # the SDK lets errors of requests and urllib3 through here
+        api._version = api.version(api_version=False)["ApiVersion"]
+    except BaseException:
         client.close()
-        raise _no_engine(short(error)) from error
+        raise
     return client
 
 
-def _try_socket() -> None:
+def _try_socket(path: str) -> None:
     """Try the engine's local socket before the SDK does, because the SDK leaves sockets open when no engine answers."""
-    host = os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
-    if not host.startswith("unix://"):
-        return
-    with socket.socket(socket.AF_UNIX) as probe:
-        probe.settimeout(5)
-        try:
-            probe.connect(host.removeprefix("unix://"))
-        except OSError as error:
-            raise _no_engine(f"{host}: {error.strerror or error}") from error
-
-
-def _no_engine(reason: str) -> LabError:
-    return LabError(f"no container engine answers ({reason}); start one, or use --driver process")
+    if path:
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.settimeout(5)
+            probe.connect(path)
 
 
 def hindrance(*images: str) -> str | None:
-    """Why containers of these images cannot be used here, or None when they can."""
+    """Why containers of these images cannot be used here, or None when they can. laila's own nodes, for which images
+    are named, also need an internal network.
+    """
     try:
         client = connect(timeout=10)
     except LabError as error:
         return str(error)
     with closing(client):
-        return next((absent(image) for image in images if not client.images.list(name=image)), None)
+        missing = next((absent(image) for image in images if not client.images.list(name=image)), None)
+        return missing or (podman.blocked_networks(client) if images else "") or None
 
 
 def elsewhere(client: Any) -> str:
     """Why root on this machine cannot see the engine's containers as processes and mount in them; empty when it can."""
-    host = os.environ.get("DOCKER_HOST") or "unix:///var/run/docker.sock"
-    if not host.startswith("unix://"):
-        return f"the engine is on another machine ({host})"
+    if not client.endpoint.socket:
+        return f"the engine is on another machine ({client.endpoint})"
     info = client.info()
     desktop = "Docker Desktop" in str(info.get("OperatingSystem"))
     if desktop or info.get("KernelVersion") != platform.release():
         return "the engine runs in a virtual machine of its own"
-    security = [str(option) for option in info.get("SecurityOptions") or ()]
-    if any("name=rootless" in option or "name=userns" in option for option in security):
+    if _rootless(info) or "name=userns" in str(info.get("SecurityOptions")):
         return "the engine has users of its own (rootless, or userns-remap)"
     return ""
+
+
+def no_cgroups(client: Any) -> str:
+    """Why the engine can neither pause nor limit containers; empty when it can."""
+    info = client.info()
+    if _rootless(info) and info.get("CgroupVersion") == "1":
+        return (
+            "a rootless engine can neither pause nor limit containers with cgroup v1; use cgroup v2 or root"
+        )
+    return ""
+
+
+def _rootless(info: Mapping[str, Any]) -> bool:
+    """Docker says so among its security options, podman in a field of its own."""
+    return bool(info.get("Rootless")) or "name=rootless" in str(info.get("SecurityOptions"))
+
+
+def has_start_interval(client: Any) -> bool:
+    """Whether health checks can have a `start_interval`. Compose refuses it below API 1.44 (Docker 25, podman 4)."""
+    return tuple(map(int, client.api.api_version.split("."))) >= (1, 44)
 
 
 def absent(image: str) -> str:
@@ -96,18 +124,20 @@ def absent(image: str) -> str:
 
 
 def short(error: BaseException) -> str:
-    text = str(error).strip().splitlines()
+    """The last line of an error. Of the SDK's errors it takes the engine's own words, without status and URL."""
+    text = str(getattr(error, "explanation", None) or error).strip().splitlines()
     return text[-1][:200] if text else type(error).__name__
 
 
 def labelled(client: Any, label: str) -> Iterator[tuple[str, Any]]:
     """Each container, network and volume that has a label (NAME or NAME=VALUE), with its kind. They come in the order
-    in which they can be removed.
+    in which they can be removed: the newest first, because podman keeps a container while another shares its network.
     """
     containers = partial(client.containers.list, all=True, ignore_removed=True)
     lists = {"container": containers, "network": client.networks.list, "volume": client.volumes.list}
     for kind, listed in lists.items():
-        for one in listed(filters={"label": label}):
+        found = listed(filters={"label": label})
+        for one in sorted(found, key=lambda one: str(one.attrs.get("Created")), reverse=True):
             yield kind, one
 
 

@@ -21,7 +21,7 @@ from typing import Any
 from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.drivers.containers import ContainerProgram
+from laila.lab.drivers.containers import ContainerProgram, local_pid
 from laila.lab.drivers.engine import absent, elsewhere, short, tar_of
 
 AGENT = Path(__file__).parents[1] / "faults" / "agent.py"
@@ -118,10 +118,8 @@ class ContainerAgents:
     def open(self, node: str, container: Any) -> LineChannel:
         """Start an agent for a running container. Raises LabError."""
         container.reload()
-        pid = int(container.attrs["State"]["Pid"])
-        not_here = self.not_here() or (
-            "" if _belongs_to(pid, container.id) else f"process {pid} does not belong to {node} here"
-        )
+        pid = local_pid(container)
+        not_here = self.not_here() or ("" if pid else f"{node} is no process of this machine")
         if not not_here and (self._choice == "host" or not trial().get("drop")):
             return start_here(pid, self._run_id)
         if self._choice == "host":
@@ -153,14 +151,3 @@ class ContainerAgents:
         made.put_archive("/", tar_of(AGENT.name, AGENT.read_bytes(), 0o444, 0))
         made.start()
         return made
-
-
-def _belongs_to(pid: int, container: str) -> bool:
-    """Whether the process with that pid on this machine belongs to the container. Another process here can have the
-    same number.
-    """
-    try:
-        seen = [Path(f"/proc/{pid}/{name}").read_text(errors="replace") for name in ("cgroup", "mountinfo")]
-    except OSError:
-        return False
-    return any(container in text for text in seen)

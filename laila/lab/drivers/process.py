@@ -119,6 +119,9 @@ class ProcessDriver(HostedDriver):
     def address(self, name: str) -> NodeAddress:
         return NodeAddress(LOOPBACK, *self._ports(name))
 
+    def _local_pid(self, name: str) -> int:
+        return self._nodes.pid(self.node(name).name) or 0
+
     def door(self, name: str, seen_from: str = "") -> str:
         """See Driver.door. Programs beside a node dial it directly. Without `seen_from` it is the port for unknown
         clients, to which every rule between this node and any other node applies.

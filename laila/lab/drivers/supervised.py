@@ -163,6 +163,7 @@ class SupervisedDriver(Driver):
             raise DeadlineExceeded(
                 f"waited {SIGNALLED:g} s for {name} to die of SIGKILL; still alive: {pids}"
             )
+        self._address_cache.drop(name)
         wait_until(
             lambda: self.state(name) is NodeState.EXITED, SIGNALLED, f"{name} to die of SIGKILL", every=0.02
         )

@@ -237,6 +237,13 @@ LONGEST_QUEUE = 0.4
 """Seconds."""
 
 
+def enlarge_buffer(sock: socket.socket, size: int) -> None:
+    """Set the receive buffer of a socket, in bytes. In a rootless container it ends at `net.core.rmem_max`."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.SOL_SOCKET, 33, size)  # SO_RCVBUFFORCE
+
+
 class QueueProcess(subprocess.Popen[str]):
     """The child process that holds the packets of one kernel queue (NFQUEUE). The words are those of `hold`."""
 
@@ -270,7 +277,7 @@ class PacketQueue:
         self.number = number
         self.link = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, 12)  # NETLINK_NETFILTER
         self.link.setsockopt(270, 5, 1)  # NETLINK_NO_ENOBUFS: an overflow is accepted, not lost
-        self.link.setsockopt(socket.SOL_SOCKET, 33, 16 << 20)  # SO_RCVBUFFORCE
+        enlarge_buffer(self.link, 16 << 20)
         self.link.bind((0, 0))
         self._configure((1, struct.pack(">BBH", 1, 0, 0)))  # bind
         self._configure(
@@ -442,8 +449,7 @@ class Sink:
         self._tcp = socket.create_server(("", 0), family=family, dualstack_ipv6=dual, backlog=128)
         self.port = int(self._tcp.getsockname()[1])
         self._udp = socket.socket(family, socket.SOCK_DGRAM)
-        with contextlib.suppress(OSError):
-            self._udp.setsockopt(socket.SOL_SOCKET, 33, 8 << 20)  # SO_RCVBUFFORCE: avoids losses here
+        enlarge_buffer(self._udp, 8 << 20)  # avoids losses here
         if dual:
             self._udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         self._udp.bind(("", self.port))

@@ -11,9 +11,10 @@ import json
 import secrets
 import socket
 import time
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from laila.common.host_port import format_address
+from laila.common.host_port import format_address, split_address
 from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
@@ -159,11 +160,15 @@ class PeerProbe:
     @classmethod
     def of(cls, driver: Driver, node: str, patience: float = 2.0) -> PeerProbe | None:
         """Create a probe of a running node. None when the node does not answer: then its silence would show nothing."""
-        address = driver.address(node)
+        try:
+            address = driver.address(node)
+        except LabError:
+            return None  # it has ended, or is on no network
         port = address.port if driver.topology.foreign else address.status_port
-        others = [name for name in driver.topology.names if name != node]
-        for asker in (_HERE, *others) if driver.near else others:
-            probe = cls(driver, address.host, port, asker)
+        probes = [cls(driver, address.host, port, name) for name in driver.topology.names if name != node]
+        with suppress(LailaError):  # this machine does not reach the port, or the node has none
+            probes.insert(0, cls(driver, *split_address(driver.reach(node, port)), _HERE))
+        for probe in probes:
             answer = probe._connect(patience)
             if answer is not None and not answer[1]:
                 return replace(probe, before=answer[0])

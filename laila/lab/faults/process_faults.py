@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, ClassVar
 
 from laila.errors import LabError
-from laila.lab.drivers.base import ALIVE, Driver, NodeState
+from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState
 from laila.lab.drivers.kubernetes.placing import Pod
 from laila.lab.faults.base import (
     FaultContext,
@@ -109,6 +109,7 @@ class Pause(ProcessFault, kind="pause"):
     """Nodes are paused, and resumed later."""
 
     silences = True
+    capability = FaultCapability.PAUSE
 
     def _strike(self, name: str) -> None:
         self.driver.pause(name)

@@ -68,7 +68,6 @@ class KubernetesDriver(SupervisedDriver):
     name: ClassVar[str] = "kubernetes"
     capabilities: ClassVar[DriverCapabilities] = DriverCapabilities(pods=True)
     places: ClassVar[Mapping[str, str]] = objects.PLACES
-    near: ClassVar[bool] = False  # pods have addresses in the cluster's own network
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
@@ -210,7 +209,7 @@ class KubernetesDriver(SupervisedDriver):
         return objects.door(name)
 
     def reach(self, name: str, port: int) -> str:
-        """Always raises LabError, with the command that forwards the port: see `near`."""
+        """Always raises LabError, with the command that forwards the port."""
         pod = objects.pod_name(self.node(name).name)
         forward = f"kubectl -n {self.namespace} port-forward {pod} {port}"
         raise LabError(f"{name} is reached inside the cluster alone; let `{forward}` bring its port here")
