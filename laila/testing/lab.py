@@ -36,6 +36,8 @@ ClientFactory = Callable[[Node], Any]
 OfNode = Callable[[Node], object]
 """A role: whether the node has it. Or a hook: it does an operator's step on the node."""
 OUT = "lab-runs"
+EVIDENCE = "evidence: "
+"""The beginning of the note of an error that names its report."""
 RAN = "ran when the test began"
 
 
@@ -340,7 +342,7 @@ class Lab:
     def leave_for(self, error: Exception) -> Path | None:
         """The same for an error, which gets a note with the path of the report."""
         if (folder := self.leave(f"{type(error).__name__}: {error}")) is not None:
-            error.add_note(f"evidence: {folder / 'report.html'}")
+            error.add_note(f"{EVIDENCE}{folder / 'report.html'}")
         return folder
 
     def keep(self) -> str:

@@ -27,6 +27,7 @@ from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.checks.base import CheckContext, remaining
 from laila.lab.checks.links import all_up
 from laila.lab.client_connection import Outcome
+from laila.lab.drivers.base import FaultCapability
 from laila.lab.link_monitor import EVERY, Observation
 from laila.lab.polling import in_threads, wait_until
 
@@ -157,7 +158,7 @@ def _die_and_return(
 ) -> tuple[Moments, dict[str, float], dict[str, Outcome]]:
     """Return the times, the seconds until each survivor saw the loss, and two calls by the `executed` that is right.
 
-    The victim is paused just before the kill, so that one call is certainly sent and certainly not answered.
+    The victim is paused just before the kill, if the driver can, so that one call is sent and certainly not answered.
     """
     thresholds, caller = context.thresholds, survivors[0]
     context.tell(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
@@ -169,15 +170,18 @@ def _die_and_return(
         )
     load.phase = "down"
     pausing = time.monotonic()
-    context.driver.pause(victim)
-    sent = context.op(caller, "send", at=victim, pool="durable", nickname="sent-to-a-dying-node")
+    in_flight = False
+    if not context.driver.lever(FaultCapability.PAUSE):
+        context.driver.pause(victim)
+        sent = context.op(caller, "send", at=victim, pool="durable", nickname="sent-to-a-dying-node")
+        in_flight = sent.ok and not sent.result["ended"]
     killing = time.monotonic()
     context.driver.kill(victim)
     dead = time.monotonic()
     context.history.event("kill", f"{victim} killed with SIGKILL under load", node=victim, at=killing)
     context.leave(victim)
     lost = _loss_seen(context, victim, survivors, killing)
-    calls = {"maybe": context.op(caller, "wait")} if sent.ok and not sent.result["ended"] else {}
+    calls = {"maybe": context.op(caller, "wait")} if in_flight else {}
     calls["no"] = context.op(caller, "exists", at=victim, pool="durable", ids=[nickname_id("after-the-loss")])
     time.sleep(0.5)  # some calls after all peers have seen the loss
     context.tell(f"{victim} is dead and its peers know; starting it again")
@@ -247,7 +251,7 @@ def _judge_executed(context: CheckContext, load: Load, victim: str, calls: Mappi
         there = [one for one, yes in zip(ids, exists, strict=True) if yes]
         wrong += [f"the write of {one} ended with executed='no', and {victim} has it" for one in there]
     context.fail_on(wrong[:_SHOWN], f"PeerLost.executed was wrong for {len(wrong)} calls")
-    if "maybe" not in calls:
+    if "maybe" not in calls and not context.driver.lever(FaultCapability.PAUSE):
         raise LabError(
             f"no call could be sent to {victim} just before its death; the machine may be too busy"
         )

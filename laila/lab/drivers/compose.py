@@ -91,7 +91,7 @@ class ComposeDriver(ComposeLifecycle):
         self.need(name, NodeState.RUNNING, "start a client of")
         files = read_files(spec)
         if spec.where == HERE:
-            argv, environment = client_call(spec, name, number, str(self.address(name)), spec.directory)
+            argv, environment = client_call(spec, name, number, self.reach(name, spec.port), spec.directory)
             return self.local.open(name, argv, environment, spec.directory)
         self.carry(name, FILES_DIR, files)
         argv, environment = client_call(spec, name, number, f"{LOOPBACK}:{spec.port}", FILES_DIR)
@@ -108,35 +108,7 @@ class ComposeDriver(ComposeLifecycle):
 
     def address(self, name: str) -> NodeAddress:
         """See Driver.address. A node that is not laila's has the port of the topology's client, and no status page."""
-        port, status = self._ports(name)
-        host, reached = self._reached_at(name, port)
-        return NodeAddress(host, reached, self._reached_at(name, status)[1] if status else 0)
-
-    def reach(self, name: str, port: int) -> str:
-        host, reached = self._reached_at(name, port)
-        return f"{host}:{reached}"
-
-    def _reached_at(self, name: str, port: int) -> tuple[str, int]:
-        """The container's own address where the engine runs on this machine, else the port that the container publishes
-        here. Raises LabError when it does not publish the port.
-        """
-        kind, _, owner = self._network_mode(name).partition(":")
-        if kind == "host" and not self._elsewhere:
-            return LOOPBACK, port
-        shared = kind == "container" and self._asking(
-            f"find {owner}", lambda: self._engine.containers.get(owner)
-        )
-        settings = (shared or self._container(name)).attrs["NetworkSettings"]
-        if not self._elsewhere or not port:
-            addresses = (one.get("IPAddress") for _, one in sorted(settings["Networks"].items()))
-            return next(filter(None, addresses), name), port
-        published = (settings.get("Ports") or {}).get(f"{port}/tcp")
-        if not published:
-            raise LabError(
-                f"port {port} of {name} is not reached from this machine, because {self._elsewhere}: it must be "
-                "published, on a network that is not internal"
-            )
-        return LOOPBACK, int(published[0]["HostPort"])
+        return NodeAddress(super().address(name).host, *self._ports(name))
 
     def inside(self, name: str) -> Inside:
         self.node(name)

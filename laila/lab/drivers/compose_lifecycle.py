@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 import laila.lab.drivers.compose_file as compose_file
+import laila.lab.drivers.podman as podman
 from laila.errors import LabError
 from laila.lab.drivers.base import DOWN, NodeState
 from laila.lab.drivers.compose_file import COMPLETED, HEALTHY, STARTED, last_words
@@ -36,6 +37,8 @@ STEADY = 10.0
 """Seconds after which a restarted node counts as working. Its next restart by a policy is the first one again."""
 _EVERY = 0.2
 """Seconds between two looks at the containers."""
+_BETWEEN_CHECKS = 1.0
+"""Seconds after a failed health check that the lab has asked podman for."""
 _LOG_LINES = 5
 _ONE_SHOT = "; if it is a one-shot service, name only the other services in [[nodes]]"
 
@@ -79,6 +82,14 @@ def allowance(container: Any) -> float:
         return 0.0
     one_try = (check.get("Interval") or 30e9) + (check.get("Timeout") or 30e9)  # nanoseconds
     return float(check.get("StartPeriod", 0) + (retries + 1) * one_try) / 1e9
+
+
+def check_health(container: Any) -> None:
+    """Let podman run the health check of a container that is not healthy, and reload the container's state."""
+    waiting = _health(container).get("Status") in ("starting", "unhealthy")
+    if waiting and podman.check_health(container.client, container.id):
+        container.reload()
+        time.sleep(0 if _health(container).get("Status") == "healthy" else _BETWEEN_CHECKS)
 
 
 def _health(container: Any) -> dict[str, Any]:
@@ -182,6 +193,7 @@ class ComposeLifecycle(ComposeProject):
             self.resume(name)
         words = ["stop", "--timeout", str(max(1, round(grace))), service]
         self._compose(f"stop {service}", words, COMPLETING + grace)
+        self._address_cache.drop(name)
         return int(self._container(name).wait(timeout=30)["StatusCode"])
 
     def kill(self, name: str) -> None:
@@ -257,6 +269,8 @@ class ComposeLifecycle(ComposeProject):
         """
         name, waited = self._nodes.get(service), time.monotonic() - since
         container = self._of_service(service)
+        if condition == HEALTHY:
+            check_health(container)
         try:
             return reached(container, condition, name or service, waited, timeout)
         except LabError:
