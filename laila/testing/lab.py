@@ -28,7 +28,7 @@ from laila.lab.topology import Topology
 from laila.lab.trials.client import Client, ObjectClient
 from laila.lab.trials.client_programs import chosen
 from laila.lab.workloads.base import Who, Workload
-from laila.testing.by_hand import ByHand
+from laila.testing.manual import ManualActions
 from laila.testing.node import Node, TrialResult
 
 ClientFactory = Callable[[Node], Any]
@@ -58,11 +58,11 @@ class Lab:
     roles: dict[str, OfNode] = field(default_factory=dict)
     hooks: dict[str, OfNode] = field(default_factory=dict)
     """Roles and hooks in Python, for this test. They replace those of the topology with their names."""
-    by_hand: ByHand = field(init=False)
+    manual: ManualActions = field(init=False)
     _count: int = 0
 
     def __post_init__(self) -> None:
-        self.by_hand = ByHand(self.driver, self.seed, self.wait_ready)
+        self.manual = ManualActions(self.driver, self.seed, self.wait_ready)
 
     @classmethod
     def start(
@@ -92,7 +92,7 @@ class Lab:
             if trial is not None:
                 trials.well_written(lab.driver, lab._with_functions(trial))
             lab.driver.prepare()
-            with closing(lab._check_context(lab.by_hand.history)) as context:
+            with closing(lab._check_context(lab.manual.history)) as context:
                 try:
                     for step in starting_steps(shape):
                         step.run(context)
@@ -147,10 +147,10 @@ class Lab:
     def begin(self, name: str, command: str, order: TrialOptions) -> None:
         """Prepare for another test on this lab: random choices start again from the seed."""
         self.name, self.command, self.order, self.runs = name, command, order, []
-        self.by_hand.close()
-        self.by_hand = ByHand(self.driver, self.seed, self.wait_ready)
+        self.manual.close()
+        self.manual = ManualActions(self.driver, self.seed, self.wait_ready)
         for node in self.topology.names:
-            self.by_hand.note("up", RAN, node)
+            self.manual.note("up", RAN, node)
 
     # -- faults
 
@@ -163,7 +163,7 @@ class Lab:
         this machine cannot do.
         """
         self._with_functions(self.order)
-        return self.by_hand.fault(text)
+        return self.manual.fault(text)
 
     def _with_functions(self, order: TrialOptions) -> TrialOptions:
         """Give the present roles and hooks to the faults by hand, and return these options with them."""
@@ -171,7 +171,7 @@ class Lab:
             {name: partial(self._call, function) for name, function in functions.items()}
             for functions in (self.roles, self.hooks)
         )
-        self.by_hand.context.roles, self.by_hand.context.hooks = roles, hooks
+        self.manual.context.roles, self.manual.context.hooks = roles, hooks
         return replace(order, roles=roles, hooks=hooks)
 
     def _call(self, function: OfNode, name: str) -> object:
@@ -185,7 +185,7 @@ class Lab:
         self.driver.wait_ready(name, within)
         if self.topology.foreign:
             return
-        with closing(self._check_context(self.by_hand.history)) as context:
+        with closing(self._check_context(self.manual.history)) as context:
             context.join(name, watch=False)
 
     def mend(self) -> None:
@@ -234,7 +234,7 @@ class Lab:
             order = replace(order, faults=self.topology.faults or "none")
         order = replace(self._with_functions(order), during=during and partial(_keeping, errors, during))
         for turn in order.schedule() or ():
-            self.by_hand.need(turn)
+            self.manual.need(turn)
         self._count += 1
         subjects, made = self._workloads(names, client)
         folder = run_folder.make(self.out, f"{self.name or self.driver.run.run_id}-{self._count}")
@@ -242,7 +242,7 @@ class Lab:
         def work(context: CheckContext) -> str:
             self._join(context)
             start = partial(self._client, client) if client else partial(context.programs.start, subjects)
-            return trials.play(context, order, made, start, self.by_hand.during)
+            return trials.play(context, order, made, start, self.manual.during)
 
         self.runs.append(self._played(Step("trial", "work while faults strike", work), folder))
         if errors:
@@ -251,7 +251,7 @@ class Lab:
 
     def _join(self, context: CheckContext) -> None:
         """Connect to laila's nodes, as far as the faults by hand allow it."""
-        lasting = self.by_hand.lasting
+        lasting = self.manual.lasting
         idle = {node for record in lasting for node in record.idle}
         context.away |= {node for node in idle if self.driver.state(node) is NodeState.EXITED}
         if self.topology.foreign or not (able := [name for name in context.names if name not in idle]):
@@ -324,7 +324,7 @@ class Lab:
         Returns the folder; None if all runs have left their own folders and there were no other actions, and when it
         cannot be written: this must not hide why the test failed.
         """
-        history = self.by_hand.history
+        history = self.manual.history
         if self.runs and all(event["text"] == RAN for event in history.events):
             return None
         step = StepResult("test", "the test", "failed", trouble, seconds=history.now())
@@ -332,7 +332,7 @@ class Lab:
             name = self.name or f"{self.topology.name}-{self.driver.run.run_id}"
             folder = run_folder.make(self.out, name)
             context = self._check_context(history)
-            context.facts["bites"] = [record.to_dict(history.began) for record in self.by_hand.struck]
+            context.facts["bites"] = [record.to_dict(history.began) for record in self.manual.struck]
             history.close()
             shutil.copyfile(self.driver.run.path / HISTORY, folder / HISTORY)
             self._write(folder, context, [step])
@@ -347,7 +347,7 @@ class Lab:
 
     def keep(self) -> str:
         """Leave the nodes running after this process ends. Returns how to look at them, and how to end them."""
-        self.by_hand.close()
+        self.manual.close()
         self.driver.run = run_registry.stand(self.driver.run)
         run_id = self.driver.run.run_id
         self.driver.close()
@@ -356,7 +356,7 @@ class Lab:
     def close(self) -> None:
         """Heal and remove everything. Raises LabError with what could not be removed."""
         with closing(self.driver):
-            self.by_hand.close()
+            self.manual.close()
             with undisturbed():
                 left = healing.end(self.driver)
         if left:

@@ -14,7 +14,7 @@ from laila.errors import BadConfig
 from laila.lab import causes, run_folder
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
-from laila.testing.by_hand import ByHand
+from laila.testing.manual import ManualActions
 
 
 class LabOfNode(Protocol):
@@ -24,7 +24,7 @@ class LabOfNode(Protocol):
     def nodes(self) -> dict[str, Node]: ...
 
     @property
-    def by_hand(self) -> ByHand: ...
+    def manual(self) -> ManualActions: ...
 
     def fault(self, text: str) -> AbstractContextManager[list[str]]: ...
 
@@ -40,7 +40,7 @@ class Node:
 
     def exec(self, *argv: str, timeout: float = 30.0) -> Output:
         """Run a program beside the node. Returns its `code`, `stdout` and `stderr`."""
-        self.lab.by_hand.ran(self.name, f"exec {shlex.join(argv)}")
+        self.lab.manual.ran(self.name, f"exec {shlex.join(argv)}")
         return self._driver.exec(self.name, argv, timeout=timeout)
 
     def address(self, port: int) -> str:
@@ -60,19 +60,19 @@ class Node:
 
     def kill(self) -> None:
         """Kill the node with SIGKILL, and with it every program beside it."""
-        self.lab.by_hand.kill(self.name)
+        self.lab.manual.kill(self.name)
 
     def start(self) -> None:
         """Start it again on the same state, and wait until it is ready."""
-        self.lab.by_hand.start(self.name)
+        self.lab.manual.start(self.name)
 
     def pause(self) -> None:
         """Freeze the node."""
-        self.lab.by_hand.pause(self.name)
+        self.lab.manual.pause(self.name)
 
     def resume(self) -> None:
         """Continue the node after `pause`."""
-        self.lab.by_hand.resume(self.name)
+        self.lab.manual.resume(self.name)
 
     def __str__(self) -> str:
         return self.name

@@ -18,7 +18,7 @@ from laila.lab.run_folder import HISTORY
 from laila.lab.trials.trial import Trial
 
 
-class ByHand:
+class ManualActions:
     """The actions of one test. `ready` waits until a node that was started works."""
 
     def __init__(self, driver: Driver, seed: int, ready: Callable[[str], None]) -> None:
