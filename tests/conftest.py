@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 import hypothesis
 import pytest
 
-from tests.effort import THOROUGH
+from tests.effort import THOROUGH, slow_clients
 
 if TYPE_CHECKING:
     from execnet import Gateway
@@ -70,8 +70,8 @@ def pytest_configure() -> None:
 
 @pytest.fixture
 def paced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients of trials pause ten times as long. At full speed they take both processors for the whole trial."""
-    monkeypatch.setattr("laila.lab.trials.client.PAUSE", (0.0, 0.1))
+    """Clients of trials work slowly."""
+    slow_clients(monkeypatch.setattr)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from typing import TypeVar
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 THOROUGH = bool(os.environ.get("LAILA_TEST_THOROUGH"))
@@ -11,3 +12,16 @@ THOROUGH = bool(os.environ.get("LAILA_TEST_THOROUGH"))
 
 def amount(usual: T, thorough: T) -> T:
     return thorough if THOROUGH else usual
+
+
+def slow_clients(patch: Callable[[str, Any], object]) -> None:
+    """Let the clients of trials pause 0.07 s longer before each operation, also before a kill. At their usual speed
+    they take both processors for the whole trial. `patch` is the `setattr` of a MonkeyPatch.
+    """
+    from laila.lab.trials.client import ClientProcess
+
+    pause = ClientProcess._pause
+    patch(
+        "laila.lab.trials.client.ClientProcess._pause",
+        lambda client, seconds, refused: pause(client, seconds + 0.07, True),
+    )

@@ -311,6 +311,7 @@ class JsonLineClient:
 
     def _read(self) -> None:
         why: LinkError = PeerLost("the program beside the node ended")
+        line = b""
         try:
             for line in self._channel.lines():
                 answer = self._parse(line)
@@ -324,7 +325,10 @@ class JsonLineClient:
         except ProtocolError as error:
             why = error
         except (LabError, ValueError, AttributeError, RecursionError) as error:
-            why = ProtocolError(f"the program beside the node printed a line that is no answer: {error}")
+            shown = f", in {line[:200]!r}" if isinstance(error, json.JSONDecodeError) else ""
+            why = ProtocolError(
+                f"the program beside the node printed a line that is no answer: {error}{shown}"
+            )
         with self._lock:
             self._why_gone = why
             waiting, self._waiting = self._waiting, {}

@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from laila.lab import client_errors
 from laila.lab.checkers.locks import ACQUIRE, tenures
 from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, short
 from laila.lab.history import Invoked, Told
@@ -103,6 +104,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "notShown": not_shown(result, environment),
         "whys": whys(result.facts),
         "faults": struck,
+        "clientErrors": list(map(client_errors.line, result.facts["client_errors"])) if result.errors else [],
         "lanes": lanes,
         "ops": ops,
         "volume": result.facts.get("volume"),
@@ -148,6 +150,7 @@ def not_shown(result: RunResult, environment: Mapping[str, Any]) -> list[dict[st
     """The skipped parts with reasons: faults that could not be injected, skipped steps, limits of the driver."""
     faults = result.facts.get("skipped_faults", {})
     found = [{"what": f"the fault {spec}", "why": str(why)} for spec, why in faults.items()]
+    found += [{"what": str(text), "why": ""} for text in result.facts.get("spared", ())]
     told = "; ".join(f"{spec}: {why}" for spec, why in faults.items())
     skipped = [step for step in result.steps if step.state == "skipped" and (not told or step.detail != told)]
     found += [{"what": step.title, "why": step.detail} for step in skipped]

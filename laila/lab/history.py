@@ -30,6 +30,8 @@ from laila.common.closable import Closable
 from laila.lab.checkers.locks import SHARED
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.client_connection import Outcome
+from laila.lab.client_errors import ErrorCounts
+from laila.lab.polling import PollingLock
 
 T = TypeVar("T")
 
@@ -132,6 +134,7 @@ class Told:
         """Successful operations."""
         self.others: Sample[Invoked] = Sample(DRAWN // 2)
         """Operations that failed, or whose outcome is unknown."""
+        self.errors = ErrorCounts()
 
     def take(self, record: dict[str, Any]) -> None:
         """Add one line of a history. Raises KeyError when it lacks a field of its kind."""
@@ -156,6 +159,8 @@ class Told:
 
     def _add(self, one: Invoked) -> None:
         (self.through if one[1].outcome == OK else self.others).add(one)
+        if one[1].outcome != OK:
+            self.errors.add(one[1])
 
 
 class History(Told, Closable):
@@ -167,7 +172,7 @@ class History(Told, Closable):
         self.started = time.time()
         """The same moment as `began`, in seconds since the epoch."""
         self._file = path.open("wb", buffering=1 << 16)
-        self._lock = threading.Lock()
+        self._lock = PollingLock()
         self._failure: OSError | None = None
         self._closing = threading.Event()
         self._flusher = threading.Thread(target=self._flush_often, name="history", daemon=True)

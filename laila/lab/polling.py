@@ -1,8 +1,9 @@
-"""Waiting: for a condition by polling, and for threads that work during a block."""
+"""Waiting: for a condition or a lock by polling, and for threads that work during a block."""
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
@@ -29,3 +30,21 @@ def in_threads(tasks: Mapping[str, Callable[[], None]], over: threading.Event) -
         for thread in threads:
             if thread.is_alive():  # an interrupt may come before all have started
                 thread.join()
+
+
+class PollingLock:
+    """A lock for short work that many busy threads do. A context manager.
+
+    A thread that waits in `threading.Lock` gets it without the GIL, so all others wait too: from then on each use costs
+    a switch of threads (a lock convoy). With 30 clients that tripled the computing for an operation.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    def __enter__(self) -> None:
+        while not self._lock.acquire(blocking=False):
+            time.sleep(0.002)
+
+    def __exit__(self, *error: object) -> None:
+        self._lock.release()

@@ -151,7 +151,7 @@ def _text(
     else:
         lines[0] += ", each as the run judged it"
     if not run.interrupted and result.verdict is not RunVerdict.OK:
-        lines.append(result.sentence)
+        lines.append(result.sentence + result.errors)
     shown = worst_first(found)
     lines += [f"  {one} ({one.operations:,} operations)" for one in shown[:LISTED]]
     if len(shown) > LISTED:

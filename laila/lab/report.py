@@ -84,6 +84,7 @@ def _plain(data: Mapping[str, Any]) -> str:
     words = {"ok": "ok", "illegal": "FAILED", "unknown": "unknown"}
     lines = [f"{words[one['verdict']]}: {one['check']}" for one in data["shown"]]
     lines += [f"{one['title']}: {one['kind']}: {one['text']}" for one in data["whys"]]
+    lines += [f"error of clients: {one}" for one in data["clientErrors"]]
     lines += [f"not shown: {one['what']}{': ' * bool(one['why'])}{one['why']}" for one in data["notShown"]]
     return "".join(f"<li>{html.escape(line)}</li>" for line in lines)
 
@@ -141,10 +142,11 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
         text = f"{why['kind']}: {why['text']}" if why else one.get("reason") or judged
         name = " ".join(filter(None, (one["check"], str(one["name"]))))
         group = ".".join(filter(None, (prefix, "judgements", one.get("workload"))))
-        more = (f"{judged}, {one['faults']} contradictions",) if why else ()
+        more: tuple[str, ...] = (f"{judged}, {one['faults']} contradictions",) if why else ()
         yield _case(group, name, one["verdict"], text, more, 0.0)
     verdict = result.verdict.value
-    yield _case(f"{prefix}.run", "verdict", verdict, result.sentence, (result.command,), result.seconds)
+    more = (*result.errors.splitlines()[1:], result.command)
+    yield _case(f"{prefix}.run", "verdict", verdict, result.sentence, more, result.seconds)
 
 
 def _case(group: str, name: str, state: str, text: str, more: Sequence[str], took: float) -> xml.Element:

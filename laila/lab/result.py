@@ -9,6 +9,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from laila.lab import client_errors
+
 
 class RunVerdict(enum.Enum):
     """The verdict of a run. `unknown` is not a pass: nothing was shown."""
@@ -73,6 +75,11 @@ class RunResult:
         return "It ended too early for a verdict."
 
     @property
+    def errors(self) -> str:
+        """The commonest errors of clients, as lines that follow the sentence; empty when the verdict is ok."""
+        return "" if self.verdict is RunVerdict.OK else client_errors.told(self.facts)
+
+    @property
     def _good(self) -> str:
         nodes = f"{len(self.nodes)} nodes peer with each other"
         if self.facts.get("judgements") and not {"volume", "replica_damage"} & set(self.facts):
@@ -101,8 +108,9 @@ class RunResult:
 
     @property
     def _caveats(self) -> str:
-        """The nodes that exited by themselves, and the steps that this machine cannot do."""
+        """The nodes that exited by themselves, the volumes that kept their power, and the steps that cannot be done."""
         text = f" {exits}." if (exits := self.facts.get("exits")) else ""
+        text += "".join(f" {spared}." for spared in self.facts.get("spared", ()))
         excused = [step.title for step in self.steps if step.excused]
         return text + (f" Not shown here: {', '.join(excused)}." if excused else "")
 

@@ -171,5 +171,5 @@ def _interrupted(path: Path, told: Told, environment: Mapping[str, Any]) -> RunR
         started=(path / HISTORY).stat().st_mtime - ended,
         seconds=ended,
         steps=(StepResult("interrupted", "reach the end", "error", detail, 0.0, ended),),
-        facts={"operations": dict(told.counts)},
+        facts={"operations": dict(told.counts), "client_errors": told.errors.commonest()},
     )

@@ -161,6 +161,7 @@ def write_result(
     left: Sequence[str] = (),
 ) -> RunResult:
     """Write the result of a run into its folder, with junit.xml and the page. `reason`: why it has this driver."""
+    context.facts["client_errors"] = context.history.errors.commonest()
     facts = {k: v for k, v in context.facts.items() if isinstance(v, str | int | float | dict | list | tuple)}
     result = RunResult(
         run_id=context.driver.run.run_id,

@@ -27,7 +27,7 @@ from laila.lab.result import StepResult
 from laila.lab.run_folder import ENVIRONMENT, HISTORY, environment
 from laila.lab.runner import attempt, begin, undisturbed, write_result
 from laila.lab.topology import Topology
-from laila.lab.trials.client import Client, ObjectClient
+from laila.lab.trials.client import Client, ObjectClient, raised
 from laila.lab.trials.client_programs import chosen
 from laila.lab.workloads.base import Who, Workload
 from laila.testing.node import Node, TrialResult
@@ -285,7 +285,7 @@ class Lab:
         try:
             return ObjectClient(factory(self.nodes[who.node]))
         except Exception as error:  # whatever the user's class raises
-            raise LabError(f"no client of {who.node}: {type(error).__name__}: {error}") from error
+            raise LabError(f"no client of {who.node}: {raised(error)}") from error
 
     def _played(self, trial: Step, folder: Path) -> TrialResult:
         with History(folder / HISTORY) as history, closing(self._check_context(history)) as context:
@@ -299,7 +299,7 @@ class Lab:
         if done.state != "ok":
             said, trouble = "", "; ".join((done.detail, *done.evidence[:3]))
         records = tuple(context.facts.get("bites", ()))
-        return TrialResult(said, tuple(context.judged), records, folder, self._repeat, trouble)
+        return TrialResult(said, tuple(context.judged), records, folder, self._repeat, trouble, context.facts)
 
     def _write(self, folder: Path, context: CheckContext, steps: Sequence[StepResult]) -> None:
         """Write report, result, junit.xml, environment and logs beside the history, as a check does."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
-from dataclasses import dataclass
+import warnings
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from laila.common.deprecation import warn_renamed
 from laila.common.line_channel import Output
+from laila.lab import client_errors
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
 
@@ -82,6 +84,8 @@ class TrialResult:
     """The command that repeats the same operations and faults."""
     trouble: str = ""
     """Why the trial shows nothing; empty if it does."""
+    facts: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    """The facts of `result.json`, such as `client_errors` and `spared`."""
 
     @property
     def bites(self) -> tuple[dict[str, Any], ...]:
@@ -100,9 +104,15 @@ class TrialResult:
         return self.verdict == Verdict.OK.value
 
     def check(self) -> TrialResult:
-        """Return this result if the verdict is ok; else raise AssertionError with the problems and the report."""
+        """Return this result if the verdict is ok; else raise AssertionError with the problems and the report.
+
+        An ok verdict gives a warning for each volume that a power loss could not strike.
+        """
         if self.ok:
+            for text in self.facts.get("spared", ()):
+                warnings.warn(text, stacklevel=2)
             return self
         lines = [str(one) for one in self.judgements if one.verdict is not Verdict.OK]
         text = "\n".join(filter(None, [f"verdict: {self.verdict}", self.trouble, *lines]))
+        text += client_errors.told(self.facts)
         raise AssertionError(f"{text}\nreport: {self.folder / 'report.html'}\nagain: {self.command}")

@@ -190,7 +190,7 @@ def test_a_power_failure_that_was_broken_off_ends_with_a_node_that_works() -> No
                 driver.kill("node1")
             with pytest.raises(FaultHadNoEffect):
                 one.prove()
-            one.undo(driver, {"disks": ["node1"]})
+            one.undo(driver, {"nodes": ["node1"], "disks": ["node1"]})
             assert driver.state("node1") is NodeState.RUNNING
             assert "64 KiB written and fsynced" in one.prove_healed()
 

@@ -35,6 +35,7 @@ from laila.lab.result import RunResult, RunVerdict
 from laila.lab.runner import CheckOptions, check
 from laila.lab.topology import HostSpec, NodeSpec, Topology, replicated, shared_volume
 from laila.testing.lab import Lab
+from tests.effort import slow_clients
 
 pytestmark = pytest.mark.real
 
@@ -460,7 +461,7 @@ def ran(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     words = ["--workloads", "register,set", "--clients", "2", "--faults", "reset", "--seed", "7", "--json"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LAILA_LAB_HOME", str(place / "home"))
-        patch.setattr("laila.lab.trials.client.PAUSE", (0.0, 0.1))  # as the fixture `paced`
+        slow_clients(patch.setattr)
         done = lab("check", *PROCESS, *words, "--out", str(place / "runs"))
     assert done.returncode == 0, done.stdout + done.stderr
     found: dict[str, Any] = told(done)

@@ -261,6 +261,16 @@ def test_a_filter_takes_operations_out_of_the_picture(window: Window, good: Made
     assert painted() == 0
 
 
+def test_the_errors_of_clients_are_listed(window: Window, tmp_path: Path) -> None:
+    with History(tmp_path / "history.jsonl") as history:
+        history.invoke(
+            "register", Op("node1/0", "node1", "read", "k", None, None, 1.0, 2.0, FAIL, "no <b>leader")
+        )
+    (page := tmp_path / "report.html").write_text(report.from_folder(tmp_path), encoding="utf-8")
+    window.open(page.as_uri())
+    assert window.text("#errors li") == "once (read at node1): no <b>leader"
+
+
 def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: Window, bad: Made) -> None:
     window.open(bad.page)
     why = next(one.why for one in bad.judgements if one.why is not None)

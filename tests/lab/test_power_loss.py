@@ -167,6 +167,8 @@ def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
             assert read["print"] == made["print"]
         writer.close()
         reader.close()
+        alone = [one.why for one in driver.storage(["node1"])]
+        assert alone == ["", "is also mounted by node2, node3, whose power stays on"]
         assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(context)
         for name in driver.topology.names:
             client = beside(driver, name)

@@ -36,17 +36,23 @@ class LifeFaults(FaultConformance):
     def fault(self, driver: Driver, text: str, seed: int = SEED) -> Fault:
         return faults.make(fault_holder.context_of(driver, seed), FaultSpec.parse(text))
 
-    def test_clients_are_told_before_their_node_dies(self, driver: Driver) -> None:
-        """And who waits for a node is asked after all of them were started."""
+    def test_clients_hurry_until_their_node_is_dead(self, driver: Driver) -> None:
+        """And the lab waits for a node after all of them were started."""
         told: list[str] = []
         fault = self.fault(driver, "kill@*")
+        fault.context.hurry = lambda on: told.append(f"hurry {on}")
+        fault.context.dying = lambda node: told.append(f"dying {node} {driver.state(node).value}")
         fault.context.left = lambda node: told.append(f"left {node} {driver.state(node).value}")
         fault.context.ready = lambda node: told.append(f"ready {node} {driver.state('node2').value}")
         entry = fault_journal.inject(fault)
         fault_journal.heal(fault, entry)
         assert told == [
-            "left node1 running",
-            "left node2 running",
+            "hurry True",
+            "dying node1 running",
+            "dying node2 running",
+            "left node1 exited",
+            "left node2 exited",
+            "hurry False",
             "ready node1 running",
             "ready node2 running",
         ]
@@ -159,5 +165,5 @@ def _asked_to_end(pid: int) -> bool:
 @pytest.mark.thorough(but=["seen_while_it_lasts", "door_is_knocked"])
 class TestLifeOfContainers(LifeFaults):
     driver_name = "docker"
-    test_clients_are_told_before_their_node_dies = None  # the same for every driver
+    test_clients_hurry_until_their_node_is_dead = None  # the same for every driver
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

@@ -31,11 +31,12 @@ SHARED = 'pytest.mark.lab("shared-volume", nodes=2, driver="process")'
 HEAD = f"""
 import pathlib
 import pytest
-from laila.lab.trials import client
+from laila.lab.trials.client import ClientProcess
 from laila.testing import Lab
 
 pytestmark = {SHARED}
-client.PAUSE = (0.0, 0.1)  # as the fixture `paced`
+pause = ClientProcess._pause  # as the fixture `paced`
+ClientProcess._pause = lambda client, seconds, refused: pause(client, seconds + 0.07, True)
 
 def note(lab, what):
     with pathlib.Path("notes").open("a") as file:

@@ -188,7 +188,8 @@ def test_a_client_that_says_refused_of_what_was_done_is_seen(tmp_path: Path) -> 
     assert Verdict.ILLEGAL in {one.verdict for one in done.judgements}
 
 
-def test_the_same_seed_asks_for_the_same(tmp_path: Path) -> None:
+def test_the_same_seed_asks_for_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("laila.lab.workloads.builtin._QUICK", 600.0)  # a busy machine makes writes slow
     asked = []
     for turn in (1, 2):
         (tmp_path / str(turn)).mkdir()
@@ -198,6 +199,26 @@ def test_the_same_seed_asks_for_the_same(tmp_path: Path) -> None:
     shown = min(map(len, asked))  # a busy machine may do fewer
     assert shown > 1
     assert asked[0][:shown] == asked[1][:shown]
+
+
+@pytest.mark.parametrize(("pause", "hurry", "refused"), [(0.0, False, 0), (0.1, True, 0), (0.0, True, 3)])
+def test_without_pauses_or_in_a_hurry_a_client_waits_only_after_refusals(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, pause: float, hurry: bool, refused: int
+) -> None:
+    waits: list[float] = []
+    turns = iter(range(1000))
+    system = Refusing(lambda asked: next(turns) < refused)
+    monkeypatch.setattr(
+        "laila.lab.trials.client.time", SimpleNamespace(monotonic=time.monotonic, sleep=waits.append)
+    )
+    for made in trial(tmp_path, lambda workload, who: ObjectClient(system)):
+        made.plan = replace(made.plan, workloads=(Register(pause=pause),))
+        made.hurry(hurry)
+        client = next(made._clients())
+        client.over = SimpleNamespace(is_set=lambda: len(system.data) == 4, wait=waits.append)  # type: ignore[assignment]
+        client.run()
+        client.close()
+    assert waits[:-1] == [0.01] * refused  # the last one follows the script
 
 
 def test_a_system_that_never_answers_shows_nothing(tmp_path: Path) -> None:

@@ -218,7 +218,11 @@ def judged(name: str, wrong: str, seed: int, seconds: float = 4.0, **options: An
     return workload.judge(World(seeded(seed), wrong).play(workload, seconds))
 
 
-OPTIONS: dict[str, dict[str, Any]] = {"peering": {"grace": 2.0}, "convergence": {"within": 2.0}}
+OPTIONS: dict[str, dict[str, Any]] = {
+    "peering": {"grace": 2.0},
+    "sessions": {"pause": 0.01},
+    "convergence": {"within": 2.0},
+}
 
 
 @pytest.mark.parametrize("name", workloads.WORKLOADS)
@@ -341,6 +345,58 @@ def test_no_value_is_written_twice_by_any_client_or_incarnation(name: str) -> No
                 values.append(one.value[1])
     assert len(values) > 50
     assert len(set(values)) == len(values)
+
+
+def answered(workload: Workload, count: int, answer: Callable[[Op], Op]) -> list[Op]:
+    """The operations of one client. Each takes a millisecond and succeeds, unless `answer` changes it."""
+    script, now, found = workload.script(WHO, seeded(1)), 0.0, []
+    one = next(script)
+    while len(found) < count:
+        now += one.pause
+        found.append(op := answer(Op(WHO.name, WHO.node, one.op, one.key, one.value, None, now, now + 0.001)))
+        now, one = op.end, script.send(op)
+    return found
+
+
+def test_clients_of_a_register_write_in_every_fifth_of_a_second() -> None:
+    """PostgreSQL without `synchronous_commit` loses the writes of at most that time."""
+    ops = World(seeded(1)).play(workloads.make("register"), 10.0, clients=2, unknown=0.0)
+    writes = sorted(op.end for op in ops if op.op == "write")
+    assert max(later - earlier for earlier, later in itertools.pairwise(writes)) < 0.2
+
+
+def test_a_client_writes_during_an_outage_and_then_reads_all_names() -> None:
+    workload = workloads.make("register")
+    ops = answered(workload, 400, lambda op: replace(op, outcome=FAIL) if 1 < op.start < 2 else op)
+    assert {op.op for op in ops if not op.ok} == {"read", "write"}
+    back = [(op.op, op.key) for op in ops if op.start >= 2]
+    assert back[1:5] == [("read", f"register-{number}") for number in range(4)]
+
+
+def test_a_client_reads_for_as_long_as_a_slow_write_took() -> None:
+    def slowly(op: Op) -> Op:
+        return replace(op, end=op.start + 0.3) if op.op == "write" else op
+
+    writes = [op for op in answered(workloads.make("register"), 400, slowly) if op.op == "write"]
+    gaps = [later.start - earlier.end for earlier, later in itertools.pairwise(writes)]
+    assert 0.25 <= min(gaps) < 0.3
+
+
+def test_a_client_of_a_register_only_writes_while_a_node_dies() -> None:
+    workload = workloads.make("register")
+    workload.hurried = True
+    assert {one.op for one in asked(workload, 1, 50)[5:]} == {"write"}
+
+
+def test_a_large_set_grows_more_slowly_and_does_not_stop() -> None:
+    sizes = itertools.count(step=6)  # as with six clients
+
+    def listed(op: Op) -> Op:
+        return replace(op, result=range(next(sizes)))
+
+    ops = answered(workloads.make("set"), 2000, listed)
+    assert ops[-1].start > 600
+    assert "add" in {op.op for op in ops[-10:]}
 
 
 def test_a_lock_counts_only_where_the_client_can_read_and_write() -> None:

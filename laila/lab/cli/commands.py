@@ -60,7 +60,8 @@ def check(options: argparse.Namespace) -> int:
         if missing := drivers.capabilities(choice.name).lines():
             shown.say(f"not shown by the {choice.name} driver: {'; '.join(missing)}")
         result, folder = runner.check(order, shown)
-    text = f"\n{result.verdict.value.upper()}: {result.sentence}\nreport: {folder / run_folder.REPORT}"
+    text = f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
+    text += f"\nreport: {folder / run_folder.REPORT}"
     if result.verdict.exit_code:
         text += f"\nrepeat: {result.command}"
     tell(options, {**result.to_dict(), "folder": str(folder)}, text)

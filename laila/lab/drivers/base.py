@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 LOOPBACK = "127.0.0.1"
 PEER_PORT = 7400
 STATUS_PORT = 7480
+SIZED = "has a size limit, and is on no disk of the lab"
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +117,18 @@ class Ending:
     """Its exit code, negative or 128+n for a signal; None when it is not known."""
     oom: bool = False
     """The kernel killed it because memory ran out."""
+
+
+@dataclass(frozen=True, slots=True)
+class Storage:
+    """A directory in which a node keeps data, as programs beside it see it."""
+
+    node: str
+    path: str
+    disk: str = ""
+    """The name of its disk, if it loses power with the node."""
+    why: str = ""
+    """Else the reason, as the end of a sentence: `is a directory of this machine`."""
 
 
 class Driver(abc.ABC):
@@ -278,17 +291,19 @@ class Driver(abc.ABC):
         """
         raise LabError(f"the files of {name} are not visible from outside it")
 
-    def powered(self, names: Collection[str]) -> dict[str, Path]:
-        """The disks that lose power together with these running nodes: their own, and those of volumes that no other
-        node mounts. Each has its path as this process sees it. Raises LabError.
-        """
-        found = {name: self.outside(name) for name in names}
-        for volume in self.topology.disk_volumes:
+    def storage(self, names: Collection[str]) -> list[Storage]:
+        """Where these running nodes keep data, and what a power loss of all of them does there. Raises LabError."""
+        found = [Storage(name, self.state_path(name), name) for name in names]
+        for volume in self.topology.volumes:
             mounting = [name for name in self.topology.names if volume.mounted_by(name)]
-            if mounting and set(mounting) <= set(names):
-                place = self.outside(mounting[0], self.volume_path(mounting[0], volume.name))
-                if self.disks.holds(volume.disk, place):
-                    found[volume.disk] = place
+            node = next((name for name in mounting if name in names), None)
+            if node is None or volume.read_only_of:
+                continue
+            if volume in self.topology.disk_volumes:
+                why = shared_with(set(mounting) - set(names))
+            else:
+                why = f"is a {volume.kind} volume, on no disk of the lab" if volume.networked else SIZED
+            found.append(Storage(node, self.volume_path(node, volume.name), "" if why else volume.disk, why))
         return found
 
     def agent(self, name: str) -> LineChannel:
@@ -438,6 +453,11 @@ class Driver(abc.ABC):
     def __exit__(self, *exc: object) -> None:
         self.remove()
         self.close()
+
+
+def shared_with(others: Collection[str]) -> str:
+    """Why a volume that these other nodes or services use keeps its power; empty without any."""
+    return f"is also mounted by {', '.join(sorted(others))}, whose power stays on" if others else ""
 
 
 def node_environment(

@@ -256,6 +256,8 @@ class ComposeDriver(ComposeProject):
         node = self.node(name)
         if node.state or not self.topology.foreign:
             return node.state or self._settings(name).get("LAILA_STATE_DIR", STATE_DIR)
+        if on_disk := self.run.facts.get(disks.FACT, {}).get("states", {}).get(name):
+            return str(on_disk)
         mounts = [
             one["Destination"]
             for one in self._container(name).attrs["Mounts"]

@@ -225,37 +225,3 @@ def mount(table: Table, service: Table, volume: str, target: str, **how: Any) ->
 def driver_options(table: Table, volume: str, options: Mapping[str, str]) -> None:
     """Set the engine's options for the file system of a volume."""
     table["volumes"][volume] = {**(table["volumes"].get(volume) or {}), "driver_opts": dict(options)}
-
-
-def volume_at(table: Table, service: str, target: str) -> str:
-    """The volume that a service mounts at `target` and shares with no other service. Without `target`, it must be the
-    service's only volume. Raises BadConfig.
-    """
-    mine = [one for one in _mounted(table, service) if not target or one["target"] == target]
-    if len(mine) != 1:
-        where = f"at {target}" if target else "and no other"
-        raise BadConfig(
-            f"{service} has no disk of its own: it must mount one named volume {where}; say `state`"
-        )
-    name = str(mine[0]["source"])
-    others = [other for other in table["services"] if other != service]
-    if shared := [other for other in others if any(one["source"] == name for one in _mounted(table, other))]:
-        raise BadConfig(
-            f"{service} has no disk of its own: it shares the volume {name} with {', '.join(shared)}"
-        )
-    return name
-
-
-def source_at(table: Table, service: str, target: str) -> str:
-    """The named volume that a service mounts at `target` and may write, also when others share it; empty when there is
-    none.
-    """
-    return next((str(one["source"]) for one in _mounted(table, service) if one["target"] == target), "")
-
-
-def _mounted(table: Table, service: str) -> list[Table]:
-    """The named volumes that a service may write."""
-    every: list[Table] = table["services"][service]["volumes"]
-    return [
-        one for one in every if one["type"] == "volume" and one.get("source") and not one.get("read_only")
-    ]

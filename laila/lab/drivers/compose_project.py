@@ -7,18 +7,19 @@ nor the file is needed any more.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 import laila.lab.drivers.clock_shift as clock_shift
+import laila.lab.drivers.compose_disks as compose_disks
 import laila.lab.drivers.compose_file as compose_file
 import laila.lab.drivers.disks as disks
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, node_environment
+from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, Storage, node_environment
 from laila.lab.drivers.compose_file import ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL, Table
 from laila.lab.drivers.docker import (
     CLOCKS_DIR,
@@ -118,22 +119,45 @@ class ComposeProject(DockerDriver):
         return fitted
 
     def _add_disks(self, table: Table, names: Mapping[str, str]) -> None:
-        """Put the volume of each node's state on its own disk, if the topology asks for disks."""
+        """Put each volume that a node may write on a disk of its own, if the topology asks for disks."""
         if not self.topology.state_mib:
             return
-        volumes = {}
-        for service, name in names.items():
-            place = self.node(name).state if self.topology.foreign else STATE_DIR
-            volumes[name] = compose_file.volume_at(table, service, place)
-        whose = (0, 0, 0o777) if self.topology.foreign else (NODE_UID, 0, 0o770)
-        for spec in self.topology.disk_volumes:
-            mounting = next((service for service, name in names.items() if spec.mounted_by(name)), None)
-            if mounting and (source := compose_file.source_at(table, mounting, spec.at)):
-                volumes[spec.disk] = source
-        why = self._elsewhere or disks.hindrance() or self.disks.make(list(volumes), *whose)
-        for name, volume in volumes.items() if not why else ():
-            compose_file.driver_options(table, volume, self._on_disk(name))
-        self.note(disks={"kind": disks.DIRECTORY if why else disks.EXT4, "why": why})
+        foreign = self.topology.foreign
+        for service in names if foreign else ():
+            compose_disks.name_volumes(table, service, self._volumes_of_image(table, service), self._labels())
+        nodes = {
+            service: (name, self.node(name).state if foreign else STATE_DIR)
+            for service, name in names.items()
+        }
+        plan = compose_disks.plan(table, nodes)
+        whose = (0, 0, 0o777) if foreign else (NODE_UID, 0, 0o770)
+        if why := self._elsewhere or disks.hindrance() or self.disks.make(list(plan.disks.values()), *whose):
+            self.note(disks={"kind": disks.DIRECTORY, "why": why})
+            return
+        for volume, disk in plan.disks.items():
+            compose_file.driver_options(table, volume, self._on_disk(disk))
+        made = {f"{self.project}_{volume}": disk for volume, disk in plan.disks.items()}
+        kind = disks.DIRECTORY if plan.why else disks.EXT4
+        self.note(disks={"kind": kind, "why": plan.why, "volumes": made, "states": plan.states})
+
+    def _volumes_of_image(self, table: Table, service: str) -> list[str]:
+        """The paths that a service's image declares with VOLUME; none when it is not pulled or built yet."""
+        try:
+            return list(
+                self._engine.images.get(table["services"][service]["image"]).attrs["Config"].get("Volumes")
+                or ()
+            )
+        except self._errors.DockerException:
+            return []
+
+    def storage(self, names: Collection[str]) -> list[Storage]:
+        """See Driver.storage. The engine says what the running containers of the project mount."""
+        listed = self._engine.containers.list(
+            filters={"label": f"{PROJECT_LABEL}={self.project}"}, ignore_removed=True
+        )
+        mounts = {one.labels[SERVICE_LABEL]: one.attrs["Mounts"] for one in listed}
+        nodes = {self._service(name): name for name in names}
+        return compose_disks.storage(mounts, nodes, self.run.facts[disks.FACT].get("volumes", {}))
 
     def _add_clocks(self, table: Table, names: Mapping[str, str]) -> None:
         """Start nodes with the library that shifts clocks, if the topology asks for it."""

@@ -35,12 +35,14 @@ EXT4, TMPFS, DIRECTORY = "ext4", "tmpfs", "directory"
 limit.
 """
 FACT = "disks"
-"""The key in the run's record of `kind`, and of `why` the kind is not ext4."""
+"""The key in the run's record of `kind`, and of `why` the kind is not ext4. A compose project also has `volumes`, the
+disk of each volume of the engine, and `states`, the path of each node's own disk.
+"""
 OPTIONS = "noauto_da_alloc,commit=300"
 LEAST_MIB = 16
 """Below this the journal of ext4 leaves no room for a node."""
 VOLUME_MIB = 1024
-"""The size of a shared volume's disk. The file is sparse, so only written data takes space."""
+"""The least size of a shared volume's disk. The file is sparse, so only written data takes space."""
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN, Linux 4.11
 _AT_ONCE = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal is written any more
 _BLOCKS = Path("/sys/block")
@@ -232,7 +234,7 @@ class Disks:
 
     def _format(self, name: str) -> None:
         with self._file(name).open("xb") as file:
-            file.truncate((VOLUME_MIB if "." in name else self.size_mib) << 20)
+            file.truncate(max(self.size_mib, VOLUME_MIB if "." in name else 0) << 20)
         # No blocks kept for root. Tables are written now, so that nothing but the node's own writes comes later; the
         # journal is not, because a new file is zeros already.
         extended = "lazy_itable_init=0,lazy_journal_init=1"

@@ -152,6 +152,10 @@ class FaultContext:
     """
     writers: Callable[[], Mapping[str, tuple[str, int]]] = lambda: {}
     """Client programs that were asked to change something and have not answered yet."""
+    hurry: Callable[[bool], None] = lambda on: None
+    """Lets all clients work without pauses, or with their pauses again."""
+    spared: list[str] = field(default_factory=list)
+    """One sentence for each volume that a power loss could not strike."""
     within: float = 30.0
     """Maximum seconds for a proof."""
     until: float = 0.0
@@ -360,6 +364,9 @@ def chosen(context: FaultContext, spec: FaultSpec) -> tuple[str, ...]:
 class NodeFault(Fault):
     """A fault that does the same to each of its nodes, and is proven for each."""
 
+    sudden: ClassVar[bool] = False
+    """The client programs beside its nodes are not ended first: they work until their node dies."""
+
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         self.nodes = chosen(context, spec)
@@ -370,7 +377,7 @@ class NodeFault(Fault):
         """Look at all nodes, then affect one after another, without a pause."""
         self._before = {name: self._look(name) for name in self.nodes}
         self.remember(nodes=list(self.nodes), **self._facts())
-        for name in self.nodes if self.breaks_clients else ():
+        for name in self.nodes if self.breaks_clients and not self.sudden else ():
             self.context.left(name)
         self._strike_all()
 

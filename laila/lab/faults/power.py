@@ -1,9 +1,10 @@
 """Power loss of nodes: what was written without fsync is lost, on the nodes' own disks, and on volumes whose nodes all
-lose power. This fault finds nodes that report success before their data is on disk.
+lose power. This fault finds nodes that report success before their data is on disk. It names every other directory
+that the nodes mount, with the reason why its data stays.
 
-The nodes are frozen, so that they send nothing more. Then their disks stop at once (`Disks.cut`), and only then the
-nodes are killed. The proof writes test files to each disk right before. When the disk is mounted again, data written
-with fsync must be there, byte for byte, and data written without fsync must be gone.
+The nodes are frozen together, while clients write, so that they send nothing more. Then their disks stop at once
+(`Disks.cut`), and only then the nodes are killed. The proof writes test files to each disk right before. When the disk
+is mounted again, data written with fsync must be there, byte for byte, and data written without fsync must be gone.
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ from typing import Any
 
 from laila.common.durable_files import sync_directory
 from laila.errors import LabError
-from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultSpec, NotHealed
+from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState, Storage
+from laila.lab.drivers.disks import FACT
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultSpec, NotHealed, at_once
 from laila.lab.faults.probes import fsync_seconds
 from laila.lab.faults.process_faults import ProcessFault
 
@@ -25,6 +27,8 @@ _UNDISTURBED = 2.0
 """Seconds in which the nodes write and the lab does not fsync, because that would also save the nodes' data."""
 _WITNESS = ".lab-witness"
 _SIZE = 65536
+_TOP = 2
+"""The inode of the top directory of ext4."""
 
 
 class PowerLoss(ProcessFault, kind="power-loss"):
@@ -33,7 +37,7 @@ class PowerLoss(ProcessFault, kind="power-loss"):
     Healing starts them on what their disks have.
     """
 
-    breaks_clients = True
+    breaks_clients = sudden = True
     needed = ALIVE
     capability = FaultCapability.DISK
 
@@ -41,32 +45,55 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         super().__init__(context, spec)
         if not spec.groups:
             self.nodes = context.names
-        self._disks: dict[str, Path] = {}
+        self._disks: dict[str, Storage] = {}
+        self._spared: list[str] = []
         self._fsynced, self._unsynced = os.urandom(_SIZE), os.urandom(_SIZE)
         """The data of the test files. `kept` gets the first, `new` the second, and `over` one after the other."""
+
+    @classmethod
+    def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+        """See Fault.hindrance. In a compose project, one volume on a disk is enough."""
+        return "" if driver.run.facts.get(FACT, {}).get("volumes") else super().hindrance(driver, spec)
 
     def inject(self) -> None:
         """Freeze the nodes, stop their disks, then kill the nodes."""
         driver = self.driver
         states = {name: driver.need(name, self.needed, "cut the power of") for name in self.nodes}
-        self._disks = disks = driver.powered(self.nodes)
+        self._choose(driver.storage(self.nodes))
+        disks = {name: self._place(one) for name, one in self._disks.items()}
         self.remember(nodes=list(self.nodes), disks=list(disks))
         for place in disks.values():
             _put(place, ("over", "kept"), self._fsynced, fsync=True)
         time.sleep(_UNDISTURBED)
-        for name in self.nodes:
-            self.context.left(name)
-        for name in self.nodes:
-            if states[name] is NodeState.RUNNING:
-                driver.pause(name)
+        with self._under_load():
+            at_once([name for name in self.nodes if states[name] is NodeState.RUNNING], driver.pause)
         for place in disks.values():
             _put(place, ("over", "new"), self._unsynced, fsync=False)
         for name, place in disks.items():
             driver.disks.cut(name, place)
         for name in self.nodes:
-            driver.kill(name)
+            self._kill(name)
         for name in disks:
             driver.disks.unmount(name)
+
+    def _choose(self, storage: Sequence[Storage]) -> None:
+        """Choose the disks, and report the other directories. Raises FaultHadNoEffect when there is no disk."""
+        for one in storage:
+            # A node may mount only a part of a volume, and the test files must be at its top.
+            if one.disk and one.disk not in self._disks and self._place(one).stat().st_ino == _TOP:
+                self._disks[one.disk] = one
+        self._spared = [
+            f"{one.path} of {one.node} {one.why or 'is only a part of a volume'}"
+            for one in storage
+            if one.disk not in self._disks
+        ]
+        if not self._disks:
+            raise FaultHadNoEffect(f"{self.spec}: no disk can lose power: {'; '.join(self._spared)}")
+        said = (f"Not struck by the power loss: {text}" for text in self._spared)
+        self.context.spared += [text for text in said if text not in self.context.spared]
+
+    def _place(self, storage: Storage) -> Path:
+        return self.driver.outside(storage.node, storage.path)
 
     def prove(self) -> str:
         """Check that the nodes are dead and the test files on their disks as expected. Raises FaultHadNoEffect."""
@@ -79,7 +106,7 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         return (
             f"on {len(self._disks)} disks ({names}), read after their journals were replayed: {kib} written with "
             f"fsync right before are there, {kib} written without are gone, {kib} overwritten without are as before"
-        )
+        ) + "".join(f"; not struck: {text}" for text in self._spared)
 
     def _difference(self, place: Path) -> str:
         """How the test files differ from what a power loss leaves; empty when they do not."""
@@ -92,15 +119,18 @@ class PowerLoss(ProcessFault, kind="power-loss"):
 
     def _proof(self, name: str) -> str:
         self._must_be(NodeState.EXITED, name)
-        if name not in self._disks:
-            raise FaultHadNoEffect(f"{self.spec}: the disk of {name} did not lose power")
+        if not self._disks:
+            raise FaultHadNoEffect(f"{self.spec}: no disk of {name} lost power")
         return f"{name} is dead"
 
     def _proof_of_healing(self, name: str) -> str:
-        """Check that the node runs on its own disk, and that a write with fsync succeeds there."""
+        """Check that the node runs on its disks, and that a write with fsync succeeds on its own one."""
         self._until_it_runs(name)
-        if not self.driver.disks.holds(name, self.driver.outside(name)):
-            raise NotHealed(f"{self.spec}: the state of {name} does not lie on its disk")
+        for disk, one in self._disks.items():
+            if one.node == name and not self.driver.disks.holds(disk, self._place(one)):
+                raise NotHealed(f"{self.spec}: {one.path} of {name} does not lie on its disk")
+        if not self.driver.disks.device(name):
+            return f"{name} runs"
         try:
             seconds = fsync_seconds(self.driver, name, self.driver.state_path(name), _SIZE >> 10)
         except LabError as error:
@@ -113,12 +143,12 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         have the names of nodes and, with a dot, of volumes.
         """
         disks = facts.get("disks", ())
-        names = [name for name in disks if "." not in name]
+        names = facts.get("nodes", [])
         for name in names:
             if driver.state(name) is NodeState.PAUSED:
                 driver.kill(name)
         fallen = [name for name in names if driver.state(name) is NodeState.EXITED]
-        for name in disks if fallen == names else fallen:
+        for name in disks if fallen == names else [name for name in fallen if name in disks]:
             driver.disks.unmount(name)
             with driver.disks.opened(name) as place:
                 for file in place.glob(f"{_WITNESS}.*"):

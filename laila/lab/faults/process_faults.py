@@ -8,8 +8,9 @@ answer. After a restart, the main process must be another one.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
-from contextlib import suppress
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, ClassVar
 
 from laila.errors import LabError
@@ -25,6 +26,9 @@ from laila.lab.faults.base import (
     start_fallen,
 )
 from laila.lab.faults.probes import KILLED, PeerProbe, died, incarnation
+
+_HURRY = 0.05
+"""Seconds for which clients work without pauses before a node dies. It is longer than their usual pauses."""
 
 
 class ProcessFault(NodeFault):
@@ -49,6 +53,25 @@ class ProcessFault(NodeFault):
 
     def _facts(self) -> dict[str, Any]:
         return {"were": self._were}
+
+    @contextmanager
+    def _under_load(self) -> Iterator[None]:
+        """Let clients work without pauses during a block in which the nodes die, with the client programs beside them.
+
+        A system loses only its last writes: PostgreSQL without `synchronous_commit` those of 0 to 200 ms.
+        """
+        self.context.hurry(True)
+        try:
+            time.sleep(_HURRY)
+            for name in self.nodes:
+                self.context.dying(name)
+            yield
+        finally:
+            self.context.hurry(False)
+
+    def _kill(self, name: str) -> None:
+        self.driver.kill(name)
+        self.context.left(name)
 
     def _must_be(self, state: NodeState, name: str) -> None:
         if (now := self.driver.state(name)) is not state:
@@ -92,11 +115,13 @@ class ProcessFault(NodeFault):
 class Kill(ProcessFault, kind="kill"):
     """Nodes die of SIGKILL and are started again later."""
 
-    breaks_clients = True
+    breaks_clients = sudden = True
     needed = ALIVE
 
-    def _strike(self, name: str) -> None:
-        self.driver.kill(name)
+    def _strike_all(self) -> None:
+        with self._under_load():
+            for name in self.nodes:
+                self._kill(name)
 
     def _proof(self, name: str) -> str:
         """Check that the node has exited, and that its port does not answer."""

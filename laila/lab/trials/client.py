@@ -13,13 +13,18 @@ import queue
 import random
 import threading
 import time
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Generator
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
-from typing import Any
+from pathlib import Path
+from typing import Any, TypeVar, cast
 
 from laila.errors import LailaError
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.client_connection import BAD_ANSWER, DEAD, MARGIN, Outcome, RemoteClient
+from laila.lab.client_errors import in_code
+from laila.lab.trials.defects import Defects
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation, Script, Who, Workload
 
@@ -52,6 +57,13 @@ def unknown(reason: str = "no answer") -> ClientResult:
     return ClientResult(UNKNOWN, error=reason)
 
 
+T = TypeVar("T")
+Requests = Generator[tuple[Invocation, float], ClientResult, T]
+"""Yields operations with their timeouts, is sent their outcomes, and returns a result."""
+_LOOK = 0.25
+"""Seconds between two checks whether a client in Python hangs."""
+
+
 class Client(abc.ABC):
     """One client. Only one thread may use it at a time."""
 
@@ -63,6 +75,10 @@ class Client(abc.ABC):
     @abc.abstractmethod
     def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         """Run an operation. Never raises for errors of the system, and always returns within `timeout` and a margin."""
+
+    def serve(self, requests: Requests[T]) -> T:
+        """Run one operation after another, as `invoke` does, and return the result of the requests."""
+        return _answer_all(requests, self.invoke)
 
     @property
     @abc.abstractmethod
@@ -104,30 +120,41 @@ class ProgramClient(Client):
 class ObjectClient(Client):
     """A Python object: `invoke(Invocation)` returns `ok(…)`, `fail(…)` or `unknown(…)`; an exception counts as unknown.
 
-    It works in a thread of its own, so that a call that never returns does not block the trial.
+    It works in a thread of its own, so that a call that never returns does not block the trial. That thread also plays
+    the script: two switches of threads for each operation would cost more than all other work of the controller.
     """
 
     def __init__(self, client: Any) -> None:
         self._client = client
-        self._asked: queue.SimpleQueue[Invocation | None] = queue.SimpleQueue()
-        self._told: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        self._hangs = False
+        self._jobs: queue.SimpleQueue[tuple[Requests[Any], Future[Any]] | None] = queue.SimpleQueue()
+        self._call: tuple[str, float, float] | None = None
+        """The operation that runs now, its time limit, and when it began."""
+        self._lock = threading.Lock()
+        self._hangs = self._closed = False
         self._thread = threading.Thread(target=self._work, name="a client in Python", daemon=True)
         self._thread.start()
 
     def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
-        self._asked.put(invocation)
-        try:
-            said = self._told.get(timeout=timeout + MARGIN)
-        except queue.Empty:
-            self._hangs = True
-            late = f"invoke({invocation.op}) did not come back within {timeout + MARGIN:g} s"
-            return replace(unknown(late), died=f"{late}: give the client's own requests a shorter timeout")
-        if not isinstance(said, ClientResult):
-            return _invalid(f"invoke({invocation.op}) gave {said!r} instead of ok(…), fail(…) or unknown(…)")
-        if said.outcome != OK:
-            return ClientResult(said.outcome, error=said.error)
-        return _succeeded(invocation, protocol.given, said.value)
+        def one() -> Requests[ClientResult]:
+            return (yield invocation, timeout)
+
+        return self.serve(one())
+
+    def serve(self, requests: Requests[T]) -> T:
+        """See Client.serve. When a call hangs, this thread takes the requests over and tells them so."""
+        done: Future[T] = Future()
+        self._jobs.put((requests, done))
+        while True:
+            if wait([done], _LOOK).done:
+                return done.result()
+            with self._lock:
+                op, limit, began = self._call or ("", math.inf, 0.0)
+                self._hangs = time.monotonic() > began + limit
+            if self._hangs:
+                break
+        late = f"invoke({op}) did not come back within {limit:g} s"
+        told = replace(unknown(late), died=f"{late}: give the client's own requests a shorter timeout")
+        return _answer_all(requests, lambda invocation, timeout: told, told)
 
     @property
     def gone(self) -> bool:
@@ -135,20 +162,66 @@ class ObjectClient(Client):
 
     def close(self) -> None:
         """Close the client. One that hangs is closed when its call returns, if ever."""
-        self._asked.put(None)
+        self._closed = True
+        self._jobs.put(None)
         if not self._hangs:
             self._thread.join(MARGIN)
 
     def _work(self) -> None:
-        while (invocation := self._asked.get()) is not None:
+        while (job := self._jobs.get()) is not None:
+            requests, done = job
             try:
-                said = self._client.invoke(invocation)
-            except BaseException as error:  # a user's client may raise anything: the outcome is unknown
-                said = unknown(f"{type(error).__name__}: {error}")
-            self._told.put(said)
+                done.set_result(_answer_all(requests, self._invoke))
+            except BaseException as error:  # raised by `serve`, if that still waits
+                done.set_exception(error)
         end = getattr(self._client, "close", None)
         if end is not None:
             end()
+
+    def _invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
+        """Call the object. Raises GeneratorExit when the lab has given it up: this thread must leave the requests."""
+        self._call = (invocation.op, timeout + MARGIN, time.monotonic())
+        try:
+            said = self._client.invoke(invocation)
+        except BaseException as error:  # a user's client may raise anything: the outcome is unknown
+            said = unknown(raised(error))
+        with self._lock:
+            self._call = None
+            if self._hangs or self._closed:
+                raise GeneratorExit
+        if not isinstance(said, ClientResult):
+            return _invalid(f"invoke({invocation.op}) gave {said!r} instead of ok(…), fail(…) or unknown(…)")
+        if said.outcome != OK:
+            return ClientResult(said.outcome, error=str(said.error))
+        return _succeeded(invocation, protocol.given, said.value)
+
+
+def _answer_all(
+    requests: Requests[T], invoke: Callable[[Invocation, float], ClientResult], told: Any = None
+) -> T:
+    """Answer requests until they end, and return their result. `told`: the answer that they wait for, if any."""
+    try:
+        request = requests.send(told)
+        while True:
+            try:
+                told = invoke(*request)
+            except Exception as error:  # such as for an operation that no client knows
+                request = requests.throw(error)
+            else:
+                request = requests.send(told)
+    except StopIteration as end:
+        return cast("T", end.value)
+
+
+def raised(error: BaseException) -> str:
+    """Describe an exception of a user's client, where it was caught. A mistake in the code gets its place: the last
+    line that ran in the client's own file.
+    """
+    text = f"{type(error).__name__}: {error}"
+    frames = list(traceback.walk_tb(error.__traceback__))[1:] if in_code(text) else []
+    places = [(frame.f_code.co_filename, number) for frame, number in frames]
+    own = [f" ({Path(file).name}, line {number})" for file, number in places if file == places[0][0]]
+    return text + "".join(own[-1:])
 
 
 def answer(invocation: Invocation, outcome: Outcome) -> ClientResult:
@@ -174,8 +247,12 @@ def _invalid(why: str) -> ClientResult:
 
 # -- a client at work
 
-PAUSE = (0.0, 0.01)
 AFTER_AN_ERROR = 0.1
+"""Seconds before a client starts again. In its script that is the mean, so that clients do not return together."""
+AFTER_A_REFUSAL = 0.01
+"""The shortest pause after a refused operation, in seconds: a node that is down refuses in microseconds."""
+BRIEF = 0.1
+"""The longest pause that a client in a hurry skips, in seconds. Workloads use longer ones to bound their history."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +277,8 @@ class ClientProcess:
     sink: Callable[[Workload, Op], None]
     troubles: list[Trouble]
     lies: list[str]
-    """All clients of a trial add to the same two lists."""
+    defects: Defects
+    """All clients of a trial add to the same troubles, lies and defects."""
     alive: Callable[[str], bool]
     """Whether a client can be started beside a node now."""
     seed: int
@@ -232,20 +310,21 @@ class ClientProcess:
         while not self.over.is_set():
             name = f"{self.who.name}#{incarnation}" if incarnation else self.who.name
             who = replace(self.who, name=name, incarnation=incarnation)
-            if self._have_client():
-                self._play(self.workload.script(who, chance), who, chance)
+            if client := self._client():
+                client.serve(self._play(self.workload.script(who, chance), who, chance))
                 incarnation += 1
-            self.over.wait(AFTER_AN_ERROR)
+            self.over.wait(AFTER_AN_ERROR * chance.uniform(0.5, 1.5))
 
     def once(self, part: Callable[[Who], Script], name: str, within: float) -> bool:
         """Play the opening or the closing, again from its beginning until all its operations succeed. Returns False
-        when they did not within `within` seconds.
+        when they did not within `within` seconds. Raises LabError for a client with a defect.
         """
         deadline, turn = time.monotonic() + within, 0
         while time.monotonic() < deadline:
             who = replace(self.who, name=f"{self.who.name}:{name}{turn or ''}")
-            if self._have_client() and self._play(part(who), who, None, deadline):
+            if (client := self._client()) and client.serve(self._play(part(who), who, None, deadline)):
                 return True
+            self.defects.check(wait=False)
             turn += 1
             time.sleep(AFTER_AN_ERROR)
         return False
@@ -257,7 +336,8 @@ class ClientProcess:
 
     # -- inside
 
-    def _have_client(self) -> bool:
+    def _client(self) -> Client | None:
+        """Its client, started again if necessary; None when that is not possible now."""
         if self._invoker is not None and self._invoker.gone:
             self.close()
         if self._invoker is None and self.alive(self.who.node):
@@ -268,24 +348,24 @@ class ClientProcess:
                 self.workload.offered = self._invoker.offers or self.workload.ops
             except LailaError as error:
                 self._trouble(began, str(error))
-        return self._invoker is not None
+        return self._invoker
 
     def _play(
         self, script: Script, who: Who, chance: random.Random | None, deadline: float = math.inf
-    ) -> bool:
+    ) -> Requests[bool]:
         """Play a script. Returns False after an unknown outcome. In an opening and a closing (without `chance`) every
         operation must succeed: one that fails is repeated until the deadline.
         """
         try:
-            invocation = next(script)
+            invocation, refused = next(script), False
             while chance is None or not self.over.is_set():
-                op = self._ask(invocation, who)
+                self._pause(invocation.pause, refused)
+                op = yield from self._ask(invocation, who)
                 if op.outcome == UNKNOWN:
                     return False
-                if chance is not None:
-                    time.sleep(chance.uniform(*PAUSE))
-                elif not op.ok:
-                    if time.monotonic() > deadline:
+                refused = not op.ok
+                if chance is None and refused:
+                    if time.monotonic() > deadline or in_code(op.error):
                         return False
                     time.sleep(AFTER_AN_ERROR)
                     continue
@@ -300,17 +380,20 @@ class ClientProcess:
             self.holding = ""
         return True
 
-    def _ask(self, invocation: Invocation, who: Who) -> Op:
-        invoker = self._invoker
-        if invoker is None:
-            raise AssertionError("there is no client to ask")
-        if invocation.pause:
-            (time.sleep if self.over.is_set() else self.over.wait)(invocation.pause)
+    def _pause(self, seconds: float, refused: bool) -> None:
+        if refused:
+            seconds = max(seconds, AFTER_A_REFUSAL)
+        elif self.workload.hurried and seconds <= BRIEF:
+            return
+        if seconds:
+            (time.sleep if self.over.is_set() else self.over.wait)(seconds)
+
+    def _ask(self, invocation: Invocation, who: Who) -> Requests[Op]:
         if invocation.op == "release":
             self.holding = ""
         self.writing = invocation.op in protocol.CHANGES
         started = time.monotonic()
-        told = invoker.invoke(invocation, invocation.timeout or self.timeout)
+        told = yield invocation, invocation.timeout or self.timeout
         ended = time.monotonic()
         self.writing = False
         if told.lie:
@@ -324,8 +407,15 @@ class ClientProcess:
             self.holding = op.key
         if op.outcome != UNKNOWN:
             self._worked = min(self._worked, ended)
+        if not told.died:
+            self.defects.worked((self.who.name, ""))
         if op.ok:
             self.served = started
+            self.defects.worked((self.workload.name, op.op))
+        elif told.lie or in_code(told.error):
+            self.defects.failed(
+                (self.workload.name, op.op), f"{op.op} by {who.name}: {told.died or told.error}"
+            )
         self.refusal = "" if op.ok or told.died or told.lie else told.error or "refused without a reason"
         self.queues = op.op == "acquire" and op.outcome == FAIL
         self.sink(self.workload, op)
@@ -334,3 +424,5 @@ class ClientProcess:
     def _trouble(self, began: float, text: str) -> None:
         ended, text = time.monotonic(), f"{self.who.name}: {text}"
         self.troubles.append(Trouble(self.who.node, began, ended, text, self._worked))
+        if self.alive(self.who.node):  # else the end of the node explains it
+            self.defects.failed((self.who.name, ""), text)

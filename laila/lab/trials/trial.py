@@ -21,11 +21,13 @@ from laila.errors import LabError
 from laila.lab.checkers.operations import FAIL, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
+from laila.lab.client_errors import in_code
 from laila.lab.faults.base import FaultContext, FaultRecord, FaultSpec, NotServed, Schedule, Unrecovered
 from laila.lab.faults.healing import broken
 from laila.lab.history import History
-from laila.lab.polling import in_threads
+from laila.lab.polling import PollingLock, in_threads
 from laila.lab.trials.client import Client, ClientProcess, Trouble
+from laila.lab.trials.defects import Defects
 from laila.lab.trials.exits import ExitWatch
 from laila.lab.workloads.base import Who, Workload
 
@@ -84,10 +86,11 @@ class Trial:
     troubles: list[Trouble] = field(default_factory=list)
     """Times when a client ended or hung, or could not be started though its node ran."""
     lies: list[str] = field(default_factory=list)
+    _defects: Defects = field(default_factory=Defects)
     _players: list[ClientProcess] = field(default_factory=list)
     _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
     """By workload and kind: the last operation that succeeded (True), and the last that did not."""
-    _lock: threading.Lock = field(default_factory=threading.Lock)
+    _lock: PollingLock = field(default_factory=PollingLock)
     _over: threading.Event = field(default_factory=threading.Event)
     _stuck: NotServed | None = None
     """Why the trial ended early."""
@@ -129,11 +132,16 @@ class Trial:
         """The clients that wait for the answer to a change, in the same form."""
         return {one.who.name: (one.who.node, one.pid) for one in self._players if one.writing and one.pid}
 
+    def hurry(self, on: bool) -> None:
+        """Let all clients work without pauses, or with their pauses again."""
+        for workload in self.plan.workloads:
+            workload.hurried = on
+
     # -- clients
 
     def _clients(self) -> Iterator[ClientProcess]:
         nodes, plan = self.context.names, self.plan
-        common = (self.alive, plan.seed, self.history.began, plan.timeout, self._over)
+        common = (self._defects, self.alive, plan.seed, self.history.began, plan.timeout, self._over)
         for workload, node, number in itertools.product(plan.workloads, nodes, range(plan.clients)):
             who = Who(f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes)
             yield ClientProcess(workload, who, self.start, self._sink, self.troubles, self.lies, *common)
@@ -248,6 +256,7 @@ class Trial:
         for player in self._players:
             first_refusal = math.inf
             while player.served < since:
+                self._defects.check()
                 now, patience = time.monotonic(), self.plan.patience
                 late = now > began + patience
                 if self.records and player.refusal and not player.queues:
@@ -260,6 +269,7 @@ class Trial:
                         f"{self._last_trouble()}"
                     )
                 time.sleep(0.05)
+        self._defects.check()
 
     def _every_kind_served(self, since: float) -> None:
         """Wait until each kind of operation that worked before works again for some client: a store that can only read
@@ -273,6 +283,7 @@ class Trial:
                 op = max(refused, key=lambda op: op.start)
                 if op.start < since - self.history.began:
                     return  # no client has tried again
+                _need_right_code(op.client, op.error)
                 raise Unrecovered(
                     f"the system does not {'recover' if self.records else 'work'}: for {seconds:g} s no client could "
                     f"{op.op}, which worked before; {op.client} was refused with {op.error}"
@@ -312,6 +323,7 @@ class Trial:
         if not refusals:
             return
         name, text = refusals[0]
+        _need_right_code(name, text)
         since = "after everything was healed" if self.records else "with nothing broken"
         raise Unrecovered(
             f"the system does not {'recover' if self.records else 'work'}: {seconds:g} s {since} {len(refusals)} "
@@ -360,3 +372,9 @@ class Trial:
         texts = self.lies[:1] or [trouble.text for trouble in self.troubles[-1:]]
         texts += [exits] if (exits := self.exits.summary()) else []
         return "".join(f"; {text}" for text in texts)
+
+
+def _need_right_code(client: str, error: str) -> None:
+    """Raises NotServed for an error in the client's own code, which shows nothing about the system."""
+    if in_code(error):
+        raise NotServed(f"the client does not work: {client}: {error}")

@@ -64,6 +64,8 @@ class Workload(abc.ABC):
     """Optional operations, used if the client offers them."""
     offered: Collection[str] | None = None
     """The operations that the client offers; None: not known yet, so all are assumed."""
+    hurried = False
+    """A node is about to die. Clients skip brief pauses, and a script may prefer changes: only those can be lost."""
 
     def opening(self, who: Who) -> Script:
         """Run once, by one client, before the others begin: create initial data. Empty by default."""

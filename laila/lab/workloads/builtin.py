@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -52,8 +53,8 @@ class Limited(Workload):
                 raise BadConfig(f"{self.name} takes {name} of {least:g} to {most:g}, not {value:g}")
 
 
-_TURNS = 10
-"""Operations of a client (writes and reads) before it only reads for a while."""
+_QUICK = 0.05
+"""Seconds that a write may take without further reads after it."""
 
 
 @dataclass
@@ -62,7 +63,7 @@ class Names(Limited, Keyed):
 
     keys: int = 4
     """The number of names; few, so that clients compete for them."""
-    pause: float = 0.01
+    pause: float = 0.02
     """The longest pause between a client's operations, in seconds."""
 
     @property
@@ -86,15 +87,16 @@ class Names(Limited, Keyed):
 class Register(Names):
     """Many clients write and read a few names: could a single copy have given every answer?
 
-    Every value is unique and has its own checksum.
+    Every value is unique and has its own checksum. Each client draws every operation and pause by itself, so writes
+    come steadily. After an error, it reads all names as soon as it is served again: new writes would hide lost ones.
     """
 
-    ratio: float = 0.4
-    """The share of writes, the rest are reads, while a client does not only read."""
+    ratio: float = 0.25
+    """The share of writes; the rest are reads."""
     size: int = 64
     """The most characters of a value, in addition to its writer's name and its checksum."""
     watch: int = 40
-    """Reads in a row after every ten operations, to catch values that appear and vanish while others write."""
+    """The most reads after a slow write, to catch values that appear and vanish while other clients write."""
 
     name: ClassVar[str] = "register"
     summary: ClassVar[str] = "reads and writes of a few names are linearizable, and no damaged value is read"
@@ -104,16 +106,28 @@ class Register(Names):
         return integrity.sealed(f"{text}:")
 
     def script(self, who: Who, chance: random.Random) -> Script:
-        names, turn = self.names, 0
+        names, turn, served = self.names, 0, False
         while True:
-            for step in range(_TURNS + self.watch):
-                key, pause = chance.choice(names), chance.uniform(0, self.pause)
-                if step < _TURNS and chance.random() < self.ratio:
-                    turn += 1
-                    value = integrity.sealed(unique(who, turn) + ":" + "x" * chance.randint(0, self.size))
-                    yield Invocation("write", key, value, pause=pause)
-                else:
-                    yield Invocation("read", key, pause=pause)
+            key, pause = chance.choice(names), chance.uniform(0, self.pause)
+            if chance.random() < self.ratio or (self.hurried and served):
+                turn += 1
+                value = integrity.sealed(unique(who, turn) + ":" + "x" * chance.randint(0, self.size))
+                done = yield Invocation("write", key, value, pause=pause)
+            else:
+                done = yield Invocation("read", key, pause=pause)
+            if done.ok and not served:
+                yield from self.closing(who)  # reads all names
+            elif done.ok and done.op == "write":
+                yield from self._watch(done)
+            served = done.ok
+
+    def _watch(self, write: Op) -> Script:
+        """Read for as long as a slow write took: else all clients would soon wait for writes, and none would read."""
+        last, until = write, write.end + (write.end - write.start) - _QUICK
+        for key in itertools.islice(itertools.cycle(self.names), self.watch):
+            if last.end >= until or self.hurried:
+                return
+            last = yield Invocation("read", key, pause=self.pause / 2)
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         return [*atomic.judge_all(ops), integrity.judge(ops)]
@@ -181,9 +195,9 @@ class LockWorkload(Limited, Keyed):
     keys: int = 1
     wait: float = 5.0
     """Seconds that a client waits for a lock. If it does not get the lock in time, that is a refusal."""
-    hold: float = 0.02
+    hold: float = 0.04
     """The longest hold in seconds, in addition to the time for reading and writing."""
-    pause: float = 0.05
+    pause: float = 0.07
     """The longest pause between a release and the next request, in seconds."""
     shared: float = 0.0
     """The share of shared holds, if the lock has them: several readers, or one holder."""
@@ -251,16 +265,17 @@ def _number(value: Any) -> int:
 class GrowSet(Limited, Keyed):
     """Many clients change one set: acknowledged elements stay, removed ones stay away.
 
-    Each client adds unique elements, lists all elements, and removes some of its own where that is offered.
+    Each client adds unique elements, lists all elements, and removes some of its own where that is offered. The
+    history keeps every list, so pauses grow with the square of the size of a large set, and changes go on for hours.
     """
 
     ratio: float = 0.8
     """The share of additions among the operations."""
-    most: int = 400
+    most: int = 10_000
     """The most elements that one client adds; then it only lists."""
     removals: float = 0.1
     """The share of removals among the changes."""
-    pause: float = 0.02
+    pause: float = 0.03
     """The longest pause between a client's operations, in seconds."""
 
     name: ClassVar[str] = "set"
@@ -271,12 +286,13 @@ class GrowSet(Limited, Keyed):
     noun: ClassVar[str] = "element"
 
     def script(self, who: Who, chance: random.Random) -> Script:
-        added, key = 0, self.prefix + self.what
+        added, size, key = 0, 0, self.prefix + self.what
         mine: list[str] = []
         while True:
-            pause = chance.uniform(0, self.pause)
+            pause = chance.uniform(0, max(self.pause, (size / 6000) ** 2))  # up to 1 s with 6,000 elements
             if added >= self.most or chance.random() >= self.ratio:
-                yield Invocation("list", key, pause=pause)
+                told = yield Invocation("list", key, pause=pause)
+                size = len(told.result) if told.ok else size
             elif mine and self.offers(*self.also) and chance.random() < self.removals:
                 yield Invocation("remove", key, mine.pop(chance.randrange(len(mine))), pause=pause)
             else:
@@ -315,7 +331,7 @@ class Sessions(Limited, Keyed):
 
     ratio: float = 0.4
     """The share of writes among the operations of a writer."""
-    pause: float = 0.01
+    pause: float = 0.02
     """The longest pause between a client's operations, in seconds."""
 
     name: ClassVar[str] = "sessions"
@@ -400,7 +416,7 @@ class Convergence(Limited, Keyed):
     """Seconds in which all nodes must become equal, after all faults are healed."""
     every: float = 0.25
     """Seconds between two requests."""
-    pause: float = 0.05
+    pause: float = 0.06
     """The longest pause between a client's writes, in seconds."""
 
     name: ClassVar[str] = "convergence"

@@ -92,7 +92,8 @@ def given(op: str, value: Any) -> Any:
     """
     several = op in ("list", "peers") and isinstance(value, tuple | set | frozenset)
     try:
-        copy = json.loads(json.dumps(list(value) if several else value))
+        plain = value is None or type(value) is str
+        copy = value if plain else json.loads(json.dumps(list(value) if several else value))
     except (TypeError, ValueError, RecursionError):
         raise ValueError(f"{_shown(value)} is no JSON value") from None
     return result(op, {_RESULTS[op][0] if op in _RESULTS else "value": copy})
