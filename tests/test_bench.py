@@ -13,6 +13,7 @@ from tools.benchmarks import (
     artifact_group,
     checker_group,
     checker_works,
+    controller_group,
     lock_group,
     peer_group,
     replica_group,
@@ -31,7 +32,14 @@ from tools.benchmarks.results import Results
 from tools.benchmarks.table import report
 
 ROOT = Path(__file__).resolve().parents[1]
-GROUPS = (peer_group.GROUP, artifact_group.GROUP, lock_group.GROUP, replica_group.GROUP, checker_group.GROUP)
+GROUPS = (
+    peer_group.GROUP,
+    artifact_group.GROUP,
+    lock_group.GROUP,
+    replica_group.GROUP,
+    checker_group.GROUP,
+    controller_group.GROUP,
+)
 
 
 def bench(*arguments: str) -> subprocess.CompletedProcess[str]:
@@ -166,6 +174,16 @@ def test_histories_that_are_measured_are_right_and_are_judged_by_both(tmp_path: 
     numbers |= checker_works.judged("swaps", checker_works.search, 500, 0.5)
     metrics = {m for tables in checker_group.TABLES.values() for table in tables for m, _, _ in table.columns}
     assert set(numbers) == metrics
+    assert min(numbers.values()) > 0
+
+
+@pytest.mark.real
+def test_the_controller_is_measured_by_a_trial_that_passes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(controller_group.environments, "python", lambda environment: sys.executable)
+    numbers = controller_group.do(plan(tmp_path), ("few",), "laila")
+    assert sorted(numbers) == ["few.computing", "few.rate"]
     assert min(numbers.values()) > 0
 
 

@@ -1,0 +1,67 @@
+"""A process that plays one trial: `python -m benchmarks.controller_driver WORK CLIENTS SECONDS`."""
+
+from __future__ import annotations
+
+import random
+import sys
+import tempfile
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from laila.lab import workloads
+from laila.lab.checkers.verdict import Verdict, worst
+from laila.lab.faults.base import FaultContext
+from laila.lab.history import History
+from laila.lab.trials.client import ClientResult, ObjectClient, ok
+from laila.lab.trials.exits import ExitWatch
+from laila.lab.trials.trial import Plan, Trial
+from laila.lab.workloads.base import Invocation
+
+from .driver import say
+from .processes import begin_child
+from .works import Numbers, check
+
+NODES = ("node1", "node2", "node3")
+
+
+class Dictionary:
+    """A system that costs nothing. It notes both clocks at its first operation and whenever a client ends."""
+
+    def __init__(self) -> None:
+        self.data: dict[str, Any] = {}
+        self.times: list[tuple[float, float]] = []
+
+    def invoke(self, op: Invocation) -> ClientResult:
+        if not self.times:
+            self.close()
+        if op.op == "write":
+            self.data[op.key] = op.value
+        return ok(self.data.get(op.key) if op.op == "read" else None)
+
+    def close(self) -> None:
+        self.times.append((time.perf_counter(), time.process_time()))
+
+
+def asked(work: str, clients: int, seconds: float) -> Numbers:
+    """Play a trial with so many clients beside each node. Returns its rate, and the computing for one operation."""
+    system = Dictionary()
+    driver: Any = SimpleNamespace(topology=SimpleNamespace(names=()))
+    plan = Plan((workloads.make("register", pause=0),), (), seed=1, seconds=seconds, clients=clients, calm=0)
+    context = FaultContext(driver, NODES, random.Random(1))  # noqa: S311  repeatable on purpose
+    with tempfile.TemporaryDirectory() as folder, History(Path(folder) / "history.jsonl") as history:
+        trial = Trial(plan, context, history, lambda workload, who: ObjectClient(system), ExitWatch(driver))
+        trial.run()
+    check(worst(trial.judgements) is Verdict.OK, "a right system did not pass")
+    count = len(trial.ops["register"])
+    took, computing = (last - first for first, last in zip(system.times[0], system.times[-1], strict=True))
+    return {f"{work}.rate": count / took, f"{work}.computing": computing / count * 1e6}
+
+
+if __name__ == "__main__":
+    begin_child()
+    try:
+        say(dict(asked(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))))
+    except Exception as error:  # any failure is reported
+        say({"error": f"{type(error).__name__}: {error}"})
