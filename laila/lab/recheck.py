@@ -160,7 +160,7 @@ def _text(
     else:
         lines[0] += ", each as the run judged it"
     if not run.interrupted and result.verdict is not RunVerdict.OK:
-        lines.append(result.sentence)
+        lines.append(result.sentence + result.errors)
     lines += [why] if why else []
     shown = worst_first(found)
     lines += [f"  {replace(one, why=None)} ({one.operations:,} operations)" for one in shown[:LISTED]]

@@ -17,6 +17,9 @@ from laila.lab.history import History
 from laila.lab.run_folder import HISTORY
 from laila.lab.trials.trial import Trial
 
+_OF_TRIAL = ("ready", "left", "dying", "holders", "writers", "hurry", "spared")
+"""The fields of `FaultContext` by which faults work with the clients of a trial."""
+
 
 class ManualActions:
     """The actions of one test. `ready` waits until a node that was started works."""
@@ -29,9 +32,8 @@ class ManualActions:
         self._stopped: dict[str, FaultRecord] = {}
         """The nodes that the test has killed or paused."""
         self._trial: Trial | None = None
-        self._wait_ready = ready
         chance = random.Random(seed)  # noqa: S311  repeatable on purpose
-        self.context = FaultContext(driver, driver.topology.names, chance, self._ready, self._left)
+        self.context = FaultContext(driver, driver.topology.names, chance, ready)
 
     def note(self, what: str, text: str, node: str = "", at: float | None = None) -> None:
         self.history.event(what, text[:300], node=node, at=at)
@@ -53,20 +55,16 @@ class ManualActions:
         """Tell a trial of the faults that last, and of those that begin in the block."""
         for record in self.lasting:
             trial.struck(record)
+        before = {name: getattr(self.context, name) for name in _OF_TRIAL}
         self._trial = trial
-        self.context.holders, self.context.writers = trial.holders, trial.writers
-        self.context.dying = trial.context.dying
+        for name in _OF_TRIAL:
+            setattr(self.context, name, getattr(trial.context, name))
         try:
             yield
         finally:
             self._trial = None
-
-    def _left(self, name: str) -> None:
-        if trial := self._trial:
-            trial.context.left(name)
-
-    def _ready(self, name: str) -> None:
-        (self._trial.context.ready if self._trial else self._wait_ready)(name)
+            for name, own in before.items():
+                setattr(self.context, name, own)
 
     # -- faults
 
@@ -124,7 +122,7 @@ class ManualActions:
     def kill(self, name: str) -> None:
         self.note("kill", "killed by the test", name)
         with self._stopping(name, "kill", "killed by the test"):
-            self._left(name)
+            self.context.left(name)
             self.driver.kill(name)
 
     def pause(self, name: str) -> None:
@@ -136,7 +134,7 @@ class ManualActions:
         self.note("note", "is started by the test", name)
         with self._going_on(name, "started by the test"):
             self.driver.start(name)
-            self._ready(name)
+            self.context.ready(name)
         self.note("up", "started again on the same state", name)
 
     def resume(self, name: str) -> None:

@@ -67,7 +67,7 @@ def check(options: argparse.Namespace) -> int:
         if missing := drivers.capabilities(choice.name).lines():
             shown.say(f"not shown by the {choice.name} driver: {'; '.join(missing)}")
         result, folder = runner.check(order, shown)
-    text = f"\n{result.verdict.value.upper()}: {result.sentence}"
+    text = f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
     if found := result.facts.get("causes"):
         text += f"\n{causes.as_text(found)}"
     text += f"\nreport: {folder / run_folder.REPORT}"

@@ -27,7 +27,7 @@ class MessageQueue(Limited, Keyed):
     """Whether the queue delivers at least once: a message may come twice, and a dequeue without answer loses none."""
     within: float = 5.0
     """Seconds at the end for which a client waits for the next missing message."""
-    pause: float = 0.01
+    pause: float = 0.02
     """The longest pause between a client's operations, in seconds."""
 
     name: ClassVar[str] = "queue"

@@ -41,7 +41,7 @@ class Transactions(Limited, Keyed):
     """The most elements of a list."""
     within: float = 5.0
     """Seconds at the end in which an acknowledged append must come to be read."""
-    pause: float = 0.01
+    pause: float = 0.02
     """The longest pause between a client's transactions, in seconds."""
 
     name: ClassVar[str] = "transactions"
@@ -106,7 +106,7 @@ class Bank(Limited, Keyed):
     """The most money of one transfer."""
     ratio: float = 0.5
     """The share of transfers; the rest are reads."""
-    pause: float = 0.01
+    pause: float = 0.02
     """The longest pause between a client's operations, in seconds."""
 
     name: ClassVar[str] = "bank"
