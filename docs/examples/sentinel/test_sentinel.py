@@ -3,6 +3,8 @@
 This test fails, because a primary that is cut off acknowledges writes and loses them afterwards.
 """
 
+import functools
+
 import pytest
 import redis
 from redis.backoff import NoBackoff
@@ -13,18 +15,19 @@ from laila.testing import fail, ok
 pytestmark = pytest.mark.lab("app.toml")
 
 
-def connect(node, port):
-    url = f"redis://{node.address(port)}"
-    return redis.from_url(url, socket_timeout=2, retry=Retry(NoBackoff(), 0), decode_responses=True)
+@functools.cache
+def connect(address):
+    options = {"socket_timeout": 2, "retry": Retry(NoBackoff(), 0), "decode_responses": True}
+    return redis.from_url(f"redis://{address}", **options)
 
 
 class Client:
     def __init__(self, node):
-        self.sentinel = connect(node, 26379)
-        self.servers = {name: connect(other, 6379) for name, other in node.lab.nodes.items()}
+        self.node = node
 
     def invoke(self, op):
-        primary = self.servers[self.sentinel.sentinel_master("main")["ip"]]
+        name = connect(self.node.address(26379)).sentinel_master("main")["ip"]
+        primary = connect(self.node.lab.nodes[name].address(6379))
         if op.op == "list":
             return ok(primary.smembers(op.key))
         try:
@@ -32,10 +35,6 @@ class Client:
         except redis.ReadOnlyError as error:
             return fail(str(error))
         return ok()
-
-    def close(self):
-        for connection in (self.sentinel, *self.servers.values()):
-            connection.close()
 
 
 def test_no_addition_is_lost(lab):
