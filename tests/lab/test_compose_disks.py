@@ -14,7 +14,7 @@ from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers import compose_disks, disks
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultSpec
-from laila.lab.faults.healing import broken
+from laila.lab.faults.turns import broken
 
 
 def table(volumes: dict[str, Any] | None = None, **services: str) -> dict[str, Any]:

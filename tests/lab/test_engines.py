@@ -20,8 +20,6 @@ from fake_engine import FakeEngine
 
 from laila.errors import LabError
 from laila.lab import drivers, faults, persistent_labs, run_registry, runner
-from laila.lab.checks import replicas
-from laila.lab.checks.base import Unsupported
 from laila.lab.drivers import (
     address_cache,
     compose_lifecycle,
@@ -210,9 +208,6 @@ def test_an_engine_says_which_faults_it_lacks(
     with new_driver() as driver:
         for fault, wanted in (("oom", oom), ("pids", oom), ("pause", pause)):
             assert faults.KINDS[fault].hindrance(driver)[: len(wanted) or None] == wanted
-        if pause:
-            with pytest.raises(Unsupported, match=pause):
-                replicas.what_was_read_stays(SimpleNamespace(driver=driver))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(("kind", "info"), [("podman4", {"Rootless": True}), ("docker", ROOTLESS_DOCKER)])
@@ -271,6 +266,7 @@ def add_container(fake: FakeEngine, **ports: list[dict[str, str]]) -> dict[str, 
     facts = {
         "Id": "c0ffee" * 10,
         "Name": "/db",
+        "Config": {},
         "HostConfig": {"NetworkMode": "bridge"},
         "NetworkSettings": network,
     }

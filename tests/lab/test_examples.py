@@ -30,10 +30,10 @@ def run(folder: Path, reads: str) -> subprocess.CompletedProcess[str]:
     if reads == "leader":  # each fault strikes once in any case
         test = folder / "keyvalue" / "test_app.py"
         test.write_text(test.read_text().replace("time=20", amount("time=1, duration=2", "time=20")))
-    return tested(folder / "keyvalue", PYTHON_IMAGE=IMAGE, READS=reads)
+    return pytest_in(folder / "keyvalue", PYTHON_IMAGE=IMAGE, READS=reads)
 
 
-def tested(example: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+def pytest_in(example: Path, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-W", "error", "--rootdir", "."],
         cwd=example,
@@ -85,7 +85,7 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
     """The example of docs/schedules.md. Sentinel waits 2 s here, and 30 s by default."""
     need_engine(IMAGE)
     shutil.copytree(SENTINEL, tmp_path, dirs_exist_ok=True)
-    done = tested(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS=amount("2000", "30000"))
+    done = pytest_in(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS=amount("2000", "30000"))
     assert "verdict: illegal" in done.stdout, done.stdout
     (result,) = tmp_path.glob("lab-runs/*/result.json")
     (record,) = json.loads(result.read_text())["facts"]["bites"]

@@ -149,7 +149,7 @@ STARTED = 1.8e9
 
 
 def fault(spec: str, begin: float, end: float, healed: float) -> dict[str, Any]:
-    return FaultRecord(spec, spec, ("node2",), begin, begin, end, healed).to_dict(0.0)
+    return {**FaultRecord(spec, spec, ("node2",)).to_dict(0.0), "from": begin, "to": end, "healed": healed}
 
 
 def cause(logs: Path, *faults: dict[str, Any]) -> dict[str, Any]:

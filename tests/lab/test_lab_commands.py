@@ -623,7 +623,7 @@ def test_these_are_all_commands() -> None:
         "lab doctor",
     }
     faults_ = {"lab fault", "lab fault inject", "lab fault heal", "lab fault list"}
-    others = {"lab recheck", "lab report", "lab client", "lab worker", "lab subject"}
+    others = {"lab recheck", "lab report", "lab judge", "lab client", "lab worker", "lab subject"}
     assert set(every_command()) == groups | faults_ | others
 
 

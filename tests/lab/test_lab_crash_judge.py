@@ -56,7 +56,7 @@ def test_each_outcome_is_judged(case: Op, fault: str) -> None:
     assert find_fault(case, "victim", MOMENTS) == fault
 
 
-def judge_executed(there: bool, **calls: Outcome) -> None:
+def judge_executed(there: bool, no_pause: str = "", **calls: Outcome) -> None:
     """Judge these calls, and one write that ended with "no" and is `there` on the victim, or not."""
 
     def fail_on(findings: list[str], message: str) -> None:
@@ -64,6 +64,7 @@ def judge_executed(there: bool, **calls: Outcome) -> None:
             raise CheckFailed(findings[0])
 
     context: Any = SimpleNamespace(must=lambda *words, **more: {"exists": [there]}, fail_on=fail_on)
+    context.driver = SimpleNamespace(lever=lambda capability: no_pause)
     _judge_executed(context, Load(context, unsent=["id"]), "victim", calls)
 
 
@@ -77,3 +78,4 @@ def test_a_write_that_cannot_have_run_must_not_be_there() -> None:
 def test_without_a_call_that_was_sent_there_is_no_verdict() -> None:
     with pytest.raises(LabError, match="no call could be sent"):
         judge_executed(False)
+    judge_executed(False, no_pause="this engine pauses no container")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import random
@@ -316,6 +317,25 @@ def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: 
         found.run()
     assert found.judgements
     assert Verdict.ILLEGAL not in {one.verdict for one in found.judgements}
+
+
+def test_a_trial_goes_on_until_clients_have_waited_for_a_lock_often_enough(tmp_path: Path) -> None:
+    """A trial of this length has some ten waits."""
+    lock, tokens = threading.Lock(), itertools.count(1)
+
+    def invoke(asked: Invocation) -> ClientResult:
+        if asked.op == "acquire":
+            return ok(next(tokens)) if lock.acquire(timeout=5) else fail()
+        lock.release()
+        return ok()
+
+    system = SimpleNamespace(invoke=invoke)
+    for made in trial(tmp_path, lambda workload, who: ObjectClient(system), seconds=0, patience=60.0):
+        made.plan = replace(
+            made.plan, workloads=(workloads.make("lock", waits=60, counter=False, pause=0.0),)
+        )
+        made.run()
+    assert [one.verdict for one in made.judgements] == [Verdict.OK]
 
 
 def test_a_node_that_stays_down_is_no_pass_though_all_clients_work(tmp_path: Path) -> None:

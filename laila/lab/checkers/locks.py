@@ -193,16 +193,21 @@ def _explained(units: Sequence[Unit], blocked: ModelCall) -> Explanation:
     return Explanation(NO_ORDER, text, tuple(op for op in chosen if op in told or op is offender), offender)
 
 
-def _vacuous(taken: LockTaken, waits: int) -> str:
-    """Return why a correct history proves nothing; empty when it proves something."""
-    if len(taken.tenures) < 2:
-        return f"the lock was acquired {len(taken.tenures)} times, and mutual exclusion needs two"
+def count_waits(taken: LockTaken) -> int:
+    """Return how often a client got the lock after it had waited for another one."""
     sure = sorted((one for one in taken.tenures if one.got <= one.until), key=lambda one: one.got)
     starts, waited = [one.got for one in sure], 0
     for one in taken.tenures:
         turn = bisect.bisect_left(starts, one.got) - 1
         waited += turn >= 0 and sure[turn].client != one.client and sure[turn].until > one.acquired.start
-    if not waited:
+    return waited
+
+
+def _vacuous(taken: LockTaken, waits: int) -> str:
+    """Return why a correct history proves nothing; empty when it proves something."""
+    if len(taken.tenures) < 2:
+        return f"the lock was acquired {len(taken.tenures)} times, and mutual exclusion needs two"
+    if not (waited := count_waits(taken)):
         return "no client waited for another one, so exclusion was not tested"
     return "" if waited >= waits else f"clients waited for another one {waited} times, and {waits} are needed"
 

@@ -27,6 +27,7 @@ from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.faults.turns import broken
 from laila.lab.history import History
 from laila.lab.polling import PollingLock, in_threads
+from laila.lab.supervisor import until
 from laila.lab.trials.client import Client, ClientProcess, Trouble
 from laila.lab.trials.defects import Defects
 from laila.lab.trials.exits import ExitWatch
@@ -229,6 +230,11 @@ class Trial:
             since = time.monotonic()
             time.sleep(max(plan.calm, began + plan.seconds - since))
             self._enough("at the end", since)
+            until(
+                lambda: not any(one.needs_more(self.ops[one.name][:]) for one in plan.workloads),
+                plan.patience,
+                0.25,
+            )
         except NotServed as error:
             self._stuck = error  # another fault would hide which one the system did not recover from
 

@@ -79,6 +79,10 @@ class Workload(abc.ABC):
         """Run once by every client, after all faults are healed: final reads. Empty by default."""
         yield from ()
 
+    def needs_more(self, ops: Sequence[Op]) -> bool:
+        """Whether these operations are too few for a verdict, and more of them would help. The trial then goes on."""
+        return False
+
     @abc.abstractmethod
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         """Judge the operations of this workload, given in any order. One judgement for each name. No side effects."""

@@ -243,6 +243,9 @@ class LockWorkload(Limited, Keyed):
         for number in range(self.keys if self.counter and self.offers(*self.also) else 0):
             yield Invocation("read", f"{self.prefix}lock-{number}-counter")
 
+    def needs_more(self, ops: Sequence[Op]) -> bool:
+        return any(0 < locks.count_waits(one) < self.waits for one in locks.tenures(ops, self.lease).values())
+
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         held = locks.judge_all(ops, self.lease, Bounds(self.seconds, self.points), self.waits)
         return held + critical_section.judge_all(ops, self.fenced, self.lease > 0)
