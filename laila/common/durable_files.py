@@ -53,11 +53,11 @@ def identity(path: Path) -> tuple[int, int]:
     return status.st_dev, status.st_ino
 
 
-def make_directory(path: Path, *, private: bool = False) -> None:
+def make_directory(path: Path, *, private: bool = False, below: Path | None = None) -> None:
     """Create the directory and its parents durably; change nothing if it exists. `private`: only this user gets access,
-    not the group of the parent directory.
+    not the group of the parent directory. The parent `below` is never created: FileNotFoundError if it is missing.
     """
-    missing = list(itertools.takewhile(lambda directory: not directory.exists(), [path, *path.parents]))
+    missing = list(itertools.takewhile(lambda one: one != below and not one.exists(), [path, *path.parents]))
     for directory in reversed(missing):
         with contextlib.suppress(FileExistsError):  # another process created it first
             directory.mkdir(mode=0o700 if private else 0o777)

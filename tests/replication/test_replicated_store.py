@@ -39,6 +39,7 @@ from laila.peering.wire.messages import Hello
 from laila.pools import SqlitePool
 from laila.stores.replicated.bootstrap import MembershipDiffers
 from laila.stores.replicated.clones import detach
+from laila.stores.replicated.directory_layout import DirectoryLayout
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.hinted_handoff import Hints
 from laila.stores.replicated.member_connections import VETTED
@@ -406,6 +407,24 @@ def test_a_user_who_may_only_read_sees_healthy_replicas(monkeypatch: pytest.Monk
         )
     assert done.returncode == 0, done.stderr
     assert done.stdout.count(" ok ") == 6, done.stdout
+
+
+def test_a_put_does_not_make_a_directory_that_vanished_just_before(
+    places: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would count as an exchanged disk, and the replica would be rebuilt below a missing mount."""
+    make = DirectoryLayout.make_housekeeping
+
+    def late(layout: DirectoryLayout) -> None:
+        if str(layout.root) == places[0] and layout.root.exists():
+            remove(places[0])
+        make(layout)
+
+    with ReplicatedStore(places, background=False) as store:
+        monkeypatch.setattr(DirectoryLayout, "make_housekeeping", late)
+        store.save("plan", artifact("one"))
+        store._register.settle_down("plan", 60)
+    assert not Path(places[0]).exists()
 
 
 def test_a_missing_directory_is_no_blank_disk(places: list[str]) -> None:

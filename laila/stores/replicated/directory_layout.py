@@ -131,7 +131,7 @@ class DirectoryLayout:
         self.require_real()
         with reported(f"make {self.housekeeping}"):
             for part in PARTS:
-                make_directory(self.housekeeping / part)
+                make_directory(self.housekeeping / part, below=self.root)  # its volume may have gone
         self._made = True
 
     def set_aside(self, path: str, name: str) -> None:
