@@ -113,15 +113,15 @@ def _faults(faults: Sequence[Record], since: float, start: float, end: float) ->
     active = [one for one in begun if one["healed"] >= start]
     over = [one for one in begun if since <= one["healed"] < start][-RECENT:]
     texts = [f"{_named(one)} was {'active' if start <= one['to'] else 'being healed'}" for one in active]
-    texts += [
-        f"{_named(one)} was healed {start - one['healed']:.2f} s before"
-        for one in reversed(over if over or active else begun[-1:])
-    ]
+    for one in reversed(over if over or active else begun[-1:]):
+        ended = "ran" if one["spec"].startswith("hook:") else "was healed"
+        texts.append(f"{_named(one)} {ended} {start - one['healed']:.2f} s before")
     return "; ".join(texts if active else ["none was active", *texts])
 
 
 def _named(fault: Record) -> str:
-    where = "" if "@" in fault["spec"] or not fault["nodes"] else f" on {', '.join(fault['nodes'])}"
+    written = re.split("[./:]", fault["spec"].partition("@")[2])
+    where = "" if set(fault["nodes"]) <= set(written) else f" on {', '.join(fault['nodes'])}"
     return f"{fault['spec']}{where} ({fault['from']:.2f} to {fault['to']:.2f} s)"
 
 

@@ -251,8 +251,8 @@ class Lab:
 
     def _join(self, context: CheckContext) -> None:
         """Connect to laila's nodes, as far as the faults by hand allow it."""
-        lasting = self.manual.lasting
-        idle = {node for record in lasting for node in record.idle}
+        self.manual.refresh()
+        lasting, idle = self.manual.lasting, self.manual.idle()
         context.away |= {node for node in idle if self.driver.state(node) is NodeState.EXITED}
         if self.topology.foreign or not (able := [name for name in context.names if name not in idle]):
             return

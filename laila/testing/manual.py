@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab.drivers.base import Driver
+from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import known, well_written
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.faults.schedule import FaultSpec, schedule
@@ -17,7 +17,7 @@ from laila.lab.history import History
 from laila.lab.run_folder import HISTORY
 from laila.lab.trials.trial import Trial
 
-_OF_TRIAL = ("ready", "left", "dying", "holders", "writers", "hurry", "spared")
+_OF_TRIAL = ("ready", "left", "dying", "holders", "writers", "hurry", "spared", "idle")
 """The fields of `FaultContext` by which faults work with the clients of a trial."""
 
 
@@ -33,7 +33,7 @@ class ManualActions:
         """The nodes that the test has killed or paused."""
         self._trial: Trial | None = None
         chance = random.Random(seed)  # noqa: S311  repeatable on purpose
-        self.context = FaultContext(driver, driver.topology.names, chance, ready)
+        self.context = FaultContext(driver, driver.topology.names, chance, ready, idle=self.idle)
 
     def note(self, what: str, text: str, node: str = "", at: float | None = None) -> None:
         self.history.event(what, text[:300], node=node, at=at)
@@ -49,6 +49,10 @@ class ManualActions:
     def lasting(self) -> list[FaultRecord]:
         """The faults that are not healed."""
         return [one for one in (*self.struck, *self._stopped.values()) if not one.healed]
+
+    def idle(self) -> set[str]:
+        """The nodes that the test has ended or paused now."""
+        return {node for record in self.lasting for node in record.idle}
 
     @contextmanager
     def during(self, trial: Trial) -> Iterator[None]:
@@ -100,6 +104,13 @@ class ManualActions:
             for record in mine:
                 for node in record.nodes:
                     self.note("heal", f"{record.spec} is over", node, record.healed)
+            self.refresh()
+
+    def refresh(self) -> None:
+        """End the kills and pauses of nodes that run: the healing of a fault starts its nodes, whoever stopped them."""
+        for name in [name for name in self._stopped if self.driver.state(name) is NodeState.RUNNING]:
+            with self._going_on(name, "it runs again"):
+                pass
 
     def _strikes(self, record: ScheduledFault, mine: list[ScheduledFault]) -> None:
         """Record a fault, unless it could not be injected."""

@@ -167,6 +167,11 @@ def cause(logs: Path, *faults: dict[str, Any]) -> dict[str, Any]:
             (fault("isolate@node2", 1, 6, 7), fault("kill", 8, 9, 9)),
             "isolate@node2 (1.00 to 6.00 s) was active",
         ),
+        ((fault("kill@leader", 1, 6, 7),), "kill@leader on node2 (1.00 to 6.00 s) was active"),
+        (
+            (fault("hook:fix@node2", 1, 2, 2),),
+            "none was active; hook:fix@node2 (1.00 to 2.00 s) ran 2.00 s before",
+        ),
         ((fault("kill", 3.1, 3.5, 4.5),), "kill on node2 (3.10 to 3.50 s) was being healed"),
         (
             (fault("power-loss", 3.1, 3.2, 3.5), fault("pause", -9, -8, -7)),

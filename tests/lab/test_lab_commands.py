@@ -609,6 +609,11 @@ def every_command() -> dict[str, argparse.ArgumentParser]:
     return {words: parser for words, parser in parsers(top, "") if words}
 
 
+def test_a_number_of_clients_alone_asks_for_a_trial() -> None:
+    options = every_command()["lab check"].parse_args(["replicated", "--clients", "8"])
+    assert commands._trial(options) == TrialOptions(clients=8)
+
+
 def test_these_are_all_commands() -> None:
     """The list below is of what there is."""
     groups = {

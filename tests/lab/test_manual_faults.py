@@ -53,10 +53,14 @@ def events(ran: TrialResult, *kinds: str) -> list[tuple[str, str, str]]:
 def test_a_run_inside_a_fault_has_it_from_beginning_to_end(lab: Lab) -> None:
     """No client works beside a dead node, and the run does not wait for one."""
     with lab.fault("kill@node1"):
-        ran = lab.run("register").check()
-    (record,) = ran.faults
+        ran = lab.run("register", faults="pause").check()
+    record, paused = ran.faults
+    assert paused["nodes"] == ["node2"], "the seed chooses no node that is down"
     assert (record["spec"], record["from"], record["proof_of_healing"]) == ("kill@node1", 0.0, "")
-    assert events(ran, "fault", "heal", "exit") == [("fault", "node1", "kill@node1")]
+    assert events(ran, "fault", "heal", "exit")[:2] == [
+        ("fault", "node1", "kill@node1"),
+        ("fault", "node2", "pause"),
+    ]
     assert ran.said.endswith("kill@node1 lasted to the end")
     assert (
         record["proof"] in json.loads((ran.folder / "result.json").read_text())["facts"]["bites"][0].values()
@@ -104,7 +108,7 @@ def test_an_operator_replaces_the_leader_while_it_is_down(lab: Lab) -> None:
         ("kill@node2", ["node2"]),
         ("hook:restart@leader", ["node2"]),
     ]
-    assert "node2 had the role leader after" in ran.faults[1]["proof"]
+    assert "node2 had the role leader within" in ran.faults[1]["proof"]
     assert [one["proof"] for one in ran.faults[2::2]] == [
         "elect ran on node2 (node2)",
         "restart ran on node2 (done)",
@@ -118,6 +122,13 @@ def test_a_failover_that_does_not_come_is_no_pass(lab: Lab) -> None:
     assert "no other node took the role first within 0.5 s (node1: paused; node2: no)" in ran.trouble
     assert [one["spec"] for one in ran.faults] == ["pause@first:until=new-first:timeout=0.5"]
     assert [node.state for node in lab.nodes.values()] == ["running", "running"]
+
+
+def test_a_node_that_a_healing_has_started_is_not_down_any_more(lab: Lab) -> None:
+    with lab.fault("pause@node1"):
+        lab.nodes["node1"].kill()
+        assert lab.manual.idle() == {"node1"}
+    assert (lab.nodes["node1"].state, lab.manual.lasting) == ("running", [])
 
 
 def test_a_block_has_no_fault_that_begins_later(lab: Lab) -> None:

@@ -38,6 +38,8 @@ class Cluster:
     since: dict[tuple[str, str], float] = field(default_factory=dict)
     """The faults in effect, by kind and node."""
     hooks: dict[str, Callable[[str], object]] = field(default_factory=dict)
+    readied: list[tuple[str, int]] = field(default_factory=list)
+    """The nodes that were awaited, with the number of faults in effect then."""
     output: Output = field(default_factory=lambda: Output(0, b"", b""))
 
     @property
@@ -55,13 +57,23 @@ class Cluster:
         failed = self.since.get(("cut", "node1")) or self.since.get(("stop", "node1"))
         return name == "node1" or (name == "node2" and failed is not None and self.clock.now() >= failed + 7)
 
+    def idle(self) -> list[str]:
+        return [name for kind, name in self.since if kind == "stop"]
+
+    def ready(self, name: str) -> None:
+        self.readied.append((name, len(self.since)))
+
     def note(self, text: str) -> None:
         self.log.append(f"{self.clock.now() - 1000:g} {text}")
 
     def context(self, seed: int = 1) -> FaultContext:
         known = {"leader": self.leads, "follower": lambda name: not self.leads(name), "never": lambda name: 0}
         hooks = {"promote": lambda name: self.note(f"promote {name}"), **self.hooks}
-        return FaultContext(self, self.topology.names, random.Random(seed), roles=known, hooks=hooks)  # type: ignore[arg-type]  # noqa: S311
+        driver: Any = self
+        chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+        return FaultContext(
+            driver, self.topology.names, chance, self.ready, roles=known, hooks=hooks, idle=self.idle
+        )
 
     def play(self, text: str, seed: int = 1) -> list[turns.ScheduledFault]:
         (specs,), context = schedule(text), self.context(seed)
@@ -69,7 +81,7 @@ class Cluster:
             faults.well_written(context, spec)
         with turns.broken(context, specs, duration=DURATION) as records:
             pass
-        assert (self.since, context.idle, list(self.path.glob("faults/*"))) == ({}, [], [])
+        assert (self.since, list(self.path.glob("faults/*"))) == ({}, [])
         return records
 
 
@@ -102,6 +114,11 @@ class Stop(Cut, kind="stop"):
     """The same, and the node does not run."""
 
     breaks_clients = True
+
+    def heal(self) -> None:
+        super().heal()
+        for name in self.nodes:
+            self.context.ready(name)
 
 
 @pytest.fixture
@@ -143,6 +160,15 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
             "0 stop node1, 0 cut node1, 9 cut node1 ends, 9 stop node1 ends",
         ),
         ("cut@every-follower:for=1", "0 cut node2, 0 cut node3, 1 cut node2 ends, 1 cut node3 ends"),
+        ("hook:promote@node2:delay=5+stop@node1:delay=5", "5 stop node1, 5 promote node2, 7 stop node1 ends"),
+        (
+            "stop@leader+cut@node3:delay=1:until=new-leader",
+            "0 stop node1, 1 cut node3, 9 cut node3 ends, 9 stop node1 ends",
+        ),
+        (
+            "stop@node1:for=3+cut@leader:delay=1",
+            "0 stop node1, 3 stop node1 ends, 3 cut node1, 5 cut node1 ends",
+        ),
         ("hook:promote@node2", "0 promote node2"),
         ("hook:promote@node2+stop@node1", "0 stop node1, 0 promote node2, 2 stop node1 ends"),
         ("stop@node1+hook:promote@node2:delay=6", "0 stop node1, 6 promote node2, 8 stop node1 ends"),
@@ -158,7 +184,7 @@ def test_faults_begin_and_end_as_the_schedule_says(cluster: Cluster, text: str, 
 def test_the_record_has_the_role_the_node_and_the_time_of_the_failover(cluster: Cluster) -> None:
     (record,) = cluster.play("cut@leader:until=new-leader")
     assert (record.spec, record.nodes) == ("cut@leader:until=new-leader", ("node1",))
-    assert record.proof == "it has an effect; node2 had the role leader after 7.0 s"
+    assert record.proof == "it has an effect; node2 had the role leader within 7.0 s"
 
 
 def test_the_seed_chooses_among_the_nodes_of_a_role(cluster: Cluster) -> None:
@@ -171,6 +197,56 @@ def test_the_seed_chooses_among_the_nodes_of_a_role(cluster: Cluster) -> None:
 def test_a_new_leader_is_the_target_whatever_the_seed(cluster: Cluster) -> None:
     for seed in range(8):
         assert cluster.play("cut@leader+stop@leader:when=new-leader", seed)[1].nodes == ("node2",)
+        assert cluster.play("cut@*+stop@leader:when=new-leader", seed)[1].nodes == ("node2",)
+
+
+def test_two_faults_take_two_nodes_of_a_role(cluster: Cluster) -> None:
+    for seed in range(8):
+        assert {one.nodes for one in cluster.play("stop@follower+cut@follower", seed)} == {
+            ("node2",),
+            ("node3",),
+        }
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_deposed_leader_that_still_claims_the_role_is_spared_and_can_be_elected_again(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """node1 steps down at 12 s, 3 s after its healing, and replaces node2 at 16 s."""
+
+    def leads(name: str) -> bool:
+        now = cluster.clock.now() - 1000
+        return {"node1": not 12 <= now < 16, "node2": now >= 7}.get(name, False)
+
+    monkeypatch.setattr(cluster, "leads", leads)
+    cluster.play("cut@leader:until=new-leader:repeat=2", seed)
+    assert cluster.log == ["0 cut node1", "9 cut node1 ends", "9 cut node2", "18 cut node2 ends"]
+
+
+@pytest.mark.parametrize(
+    ("text", "foreign", "faults_then"),
+    [
+        ("cut@node1+stop@node1", False, 0),
+        ("cut@node1+stop@node1:for=1", True, 0),
+        ("cut@node1+stop@node1:for=1", False, 1),
+    ],
+)
+def test_a_node_that_may_need_a_quorum_is_awaited_when_all_is_healed(
+    cluster: Cluster, text: str, foreign: bool, faults_then: int
+) -> None:
+    cluster.topology = replace(cluster.topology, theirs=foreign)
+    cluster.play(text)
+    assert cluster.readied == [("node1", faults_then)]
+
+
+def test_a_hook_runs_before_the_block(cluster: Cluster) -> None:
+    with turns.broken(cluster.context(), schedule("stop@node1+hook:promote@node2")[0]):
+        assert cluster.log == ["0 stop node1", "0 promote node2"]
+
+
+def test_a_role_may_return_the_result_of_a_command(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster, "leads", lambda name: Output(int(name != "node3"), b"", b""))
+    assert cluster.play("cut@every-leader")[0].nodes == ("node3",)
 
 
 def test_the_seed_chooses_no_node_that_is_down(cluster: Cluster) -> None:
@@ -187,7 +263,8 @@ def test_the_seed_chooses_no_node_that_is_down(cluster: Cluster) -> None:
             9,
         ),
         ("stop@node3+cut:when=never", r"no node took the role never within 120 s .*node3: exited", 120),
-        ("stop@node3+cut@never:delay=1:timeout=5", "no node had the role never for 5 s", 6),
+        ("stop@node3+cut@never:delay=1:timeout=5", "no node took the role never within 5 s", 6),
+        ("cut@never:timeout=5", "no node had the role never for 5 s", 5),
     ],
 )
 def test_an_event_that_does_not_come_fails_the_turn_and_heals_it(
@@ -231,9 +308,9 @@ def test_commands_of_the_topology_run_beside_the_nodes(cluster: Cluster) -> None
     assert sorted(cluster.log[:3]) == [f"node{number} runs ['sh', '-c', 'a | b']" for number in (1, 2, 3)]
     assert cluster.log[3] == "node3 runs ['c', 'd']"
     assert record.proof.startswith("restore ran on node3 (restored); ")
-    cluster.output, began = Output(127, b"", b"sh: a: not found"), cluster.clock.now()
+    cluster.output, began = Output(1, b"", b"sh: 1: a: not found"), cluster.clock.now()
     with pytest.raises(
-        LabError, match="role primary cannot run beside node1: exit code 127, sh: a: not found"
+        LabError, match="role primary cannot run beside node1: exit code 1, sh: 1: a: not found"
     ):
         cluster.play("cut@primary")
     assert cluster.clock.now() == began, "a command that does not exist is not asked again"

@@ -188,6 +188,7 @@ def play(
         alive=lambda node: node not in context.away and context.runs(node),
     )
     fault_context.holders, fault_context.writers = trial.holders, trial.writers
+    fault_context.idle = trial.idle
     fault_context.hurry, context.facts["spared"] = trial.hurry, fault_context.spared
     context.judged = trial.judgements
     try:

@@ -149,7 +149,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
             "--workloads NAMES",
             "a trial with these, by commas, each as NAME[:OPTION=VALUE] (default: all that the topology offers)",
         ),
-        option("--clients N", "of each workload beside each node (default: 1)"),
+        option("--clients N", "a trial with so many of each workload beside each node (default: 1)"),
         option("--out DIR=lab-runs", "where the run's folder goes (default: lab-runs)"),
         option("--keep", "leave the nodes running afterwards; end them with `lab down`"),
         option("--fail-fast", "skip the remaining steps after the first one that failed"),

@@ -126,7 +126,7 @@ def _trial(options: argparse.Namespace) -> TrialOptions | None:
         raise BadConfig(f"--time takes seconds of 0 or more, not {options.time:g}")
     if options.duration is not None and not 0 < options.duration <= LONGEST:
         raise BadConfig(f"--duration takes seconds above 0, up to {LONGEST:g}, not {options.duration:g}")
-    if all(getattr(options, name) is None for name in ("faults", "duration", "time", "workloads")):
+    if all(getattr(options, name) is None for name in ("faults", "duration", "time", "workloads", "clients")):
         return None
     names = tuple(name.strip() for name in (options.workloads or "").split(",") if name.strip())
     order = TrialOptions(

@@ -13,7 +13,7 @@ import secrets
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -111,8 +111,10 @@ class FaultContext:
     roles: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
     hooks: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
     """Roles and hooks in Python, as functions of a node's name. They replace those of the topology with their names."""
-    idle: list[str] = field(default_factory=list)
-    """The nodes that a fault has ended or paused, once for each such fault."""
+    idle: Callable[[], Collection[str]] = tuple
+    """The nodes that faults have ended or paused now."""
+    last_struck: dict[str, float] = field(default_factory=dict)
+    """For each node, when its latest fault began."""
     agents: dict[str, AgentClient] = field(default_factory=dict)
     """Open fault agents by node."""
     _opening: dict[str, threading.Lock] = field(default_factory=lambda: defaultdict(threading.Lock))
@@ -301,7 +303,7 @@ class Fault(abc.ABC):
 def named(context: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]:
     """The groups of a spec; without groups, one node that the seed chooses. Raises BadConfig for unknown nodes."""
     if not spec.groups:
-        working = [name for name in context.names if name not in context.idle]
+        working = [name for name in context.names if name not in context.idle()]
         return ((context.chance.choice(working or context.names),),)
     if unknown := [name for group in spec.groups for name in group if name not in context.names]:
         known = f"there are {', '.join(context.names)}; {ALL} alone is all"

@@ -6,6 +6,7 @@ name. A node has a role if the command exits with 0, or the function returns som
 
 from __future__ import annotations
 
+import re
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
@@ -30,6 +31,8 @@ TIMEOUT = 120.0
 """The least default of the option `timeout`."""
 _CANNOT_RUN = (126, 127)
 """The exit codes of a shell for a command that it cannot execute, or does not find."""
+_NOT_FOUND = re.compile(rb"^sh: .* not found$", re.MULTILINE)
+"""A shell's words for a missing command. In a pipe, the exit code is that of the last command."""
 
 
 def timeout_of(context: FaultContext, spec: FaultSpec) -> float:
@@ -71,13 +74,18 @@ class Roles:
         few = "no node" if count == 1 else f"fewer than {count} nodes"
         raise Unrecovered(f"{spec}: {few} had the role {role} for {timeout:g} s ({self.answers(role)})")
 
+    def vacant(self, spec: FaultSpec) -> str:
+        """A role among the targets of the fault that no node has now; empty when there is none."""
+        words = (word.removeprefix(EVERY) for group in spec.groups for word in group)
+        return next((one for one in words if one in self._context.role_names and not self.holders(one)), "")
+
     def answers(self, role: str) -> str:
         """The last answer of each node, for messages."""
         return "; ".join(f"{node}: {why or 'has it'}" for node, why in self._answers[role].items())
 
-    def resolved(self, spec: FaultSpec, avoid: Collection[str] = ()) -> FaultSpec:
+    def resolved(self, spec: FaultSpec, rank: Callable[[str], Any] = lambda node: 0) -> FaultSpec:
         """Return the fault with nodes for its roles: one for `ROLE`, all for `every-ROLE`. No node is taken twice, and
-        those in `avoid` last: a leader that is cut off may still claim the role beside its successor.
+        those with the lowest `rank` first.
         """
         words = [word for group in spec.groups for word in group]
         taken = {word for word in words if word in self._context.names}
@@ -86,7 +94,7 @@ class Roles:
             role = word.removeprefix(EVERY)
             if word in self._context.names or role not in self._context.role_names:
                 return (word,)
-            found = sorted(self.need(role, spec, but=taken), key=lambda node: node in avoid)
+            found = sorted(self.need(role, spec, but=taken), key=rank)
             found = found[:1] if role == word else sorted(found)
             taken.update(found)
             return found
@@ -124,11 +132,14 @@ class Roles:
             if (state := driver.state(node)) is not NodeState.RUNNING:
                 return str(state.value)
             if role in self._context.roles:
-                return "" if _call(self._context.roles[role], node, ASKING) else "no"
-            output = driver.exec(node, _argv(driver.topology.roles[role]), timeout=ASKING)
+                output = _call(self._context.roles[role], node, ASKING)
+            else:
+                output = driver.exec(node, _argv(driver.topology.roles[role]), timeout=ASKING)
+            if not isinstance(output, Output):  # a function may return the result of `node.exec` too
+                return "" if output else "no"
         except Exception as error:  # a node that is being broken may answer anything
             return f"{type(error).__name__}: {error}"[:200]
-        if output.code in _CANNOT_RUN:
+        if output.code in _CANNOT_RUN or (output.code and _NOT_FOUND.search(output.stderr)):
             raise LabError(f"the command of the role {role} cannot run beside {node}: {_failure(output)}")
         return _failure(output) if output.code else ""
 

@@ -2,7 +2,8 @@
 
 One thread does everything, in the order in which it is due, so that no proof runs during another injection. So each
 time is a least time. Faults that are due together are all injected before the first is proven. The healing of a fault
-is proven as soon as nothing of the turn is broken: another fault may still cut the same links.
+is proven as soon as nothing of the turn is broken: another fault may still cut the same links. Only then must a
+restarted node of another system be ready, because its health check may need a quorum.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 
 from laila.errors import LabError, LailaError
 from laila.lab.faults import fault_journal, make
@@ -36,7 +38,7 @@ def broken(
     duration: float = 0.0,
     worked: Callable[[Sequence[ScheduledFault]], None] = lambda records: None,
 ) -> Iterator[list[ScheduledFault]]:
-    """Run a turn. The block runs when its first faults are proven; the rest of the turn follows the block.
+    """Run a turn. The block runs after its first faults and hooks; the rest of the turn follows the block.
 
     `struck` is called for each fault as soon as its nodes are known, also when it could not be injected. `duration`:
     seconds of faults without `for`. `worked` is called with faults before they are healed, and may wait. All faults are
@@ -51,7 +53,7 @@ def broken(
         turn.begin([spec for spec in specs if spec.timing.when == HEALED])
         turn.finish()
     except BaseException as problem:
-        for trouble in _heal([record for record in turn.records if not record.healing]):
+        for trouble in turn.undo(turn.lasting):
             problem.add_note(f"could not undo a fault: {trouble}")
         raise
 
@@ -85,29 +87,36 @@ class _Turn:
     roles: Roles
     records: list[ScheduledFault] = field(default_factory=list)
     _waits: list[_Wait] = field(default_factory=list)
+    _started: list[str] = field(default_factory=list)
+    """The nodes that a healing has started, until they are ready."""
+    _holders: dict[str, frozenset[str]] = field(default_factory=dict)
+    """For the role of each event `new-ROLE`, the last nodes that had it when a wait began."""
 
     @property
-    def _lasting(self) -> list[ScheduledFault]:
+    def lasting(self) -> list[ScheduledFault]:
         return [record for record in self.records if not record.healing]
 
     def begin(self, specs: Sequence[FaultSpec]) -> None:
-        """Inject the faults that wait for nothing. The delays of the others count from then."""
+        """Inject the faults that wait for nothing, and run such hooks. The delays of the others count from then."""
         self.roles.forget()
         waits = [self._before(spec, spec.timing.repeat) for spec in specs]
+        for spec in specs:  # now, while the role is not vacant
+            self._known(spec, spec.timing.until)
         first = [wait for wait in waits if not wait.event and not wait.seconds]
         since = self._inject([wait for wait in first if wait.spec.kind != HOOK])
         for wait in waits:
-            if wait not in first or wait.spec.kind == HOOK:
-                wait.since = since
+            wait.since = since
+            if wait not in first:
                 self._waits.append(wait)
+            elif wait.spec.kind == HOOK:
+                self.roles.forget()
+                self._inject([wait])
 
     def finish(self) -> None:
         """Do all that is due, until nothing waits. Faults without an end of their own end then."""
         while self._waits:
-            self.roles.forget()
-            for wait in self._waits:
-                self._look_for_event(wait)
-            first = min(self._waits, key=lambda wait: wait.due)
+            self._look_for_events()
+            first = min(self._waits, key=lambda wait: (wait.due, wait.spec.kind == HOOK))
             if (left := first.due - time.monotonic()) > 0:
                 time.sleep(min(left, POLL))
             elif first.record is not None:
@@ -117,7 +126,7 @@ class _Turn:
                 self._inject([first])
             else:
                 self._inject(self._take(lambda wait: wait.record is None and wait.spec.kind != HOOK, first))
-        if lasting := self._lasting:
+        if lasting := self.lasting:
             time.sleep(max(0.0, self.records[-1].injected + self.duration - time.monotonic()))
             self._heal(lasting)
 
@@ -134,34 +143,61 @@ class _Turn:
         return _Wait(spec, times, spec.timing.delay, event, self._known(spec, event))
 
     def _known(self, spec: FaultSpec, event: str) -> frozenset[str]:
-        """The nodes that have the role of `new-ROLE` now. One must have it, else the old leader could count as new."""
-        role = event.removeprefix(NEW)
-        return frozenset(() if role == event else self.roles.need(role, spec))
+        """The nodes that have the role of `new-ROLE`, or had it last. The first time one must have it, else the old
+        leader could count as new.
+        """
+        if (role := event.removeprefix(NEW)) == event:
+            return frozenset()
+        now = self.roles.holders(role) if role in self._holders else self.roles.need(role, spec)
+        self._holders[role] = frozenset(now) or self._holders[role]
+        return self._holders[role]
 
-    def _look_for_event(self, wait: _Wait) -> None:
-        """Begin to count the seconds of a wait whose event has come. Raises Unrecovered when that takes too long."""
-        if not wait.event:
-            return
-        role, asked = wait.event.removeprefix(NEW), time.monotonic()
-        if found := sorted(set(self.roles.holders(role)) - wait.known):
-            now = time.monotonic()
-            text = f"{found[0]} had the role {role} after {now - wait.since:.1f} s"
-            self.context.tell(f"{wait.spec}: {text}")
-            if wait.record is not None:
-                wait.record.proof += f"; {text}"
-            wait.event, wait.since = "", now
-        elif asked > wait.since + (timeout := timeout_of(self.context, wait.spec)):
-            raise Unrecovered(
-                f"{wait.spec}: no {'other ' * bool(wait.known)}node took the role {role} within {timeout:g} s "
-                f"({self.roles.answers(role)})"
-            )
+    def _look_for_events(self) -> None:
+        """Begin to count the seconds of waits whose event has come. Raises Unrecovered when one takes too long."""
+        self.roles.forget()
+        asked, waiting = time.monotonic(), [wait for wait in self._waits if wait.event]
+        holders = [frozenset(self.roles.holders(wait.event.removeprefix(NEW))) for wait in waiting]
+        now = time.monotonic()
+        for wait, nodes in zip(waiting, holders, strict=True):
+            role = wait.event.removeprefix(NEW)
+            if found := sorted(nodes - wait.known):
+                text = f"{found[0]} had the role {role} within {now - wait.since:.1f} s"
+                self.context.tell(f"{wait.spec}: {text}")
+                if wait.record is not None:
+                    wait.record.proof += f"; {text}"
+                wait.event, wait.since = "", now
+            elif asked > wait.since + (timeout := timeout_of(self.context, wait.spec)):
+                raise Unrecovered(
+                    f"{wait.spec}: no {'other ' * bool(wait.known)}node took the role {role} within {timeout:g} s "
+                    f"({self.roles.answers(role)})"
+                )
+            elif len(wait.known) > 1:  # a deposed leader has stepped down, and may be elected again
+                wait.known = wait.known & (nodes | self._affected) or wait.known
 
     # -- faults
 
-    def _inject(self, waits: Sequence[_Wait]) -> float:
-        """Inject faults together, and prove them. Returns the time from which all of them had an effect."""
-        affected = {node for record in self._lasting for node in record.nodes}
-        specs = [self.roles.resolved(wait.spec, affected) for wait in waits]  # before any role changes
+    @property
+    def _affected(self) -> set[str]:
+        return {node for record in self.lasting if record.kind != HOOK for node in record.nodes}
+
+    def _rank(self, wait: _Wait, taken: Sequence[FaultSpec], node: str) -> tuple[bool, bool, float]:
+        """The order of the nodes that have a role: a deposed leader may still claim it beside its successor."""
+        busy = node in self._affected or any(node in group for spec in taken for group in spec.groups)
+        return node in wait.known, busy, self.context.last_struck.get(node, -math.inf)
+
+    def _inject(self, due: Sequence[_Wait]) -> float:
+        """Inject faults together, and prove them. Returns the time from which all of them had an effect.
+
+        While something is broken, a fault whose role is vacant waits for it, and the rest of the turn goes on.
+        """
+        waits: list[_Wait] = []
+        specs: list[FaultSpec] = []
+        for wait in due:  # all roles are asked for before any changes
+            if self._affected and (role := self.roles.vacant(wait.spec)):
+                self._waits.append(_Wait(wait.spec, wait.times, 0.0, role, since=time.monotonic()))
+            else:
+                waits.append(wait)
+                specs.append(self.roles.resolved(wait.spec, partial(self._rank, wait, specs)))
         ends = [self._until(wait) for wait in waits]
         for end, spec in zip(ends, specs, strict=True):
             end.record = self._strike(str(end.spec), spec)
@@ -180,7 +216,7 @@ class _Turn:
         return _Wait(spec, before.times - 1, seconds, timing.until, self._known(spec, timing.until))
 
     def _strike(self, text: str, spec: FaultSpec) -> ScheduledFault:
-        fault = make(self.context, spec)
+        fault = make(replace(self.context, ready=self._started.append), spec)
         self.records.append(record := ScheduledFault(text, fault.kind, fault.nodes, fault=fault))
         self.context.tell(f"{text} strikes {', '.join(fault.nodes)}")
         record.injecting = time.monotonic()
@@ -189,7 +225,7 @@ class _Turn:
         finally:  # some faults choose their nodes only then
             record.nodes = fault.nodes
             record.idle = fault.nodes if fault.breaks_clients or fault.silences else ()
-            self.context.idle.extend(record.idle)
+            self.context.last_struck |= dict.fromkeys(fault.nodes * (spec.kind != HOOK), record.injecting)
             self.struck(record)
         record.injected = time.monotonic()
         return record
@@ -205,25 +241,31 @@ class _Turn:
     def _heal(self, records: Sequence[ScheduledFault]) -> None:
         if faults := [record for record in records if record.kind != HOOK]:
             self.worked(faults)
-        if troubles := _heal(records):
+        if troubles := self.undo(records):
             raise LabError(f"could not undo a fault: {troubles[0]}") from troubles[0]
-        for record in () if self._lasting else reversed(self.records):
+        for record in () if self.lasting else reversed(self.records):
             record.proof_of_healing = record.proof_of_healing or record.fault.prove_healed()
 
-
-def _heal(records: Sequence[ScheduledFault]) -> list[LailaError]:
-    """Heal all faults, even when some fail. Returns the errors."""
-    troubles = []
-    for record in reversed(records):
-        record.healing = time.monotonic()
-        for node in record.idle:
-            record.fault.context.idle.remove(node)
-        try:
+    def undo(self, records: Sequence[ScheduledFault]) -> list[LailaError]:
+        """Heal all these faults, even when some fail, and wait for the nodes that this starts. Returns the errors."""
+        troubles: list[LailaError] = []
+        for record in reversed(records):
+            record.healing = time.monotonic()
             if record.entry is not None:
-                fault_journal.heal(record.fault, record.entry)
-        except LailaError as error:
-            troubles.append(error)
-    healed = time.monotonic()
-    for record in records:
-        record.healed = healed
-    return troubles
+                _attempt(partial(fault_journal.heal, record.fault, record.entry), troubles)
+        later = self._affected and self.context.driver.topology.foreign and len(self.context.names) > 1
+        if not later:
+            for node in dict.fromkeys(self._started):
+                _attempt(partial(self.context.ready, node), troubles)
+            self._started.clear()
+        healed = time.monotonic()
+        for record in records:
+            record.healed = healed
+        return troubles
+
+
+def _attempt(step: Callable[[], None], troubles: list[LailaError]) -> None:
+    try:
+        step()
+    except LailaError as error:
+        troubles.append(error)

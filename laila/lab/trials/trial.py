@@ -143,6 +143,10 @@ class Trial:
         """The faults that are not healed."""
         return [record for record in self.records if not record.healed]
 
+    def idle(self) -> set[str]:
+        """The nodes that faults have ended or paused now."""
+        return {node for record in self.lasting for node in record.idle}
+
     def holders(self) -> dict[str, tuple[str, int]]:
         """The clients that hold a lock alone now: name to the node and the pid there."""
         return {one.who.name: (one.who.node, one.pid) for one in self._players if one.holding and one.pid}
@@ -173,7 +177,7 @@ class Trial:
 
     def _able(self) -> list[ClientProcess]:
         """The clients whose nodes no fault has ended or paused."""
-        idle = {node for record in self.lasting for node in record.idle}
+        idle = self.idle()
         return [player for player in self._players if player.who.node not in idle]
 
     def _open(self) -> None:
@@ -283,7 +287,7 @@ class Trial:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
                 least = self.plan.least_broken if self.lasting else self.plan.least
-                if count >= least or (self.lasting and (self.exits.exits or not self._able())):
+                if count >= least or (self.lasting and (self.exits.exits or not self._any_node_works())):
                     break  # after an exit, perhaps no client can work until the fault is healed
                 if time.monotonic() > deadline:
                     raise LabError(
@@ -292,6 +296,9 @@ class Trial:
                         f"{self._last_trouble()}"
                     )
                 time.sleep(0.05)
+
+    def _any_node_works(self) -> bool:
+        return any(map(self.alive, set(self.context.names) - self.idle()))
 
     def _all_served(self, phase: str, since: float) -> None:
         """Wait until every client has completed an operation that it began since then. Raises NotServed."""
