@@ -125,7 +125,9 @@ class LocalProgram(Program):
         self._outputs = {output.fileno(): (stream, output) for stream, output in outputs}
         self._open = set(self._outputs)
         self._ending, self._cut = threading.Event(), threading.Event()
+        self._stderr, self._held = self.process.stderr.fileno(), b""
         os.set_blocking(self._stdin.fileno(), False)
+        os.set_blocking(self._stderr, False)
 
     def send(self, data: bytes) -> None:
         rest, deadline = memoryview(data), time.monotonic() + self.deaf_after
@@ -144,18 +146,31 @@ class LocalProgram(Program):
         return True
 
     def receive(self) -> tuple[int, bytes]:
+        if self._held:
+            data, self._held = self._held, b""
+            return STDOUT, data
         while self._open and not self._cut.is_set():
             ended = self.process.poll() is not None  # checked first, so that its last output is read too
             ready = _ready(self._open, select.POLLIN)
             for number in sorted(ready, key=lambda number: -self._outputs[number][0]):  # stderr first
                 if data := os.read(number, 1 << 16):
-                    return self._outputs[number][0], data
+                    return (STDERR, data) if number == self._stderr else self._after_stderr(data)
                 self._open.discard(number)
                 break
             else:
                 if ended:
                     break  # a child process keeps the outputs open
         return STDOUT, b""
+
+    def _after_stderr(self, data: bytes) -> tuple[int, bytes]:
+        """Hold this output back if stderr has some: the program may have written to both since the poll, and a reader
+        that stops at a bad line would never see the reason.
+        """
+        with contextlib.suppress(BlockingIOError):
+            if self._stderr in self._open and (said := os.read(self._stderr, 1 << 16)):
+                self._held = data
+                return STDERR, said
+        return STDOUT, data
 
     def wait(self, timeout: float) -> bool:
         with contextlib.suppress(subprocess.TimeoutExpired):

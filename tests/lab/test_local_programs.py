@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from lab_support import until
 
+from laila.common import line_channel
 from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import LabError
 from laila.lab.client_connection import RemoteClient
@@ -92,3 +93,17 @@ def _lives(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
         return False
+
+
+@pytest.mark.real
+def test_stderr_comes_before_later_output_also_when_the_poll_missed_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    program = line_channel.LocalProgram(["/bin/sh", "-c", "echo reason >&2; echo line"], {})
+    try:
+        assert program.wait(60)
+        monkeypatch.setattr(line_channel, "_ready", lambda numbers, event: numbers - {program._stderr})
+        assert [program.receive()[1] for _ in range(2)] == [b"reason\n", b"line\n"]
+    finally:
+        program.end_input()
+        program.close()
