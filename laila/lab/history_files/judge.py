@@ -41,7 +41,7 @@ class JudgeOptions:
 
 @dataclass(frozen=True, slots=True)
 class HistoryModel:
-    """What a history is judged as."""
+    """The model by which a history is judged."""
 
     workload: str
     """The workload whose operations are taken from a history of laila."""
