@@ -33,7 +33,7 @@ class Explanation:
     anomaly: str = ""
     """`LOST_WRITE` or `STALE_READ`, if the offender missed a write; else empty."""
     evidence: str = ""
-    """What the later operations show about the missed write."""
+    """The evidence of later operations about the missed write."""
 
     @property
     def title(self) -> str:
