@@ -144,6 +144,35 @@ def test_a_history_of_jepsen_gets_its_verdict(
     assert (found, words in text) == (code, True), text
 
 
+def in_turn(short: str) -> str:
+    """From `add 1; read [1]`: the history of one process whose operations all succeed."""
+    steps = [step.split(maxsplit=1) for step in short.split(";")]
+    return as_edn(";".join(f"0 invoke {f} {'nil' if f == 'read' else v}; 0 ok {f} {v}" for f, v in steps))
+
+
+@pytest.mark.parametrize(
+    ("short", "code"),
+    [
+        ("add 1; remove 1; read []; remove 1; read []", 0),
+        ("add 1; remove 1; read [1]; remove 1; read []", 1),
+        ("remove 1; add 1; read [1]", 0),
+        ("remove 1; add 1; read []", 1),
+    ],
+)
+def test_an_element_may_be_removed_twice_and_before_it_is_added(judge: Judge, short: str, code: int) -> None:
+    assert judge(in_turn(short), "set")[0] == code
+
+
+@pytest.mark.parametrize(("old", "code"), [(0, 0), (5, 1)])
+def test_swaps_show_the_keys_of_a_history_without_reads(judge: Judge, old: int, code: int) -> None:
+    assert judge(in_turn(f"write [7 0]; write [8 0]; cas [7 [0 3]]; cas [8 [{old} 4]]"), "cas")[0] == code
+
+
+def test_all_transactions_are_counted_beside_several_anomalies(judge: Judge) -> None:
+    text = as_edn(SKEW.format("ok", "[1]") + "; 3 invoke txn [[:r 9 nil]]; 3 ok txn [[:r 9 [5]]]")
+    assert judge(text, "append")[1].startswith("illegal: 4 operations")
+
+
 def test_transactions_are_judged_at_the_level_that_is_given_or_recorded(judge: Judge) -> None:
     without_function = as_edn(SKEW.format("ok", "[1]")).replace(":f :txn,", "")
     assert judge(without_function, "append", "--isolation", "snapshot-isolation")[0] == 0

@@ -1,7 +1,7 @@
 """Sets: every list contains all elements that were acknowledged before it, and none whose removal was.
 
 `add` and `remove` have the element in `value`, `list` has all elements in `result`. Every element is added once, and
-removed once at most. An addition with unknown outcome may take effect at any later time, or never, but an element that
+may be removed at any time. An addition with unknown outcome may take effect at any later time, or never, but an element that
 was listed once must stay, until a client begins to remove it.
 
 A missing element is a *lost write* if the last list through every node lacks it; else the list is a *stale read*. Each
@@ -45,8 +45,8 @@ def judge(ops: Sequence[Op], key: str, noun: str = "element") -> Judgement:
         twice = Counter(plain(op.value) for op in adds).most_common(1)[0][0]
         reason = f"{twice} was added more than once, so it cannot be known which addition is seen"
         return conclude(CHECK, key, count, reason=reason)
-    removed = {plain(op.value): op for op in ops if op.op == "remove" and op.outcome != FAIL}
-    listings = _Listings(added, removed, lists, noun)
+    removals = [op for op in ops if op.op == "remove" and op.outcome != FAIL]
+    listings = _Listings(added, removals, lists, noun)
     faults = listings.faults()
     return conclude(CHECK, key, count, faults, _vacuous(adds, lists, noun), count=len(listings.wrong))
 
@@ -55,12 +55,25 @@ class _Listings:
     """Lists in the order of their starts, and the elements that each must have: those added or listed before it."""
 
     def __init__(
-        self, added: dict[Hashable, Op], removed: dict[Hashable, Op], lists: Sequence[Op], noun: str
+        self, added: dict[Hashable, Op], removals: Sequence[Op], lists: Sequence[Op], noun: str
     ) -> None:
-        self.added, self.removed, self.lists, self.noun = added, removed, lists, noun
+        self.added, self.lists, self.noun = added, lists, noun
         self.shown = [dict.fromkeys(plain(one) for one in op.result) for op in lists]
         self.wrong: set[Hashable] = set()
         """The elements that a list has or lacks wrongly."""
+        self.first: dict[Hashable, Op] = {}
+        """For each element, the list with it that ended first."""
+        for op, shown in sorted(zip(lists, self.shown, strict=True), key=lambda pair: pair[0].end):
+            self.first |= dict.fromkeys(shown.keys() - self.first.keys(), op)
+        self.removed: dict[Hashable, Op] = {}
+        """For each element, the first removal that may have come after its addition."""
+        self.gone: dict[Hashable, Op] = {}
+        """The first acknowledged one that certainly did."""
+        for op in sorted(removals, key=lambda op: op.start):
+            if (add := added.get(element := plain(op.value))) and add.start <= op.end:
+                self.removed.setdefault(element, op)
+                if op.ok and min(add.end, self.first.get(element, add).end) < op.start:
+                    self.gone.setdefault(element, op)
 
     def faults(self) -> list[Explanation]:
         """Return the first fault of each list with an element too many, and of the first list that lacks one."""
@@ -85,7 +98,7 @@ class _Listings:
                 tell(REFUSED, element, f"though {said(add)}", add)
             elif add.start > op.end:
                 tell(EARLY, element, f"and was over before {said(add)} was begun", add)
-            elif (gone := self.removed.get(element)) and gone.outcome == OK and gone.end < op.start:
+            elif (gone := self.gone.get(element)) and gone.end < op.start:
                 tell(RISEN, element, f"and began after {said(gone)} was acknowledged", gone)
         if len(shown) < len(op.result):
             for element, times in Counter(plain(one) for one in op.result).items():
@@ -95,10 +108,7 @@ class _Listings:
 
     def _missing(self) -> Explanation | None:
         """Explain the first list that lacks an element which was acknowledged, or listed, before the list began."""
-        first: dict[Hashable, Op] = {}  # the list with the element that ended first
-        for op, shown in sorted(zip(self.lists, self.shown, strict=True), key=lambda pair: pair[0].end):
-            first |= dict.fromkeys(shown.keys() - first.keys(), op)
-        due = [(op.end, one) for one, op in first.items() if one in self.added]
+        due = [(op.end, one) for one, op in self.first.items() if one in self.added]
         due += [(add.end, one) for one, add in self.added.items() if add.outcome == OK]
         due.sort(key=lambda pair: pair[0])
         there: set[Hashable] = set()
@@ -121,7 +131,7 @@ class _Listings:
         acknowledged = {one for one in lacking if self.added[one].ok and self.added[one].end < op.start}
         element = next(one for _, one in due if one in (acknowledged or lacking))
         add, known = self.added[element], bool(acknowledged)
-        before, was = (add, "was acknowledged") if known else (first[element], "had ended, which has it")
+        before, was = (add, "was acknowledged") if known else (self.first[element], "had ended, which has it")
         text = f"{said(op)} lacks {self.noun} {short(element)}, and it began after {said(before)} {was}"
         why = Explanation.of(LOST if known else GONE, text, (op, before), op)
         return self._lost_or_stale(why, element, missed)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -50,8 +50,7 @@ def read(text: str, functions: Mapping[str, str]) -> JepsenHistory:
     """
     history = JepsenHistory()
     pairs = list(_pairs(edn.values(text, unwrap=True) if is_edn(text) else _logged(text), history))
-    reads = [pair.value for pair in pairs if pair.function == "read"]
-    keyed = bool(reads) and all(map(_is_pair, reads))  # jepsen.independent: a read asks for [key nil]
+    keyed = _has_keys(pairs)
     for pair in pairs:
         try:
             history.ops.append(_operation(pair, functions, keyed))
@@ -118,6 +117,14 @@ def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
             pair.error = "" if event.get("error") is None else short(event["error"])
 
 
+def _has_keys(pairs: Sequence[_Pair]) -> bool:
+    """Whether all values are `[key value]` (jepsen.independent). A read shows it; without reads, a swap does."""
+    if reads := [pair.value for pair in pairs if pair.function == "read"]:
+        return all(map(_is_pair, reads))
+    swaps = [pair.value for pair in pairs if pair.function == "cas"]
+    return bool(swaps) and all(_is_pair(one) and list(map(_is_pair, one)) == [False, True] for one in swaps)
+
+
 def _operation(pair: _Pair, functions: Mapping[str, str], keyed: bool) -> Op:
     """Convert a pair of events. Raises ValueError."""
     if (name := functions.get(pair.function)) is None:
@@ -126,7 +133,7 @@ def _operation(pair: _Pair, functions: Mapping[str, str], keyed: bool) -> Op:
     key, value, result = "", pair.value, pair.result if pair.outcome == OK else None
     if keyed:
         if not _is_pair(value) or (pair.outcome == OK and not _is_pair(result)):
-            raise ValueError("the reads ask for [key nil], so every value must be [key value]")
+            raise ValueError("the reads or swaps have keys, so every value must be [key value]")
         key, value, result = str(value[0]), value[1], result and result[1]
     if pair.function == "read":
         value, result = None, [] if name == "list" and result is None else result

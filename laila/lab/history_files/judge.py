@@ -165,9 +165,9 @@ def _no_operations(path: Path) -> BadConfig:
 
 
 def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int, str]], by_key: bool) -> str:
-    """`by_key`: each judgement is of one key. Else each is of all operations, and of one kind of anomaly."""
+    """`by_key`: each judgement is of one key. Else each is of one kind of anomaly."""
     keys = f" on {len(found):,} keys" if by_key and len(found) > 1 else ""
-    count = sum(one.operations for one in found) if by_key else found[0].operations
+    count = sum(one.operations for one in found)
     lines = [f"{worst(found).value}: {count:,} operations{keys}, {found[0].check}"]
     if untested:
         lines[0] += f"; {untested:,} more keys have nothing to judge"
