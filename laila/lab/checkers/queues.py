@@ -2,7 +2,7 @@
 
 `enqueue` has the message in `value`. `dequeue` has it in `result`, or null when the queue was empty. Every message is
 enqueued once. A dequeue with unknown outcome may have taken one message, unless the queue delivers at least once: then
-it must deliver that message again.
+it must deliver that message again. A message may come late, so it is lost only if the clients have waited for it.
 """
 
 from __future__ import annotations
@@ -22,12 +22,16 @@ REFUSED = "a message whose enqueue was refused"
 EARLY = "a message before its enqueue was begun"
 
 
-def judge_all(ops: Iterable[Op], redelivery: bool = False) -> list[Judgement]:
-    """Judge each key, sorted by key. `redelivery`: the queue delivers at least once, not exactly once."""
-    return judge_each(CHECK, ops, ("enqueue", "dequeue"), partial(judge, redelivery=redelivery))
+def judge_all(ops: Iterable[Op], redelivery: bool = False, within: float = 0.0) -> list[Judgement]:
+    """Judge each key, sorted by key. `redelivery`: the queue delivers at least once, not exactly once. `within`: the
+    seconds for which clients wait for a missing message at the end.
+    """
+    return judge_each(
+        CHECK, ops, ("enqueue", "dequeue"), partial(judge, redelivery=redelivery, within=within)
+    )
 
 
-def judge(ops: Sequence[Op], key: str, redelivery: bool = False) -> Judgement:
+def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float = 0.0) -> Judgement:
     """Judge one queue, which is empty at the beginning."""
     ops = sorted(ops, key=attrgetter("end", "start"))
     enqueues, dequeues = ([op for op in ops if op.op == kind] for kind in ("enqueue", "dequeue"))
@@ -43,7 +47,10 @@ def judge(ops: Sequence[Op], key: str, redelivery: bool = False) -> Judgement:
     count, delivered = len(faults), {plain(op.result) for op in deliveries}
     missing = [op for message, op in sent.items() if op.ok and message not in delivered]
     last = max((op for op in dequeues if op.ok), key=attrgetter("start"), default=None)
-    due = [op for op in missing if last is not None and last.result is None and op.end < last.start]
+    # a trial that ends early is judged too: then its last dequeue is one of the load, and has waited for nothing
+    arrivals = [*enqueues, *(op for op in dequeues if redelivery and op.outcome == UNKNOWN)]
+    waited = max((op.start for op in arrivals), default=0.0) + within
+    due = [op for op in missing if last and last.result is None and max(op.end, waited) < last.start]
     excused = 0 if redelivery else sum(op.outcome == UNKNOWN for op in dequeues)
     if last is not None and len(due) > excused:
         faults.append(_lost(due, last, excused))

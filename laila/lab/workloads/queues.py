@@ -67,4 +67,4 @@ class MessageQueue(Limited, Keyed):
             done = yield Invocation("dequeue", done.key, pause=_AGAIN if message is None else 0.0)
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
-        return queues.judge_all(ops, self.redelivery)
+        return queues.judge_all(ops, self.redelivery, self.within)
