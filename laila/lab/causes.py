@@ -14,6 +14,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from laila.lab.checkers.verdict import LOST_WRITE
+
 Record = Mapping[str, Any]
 LINES = 5
 """The lines of a log that are shown."""
@@ -27,9 +29,14 @@ _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
-    """Group illegal judgements (`Judgement.to_dict`) by cause. Causes and their judgements are in the order of time."""
+    """Group illegal judgements (`Judgement.to_dict`) by cause. Causes and their judgements are in the order of time.
+
+    A judgement with a later loss is also in the group of that loss, where it counts once.
+    """
+    illegal = [one for one in judgements if one.get("why")]
+    illegal += [{**one, "why": one["loss"], "faults": 1} for one in illegal if one.get("loss")]
     groups: dict[tuple[str, str], list[Record]] = {}
-    for one in sorted((one for one in judgements if one.get("why")), key=lambda one: _times(one["why"])[2]):
+    for one in sorted(illegal, key=lambda one: _times(one["why"])[2]):
         groups.setdefault((one["check"], one["why"].get("anomaly") or one["why"]["kind"]), []).append(one)
     return list(groups.values())
 
@@ -40,6 +47,16 @@ def headline(group: Sequence[Record]) -> str:
     text = f"{why.get('title', why['kind'])} at {_times(why)[2]:.2f} s through {_offender(why)['node']}"
     names = f" on {len(group)} names" if len(group) > 1 else ""
     return text + (f", the first of {count:,} contradictions{names}" if count > 1 else "")
+
+
+def summary(groups: Sequence[Sequence[Record]]) -> str:
+    """Return the first cause in one line, and with it the first later cause that is a loss."""
+    losses = [
+        group
+        for group in groups[1:]
+        if group[0]["why"].get("anomaly") == LOST_WRITE or group[0]["why"] is group[0].get("loss")
+    ]
+    return "; later, ".join(map(headline, [groups[0], *losses[:1]]))
 
 
 def find(

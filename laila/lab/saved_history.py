@@ -135,7 +135,7 @@ def doubted(one: Judgement, because: str) -> Judgement:
     if one.why is None:
         return one
     reason = f"{because}: {one.why.kind}: {one.why.text}"
-    return replace(one, verdict=Verdict.UNKNOWN, why=None, faults=0, reason=reason)
+    return replace(one, verdict=Verdict.UNKNOWN, why=None, loss=None, faults=0, reason=reason)
 
 
 def _damage(damaged: list[tuple[int, str]]) -> list[Judgement]:

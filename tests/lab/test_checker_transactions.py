@@ -7,6 +7,7 @@ import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -225,6 +226,13 @@ def test_write_skew_does_not_hide_a_longer_cycle_that_snapshots_forbid() -> None
     ]
     assert kind_of(*judge(ops[:3], SNAPSHOT)) == "ok"
     assert kind_of(*judge(ops, SNAPSHOT)) == G_SINGLE
+
+
+def test_reads_that_disagree_do_not_hide_the_lost_append() -> None:
+    steps = (["append", "x", 1], ["r", "x", [1]], ["append", "x", 2], ["r", "x", [2]])
+    *ops, last = (txn([step], 2 * n, 2 * n + 1) for n, step in enumerate(steps))
+    found = judge([*ops, replace(last, key=transactions.CLOSING)], COMMITTED)
+    assert [kind_of(one) for one in found] == [DIVERGED, transactions.LOST]
 
 
 # -- explanations

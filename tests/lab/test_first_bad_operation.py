@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -26,7 +27,7 @@ from report_support import clients_at_work, run_folder
 from laila.cli.main import main
 from laila.lab import causes, evidence_page
 from laila.lab import run_folder as folders
-from laila.lab.checkers import atomic, sessions, sets, swaps
+from laila.lab.checkers import atomic, queues, sessions, sets, swaps
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import LOST_WRITE, STALE_READ, Judgement
 from laila.lab.faults.base import FaultRecord
@@ -140,6 +141,49 @@ def test_a_missing_element_is_lost_if_no_node_has_it_in_the_end(
     assert why is not None
     assert why.anomaly == anomaly
     assert evidence in why.evidence
+
+
+LAGGING = (write(1, 0, 1), write(2, 2, 3), read(2, 3.1, 3.2), read(1, 4, 5), read(2, 6, 7, "node1/0"))
+"""A stale read through node2."""
+FORGOTTEN = (write(3, 8, 9), read(2, 10, 11, "node1/0"), read(2, 12, 13))
+"""Then no node has the write of 3."""
+
+
+@pytest.mark.parametrize("judge", [atomic.judge, sessions.judge])
+def test_a_stale_read_does_not_hide_a_later_lost_write(judge: Judge) -> None:
+    found = judge([*LAGGING, *FORGOTTEN], "x")
+    assert re.search("stale read .*; later, lost write", str(found))
+    summary = causes.summary(causes.grouped([found.to_dict()]))
+    assert re.fullmatch(r"stale read .* at 5.00 s .*; later, lost write .* at 11.00 s through node1", summary)
+
+
+def test_the_last_read_of_a_replica_that_lags_is_no_later_loss() -> None:
+    assert (
+        atomic.judge([*LAGGING, write(3, 8, 9), read(3, 10, 11, "node1/0"), read(2, 12, 13)], "x").loss
+        is None
+    )
+
+
+def test_an_earlier_fault_does_not_hide_a_lost_element_or_message() -> None:
+    adds = [done("add", 0, 1, value="a"), done("add", 4, 5, value="b")]
+    found = sets.judge([*adds, listed("", 2, "node2"), listed("a", 6, "node2")], "x")
+    assert re.search("stale read .* element a.*; later, lost write .* element b", str(found))
+    sent = [replace(op, op="enqueue") for op in adds]
+    taken = [done("dequeue", at, at + 1, result=message) for at, message in ((6, "a"), (8, "a"), (10, None))]
+    summary = causes.summary(causes.grouped([queues.judge([*sent, *taken], "x").to_dict()]))
+    assert re.match(f"{queues.TWICE} .*; later, {queues.LOST}", summary)
+
+
+def test_a_later_loss_is_a_cause_in_recheck_and_in_the_judgement_of_a_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    made = run_folder(tmp_path / "run", [*LAGGING, *FORGOTTEN], 14.0)
+    for words in (
+        ["recheck", str(made.path)],
+        ["judge", str(made.path / "history.jsonl"), "--as", "register"],
+    ):
+        assert main(["lab", *words]) == 1
+        assert re.search("stale read.*lost write", capsys.readouterr().out, re.DOTALL)
 
 
 # -- the circumstances

@@ -14,7 +14,8 @@ Korach ("Testing shared memories", 1997):
   cluster must come before another one if one of its operations ended before one of the other started.
 
 The reads join their clusters in the order of their ends, so each step judges a longer prefix of the history. A read
-that makes the prefix illegal is wrong: it is counted and left out. The first one is explained.
+that makes the prefix illegal is wrong: it is counted and left out. The first one is explained, and so is
+the first lost write.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import operator
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
-from laila.lab.checkers.missed_writes import lost_or_stale
+from laila.lab.checkers.missed_writes import later_loss, lost_or_stale
 from laila.lab.checkers.operations import FAIL, OK, Op, plain, said, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
@@ -61,7 +62,11 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         assert why is not None
     else:
         why = lost_or_stale(zones.explain(number, newer), ops)
-    return conclude(CHECK, key, len(zones.ops), [why], count=1 + sum(1 for _ in wrong))
+    rest = list(wrong)
+    old = [(read, newer) for read, newer in rest if newer is not None]
+    missed = [(zones.ops[read], zones.ops[newer].value) for read, newer in old]
+    loss = later_loss(why, missed, lambda at: zones.explain(*old[at]), ops)
+    return conclude(CHECK, key, len(zones.ops), [why], count=1 + len(rest), loss=loss)
 
 
 def _vacuous(made: Sequence[Op], seen: Sequence[Op]) -> str:
@@ -175,16 +180,16 @@ class _Zones:
         return reads, clusters
 
     def explain(self, read: int, newer: int) -> Explanation:
-        """Explain the first wrong read, in as few operations as possible; writes are preferred to reads.
+        """Explain a read of an old value, in as few operations as possible; writes are preferred to reads.
 
         `older`, of its value, ended before `begun`, of a newer value, began. `seen`, of that newer value, ended before
         the read began. Mostly `begun` and `seen` are one operation.
         """
         ops, starts, ends, offender = self.ops, self.starts, self.ends, self.ops[read]
         own = self.cluster[self.values[read]]
-        # all operations that ended before the read began are right, and so belong to a cluster
         between = (n for n, end in enumerate(ends) if end < offender.start and starts[n] > self.ended[own])
-        if (both := next((n for n in between if self.values[n] != self.values[read]), None)) is not None:
+        others = (n for n in between if self.cluster.get(self.values[n], own) != own)
+        if (both := next(others, None)) is not None:
             begun = seen = ops[both]
         else:
             begun = next(op for op in self._members(newer) if op.start == self.begun[newer])

@@ -10,14 +10,17 @@ the weaker claim, and the explanation says so. This only names a contradiction; 
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import replace
+from typing import Any
 
 from laila.lab.checkers.operations import FAIL, OK, Op, plain, said
 from laila.lab.checkers.verdict import LOST_WRITE, STALE_READ, Explanation
 
 _NOTHING = object()
 """The value that an operation found or stored, if it did neither. None is the value of an empty register."""
+_SUSPECTS = 5
+"""The most old values that are examined for a later loss. Each takes a pass through all operations."""
 
 
 def lost_or_stale(why: Explanation, ops: Sequence[Op]) -> Explanation:
@@ -46,6 +49,40 @@ def lost_or_stale(why: Explanation, ops: Sequence[Op]) -> Explanation:
         return replace(why, anomaly=LOST_WRITE, evidence="no later operation found the newer value")
     evidence = "the newer value may also be lost: another write replaced it before the reads could tell"
     return replace(why, anomaly=STALE_READ, evidence=evidence)
+
+
+def later_loss(
+    first: Explanation,
+    wrong: Sequence[tuple[Op, Any]],
+    explain: Callable[[int], Explanation],
+    ops: Sequence[Op],
+) -> Explanation | None:
+    """Return a lost write after the first contradiction; None if there is none, or if `first` is one itself.
+
+    `wrong` has the later reads of old values in the order of their ends, each with a newer value that it missed.
+    `explain` takes an index of it. Every node must have given the old value: the last read of a replica that lags is
+    no loss.
+    """
+    if first.anomaly == LOST_WRITE or not wrong:
+        return None
+    reads = sorted((op for op in ops if op.op == "read" and op.ok), key=lambda op: op.end)
+    last = {(op.node, plain(op.result)): op for op in reads}
+    nodes, tried = {node for node, _ in last}, set[Hashable]()
+    written = max((op.end for op in ops if op.op == "write" and op.ok), default=-math.inf)
+    for at, (read, newer) in enumerate(wrong):
+        old = plain(read.result)
+        if old in tried or (not read.node and read.start < written):
+            continue
+        if not all((op := last.get((node, old))) and op.end >= read.end for node in nodes):
+            continue
+        if any((op := last.get((node, plain(newer)))) and op.start > read.end for node in nodes):
+            continue
+        if (why := lost_or_stale(explain(at), ops)).anomaly == LOST_WRITE:
+            return why
+        tried.add(old)
+        if len(tried) == _SUSPECTS:
+            break
+    return None
 
 
 def _found_later(

@@ -52,8 +52,9 @@ def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float =
     waited = max((op.start for op in arrivals), default=0.0) + within
     due = [op for op in missing if last and last.result is None and max(op.end, waited) < last.start]
     excused = 0 if redelivery else sum(op.outcome == UNKNOWN for op in dequeues)
+    loss = None
     if last is not None and len(due) > excused:
-        faults.append(_lost(due, last, excused))
+        faults.append(loss := _lost(due, last, excused))
         count += len(due) - excused
     if len(due) < len(missing):
         reason = (
@@ -61,7 +62,7 @@ def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float =
         )
     elif not deliveries:
         reason = "no message was delivered"
-    return conclude(CHECK, key, len(ops), faults, reason, count=count)
+    return conclude(CHECK, key, len(ops), faults, reason, count=count, loss=loss)
 
 
 def _wrong(deliveries: Sequence[Op], sent: Mapping[Hashable, Op], redelivery: bool) -> Iterator[Explanation]:

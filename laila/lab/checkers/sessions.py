@@ -10,7 +10,7 @@ import operator
 from collections.abc import Iterable, Sequence
 
 from laila.lab.checkers.atomic import impossible
-from laila.lab.checkers.missed_writes import lost_or_stale
+from laila.lab.checkers.missed_writes import later_loss, lost_or_stale
 from laila.lab.checkers.operations import OK, Op, by_client, said
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
@@ -43,13 +43,17 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         faults, times = _of_client(own, writes)
         found += faults
         compared += times
-    first = min(found, key=lambda why: why.offender.end, default=None)
-    if first is not None and first.kind in (BACKWARDS, OWN):
-        return conclude(CHECK, key, count, [lost_or_stale(first, ops)], count=len(found))
+    if found:
+        first, *rest = sorted(found, key=lambda why: why.offender.end)
+        first = lost_or_stale(first, ops) if first.kind in (BACKWARDS, OWN) else first
+        old = [why for why in rest if why.kind in (BACKWARDS, OWN)]
+        missed = [(why.offender, _number(why.operations[0])) for why in old]
+        loss = later_loss(first, missed, old.__getitem__, ops)
+        return conclude(CHECK, key, count, [first], count=len(found), loss=loss)
     reason = (
         "" if compared else "no client read it twice, or after it wrote it, so there was nothing to compare"
     )
-    return conclude(CHECK, key, count, found, reason)
+    return conclude(CHECK, key, count, reason=reason)
 
 
 def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explanation], int]:

@@ -1,8 +1,8 @@
 """Sets: every list contains all elements that were acknowledged before it, and none whose removal was.
 
 `add` and `remove` have the element in `value`, `list` has all elements in `result`. Every element is added once, and
-may be removed at any time. An addition with unknown outcome may take effect at any later time, or never, but an element that
-was listed once must stay, until a client begins to remove it.
+may be removed at any time. An addition with unknown outcome may take effect at any later time, or never, but an
+element that was listed once must stay, until a client begins to remove it.
 
 A missing element is a *lost write* if the last list through every node lacks it; else the list is a *stale read*. Each
 wrong element counts once, however many lists show it.
@@ -11,7 +11,7 @@ wrong element counts once, however many lists show it.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -48,7 +48,10 @@ def judge(ops: Sequence[Op], key: str, noun: str = "element") -> Judgement:
     removals = [op for op in ops if op.op == "remove" and op.outcome != FAIL]
     listings = _Listings(added, removals, lists, noun)
     faults = listings.faults()
-    return conclude(CHECK, key, count, faults, _vacuous(adds, lists, noun), count=len(listings.wrong))
+    loss = next((why for why in faults if why.anomaly == LOST_WRITE), None)
+    return conclude(
+        CHECK, key, count, faults, _vacuous(adds, lists, noun), count=len(listings.wrong), loss=loss
+    )
 
 
 class _Listings:
@@ -76,9 +79,9 @@ class _Listings:
                     self.gone.setdefault(element, op)
 
     def faults(self) -> list[Explanation]:
-        """Return the first fault of each list with an element too many, and of the first list that lacks one."""
+        """Return the first fault of each list with an element too many, and of the first lists that lack one."""
         strange = [self._strange(op, shown) for op, shown in zip(self.lists, self.shown, strict=True)]
-        return [why for why in (*strange, self._missing()) if why is not None]
+        return [why for why in (*strange, *self._missing()) if why is not None]
 
     def _strange(self, op: Op, shown: dict[Hashable, None]) -> Explanation | None:
         """Explain the first element that the list must not have."""
@@ -106,42 +109,49 @@ class _Listings:
                     tell(DOUBLE, element, f"{times} times")
         return told[0] if told else None
 
-    def _missing(self) -> Explanation | None:
-        """Explain the first list that lacks an element which was acknowledged, or listed, before the list began."""
+    def _missing(self) -> list[Explanation]:
+        """Explain the first list that lacks an element which was acknowledged, or listed, before the list began.
+
+        If that element is not lost, also explain the first one that is.
+        """
         due = [(op.end, one) for one, op in self.first.items() if one in self.added]
         due += [(add.end, one) for one, add in self.added.items() if add.outcome == OK]
         due.sort(key=lambda pair: pair[0])
         there: set[Hashable] = set()
-        missed: set[Hashable] = set()
-        earliest: tuple[Op, set[Hashable]] | None = None
+        missed: dict[Hashable, Op] = {}  # the list without the element that ended first
         turn = 0
         for op, shown in zip(self.lists, self.shown, strict=True):
             while turn < len(due) and due[turn][0] < op.start:
                 there.add(due[turn][1])
                 turn += 1
-            gone = there - shown.keys()
-            lacking = {one for one in gone if one not in self.removed or self.removed[one].start >= op.end}
-            missed |= lacking
-            if lacking and (earliest is None or op.end < earliest[0].end):
-                earliest = op, lacking
-        self.wrong |= missed
-        if earliest is None:
-            return None
-        op, lacking = earliest
-        acknowledged = {one for one in lacking if self.added[one].ok and self.added[one].end < op.start}
-        element = next(one for _, one in due if one in (acknowledged or lacking))
+            for one in there - shown.keys():
+                if one not in self.removed or self.removed[one].start >= op.end:
+                    missed[one] = op if one not in missed or op.end < missed[one].end else missed[one]
+        self.wrong.update(missed)
+        if not missed:
+            return []
+        missed = {one: missed[one] for _, one in due if one in missed}
+        why, lost = self._lacking(missed, missed)
+        if lost and why.anomaly != LOST_WRITE:
+            return [why, self._lacking(lost, missed)[0]]
+        return [why]
+
+    def _lacking(
+        self, some: Collection[Hashable], missed: dict[Hashable, Op]
+    ) -> tuple[Explanation, list[Hashable]]:
+        """Explain the first list that lacks one of `some` missed elements. Also returns all that are lost."""
+        op = min((missed[one] for one in some), key=lambda op: (op.end, op.start))
+        lacking = [one for one in some if missed[one] is op]
+        acknowledged = [one for one in lacking if self.added[one].ok and self.added[one].end < op.start]
+        element = (acknowledged or lacking)[0]
         add, known = self.added[element], bool(acknowledged)
         before, was = (add, "was acknowledged") if known else (self.first[element], "had ended, which has it")
         text = f"{said(op)} lacks {self.noun} {short(element)}, and it began after {said(before)} {was}"
         why = Explanation.of(LOST if known else GONE, text, (op, before), op)
-        return self._lost_or_stale(why, element, missed)
-
-    def _lost_or_stale(self, why: Explanation, element: Hashable, missed: set[Hashable]) -> Explanation:
-        """Add the anomaly of a missed element, and the numbers of lost and stale ones among all that were missed."""
         last = {op.node: (op, shown) for op, shown in zip(self.lists, self.shown, strict=True)}
         # a node that listed nothing after the offender began, perhaps because it is down, shows nothing
         final = [shown for op, shown in last.values() if op.start >= why.offender.start]
-        lost = {one for one in missed if one not in self.removed and not any(one in shown for shown in final)}
+        lost = [one for one in missed if one not in self.removed and not any(one in shown for shown in final)]
         if element in lost:
             anomaly, evidence = LOST_WRITE, "no node has it in the end"
         elif any(element in shown for shown in final):
@@ -150,7 +160,7 @@ class _Listings:
             anomaly, evidence = STALE_READ, "it may also be lost: a client removed it later"
         if len(missed) > 1:
             evidence += f"; of {len(missed):,} {self.noun}s that lists lacked, {len(lost):,} are lost"
-        return replace(why, anomaly=anomaly, evidence=evidence)
+        return replace(why, anomaly=anomaly, evidence=evidence), lost
 
 
 def _vacuous(adds: Sequence[Op], lists: Sequence[Op], noun: str) -> str:

@@ -57,13 +57,13 @@ def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
     lists = _lists(txns)
     if reason := backwards(txns) or next((one.ambiguous for one in lists if one.ambiguous), ""):
         return [conclude(check, DURING, len(txns), reason=reason)]
-    faults = [one.first_fault() or one.lost() for one in lists]
-    found = [why for why in faults if why is not None]
+    faults = [[why for why in (one.first_fault(), one.lost()) if why is not None] for one in lists]
+    found = [why for whys in faults for why in whys]
     committed = {number for number, op in enumerate(txns) if op.ok}
     committed.update(one.writers[element] for one in lists for element in one.places)
     graph = Dependencies(txns, isolation)
-    for one, fault in zip(lists, faults, strict=True):
-        if fault is None:  # a list with a fault has no order, and would give cycles that never happened
+    for one, whys in zip(lists, faults, strict=True):
+        if not whys:  # a list with a fault has no order, and would give cycles that never happened
             found += one.connect(graph, committed)
     found += graph.anomalies(committed)
     return _by_kind(check, found, len(txns)) or [

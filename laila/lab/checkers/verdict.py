@@ -73,9 +73,15 @@ class Judgement:
     """The reason of an unknown verdict."""
     workload: str = ""
     """The workload that did the operations."""
+    loss: Explanation | None = None
+    """A lost write after `why`, if that is a contradiction of another kind."""
 
     def __str__(self) -> str:
-        said = self.reason if self.why is None else str(self.why)
+        said = (
+            self.reason
+            if self.why is None
+            else "; later, ".join(map(str, filter(None, (self.why, self.loss))))
+        )
         return f"{self.check} {self.name}: {self.verdict.value}" + (f", {said}" if said else "")
 
     def to_dict(self) -> dict[str, Any]:
@@ -83,6 +89,7 @@ class Judgement:
         return values | {
             "verdict": self.verdict.value,
             "why": None if self.why is None else self.why.to_dict(),
+            "loss": None if self.loss is None else self.loss.to_dict(),
         }
 
 
@@ -94,15 +101,17 @@ def conclude(
     reason: str = "",
     *,
     count: int = 0,
+    loss: Explanation | None = None,
 ) -> Judgement:
     """Judge by the faults, else by the reason why nothing could be decided; without both it is ok.
 
     The explanation is the fault whose offender ended first; of several, the one that is given first. `count`: how many
-    faults there are, if not all are given.
+    faults there are, if not all are given. `loss`: the first lost write, which an earlier fault must not hide.
     """
     if faults:
         first = min(faults, key=lambda why: why.offender.end)
-        return Judgement(check, name, Verdict.ILLEGAL, operations, first, count or len(faults))
+        loss = None if loss is first else loss
+        return Judgement(check, name, Verdict.ILLEGAL, operations, first, count or len(faults), loss=loss)
     return Judgement(check, name, Verdict.UNKNOWN if reason else Verdict.OK, operations, reason=reason)
 
 

@@ -371,9 +371,7 @@ def verdict_of(workload: str, context: CheckContext) -> str:
         raise LabError("nothing was judged")
     if groups := causes.grouped(one.to_dict() for one in found):
         firsts = {(group[0]["check"], group[0]["name"]) for group in groups}
-        context.fail(
-            causes.headline(groups[0]), [str(one) for one in found if (one.check, one.name) in firsts]
-        )
+        context.fail(causes.summary(groups), [str(one) for one in found if (one.check, one.name) in firsts])
     if undecided := [str(one) for one in found if one.verdict is Verdict.UNKNOWN]:
         raise LabError("; ".join(undecided)[:500])
     names = ", ".join(dict.fromkeys(one.check for one in found))

@@ -179,6 +179,8 @@ def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int
             lines.append(
                 f"  the last event of the nemesis before it: :{short(before[-1][1])} (index {before[-1][0]})"
             )
+        if one.loss:
+            lines.append(f"  later, {one.loss}")
     if len(bad) > LISTED:
         lines.append(f"and {len(bad) - LISTED:,} more; --json lists all")
     return "\n".join(lines)
