@@ -6,6 +6,7 @@ import base64
 import json
 import shutil
 import subprocess
+import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -54,11 +55,20 @@ class Browser:
     def _ask(self, method: str, path: str, body: Any = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self._root + path, data, method=method)  # noqa: S310  # our own driver
-        with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
-            return json.load(answer)["value"]
+        try:
+            with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
+                return json.load(answer)["value"]
+        except urllib.error.HTTPError as error:
+            with error:
+                raise OSError(f"chromedriver refused {path}: {error.read()[:500]!r}") from None
 
     def open(self, url: str) -> None:
+        """Go to the page and wait until it is loaded.
+
+        On a busy machine chromedriver 150 answered too early in 50 of 664 visits to the page that was open already.
+        """
         self._ask("POST", f"{self._session}/url", {"url": url})
+        until(lambda: self.run("return document.readyState") == "complete", f"{url} to be loaded")
 
     def run(self, script: str) -> Any:
         """What a script returns."""
