@@ -372,7 +372,7 @@ def _lock_within(descriptor: int, kind: int, path: Path) -> None:
 def _announce(directory: Path) -> BinaryIO:
     """Make the empty file of a writer, which is locked while the writer lives."""
     while True:
-        make_directory(directory)
+        make_directory(directory, below=directory.parent)
         file = (directory / f"{secrets.token_hex(8)}{TEMPORARY}").open("xb")
         share(file.fileno(), directory)  # so that users of the group can sweep it
         try:

@@ -91,7 +91,7 @@ class AgentDirectory:
     ) -> None:
         self.trust = trust
         self._files = files = AgentFiles(shared_path, trust, make=make)
-        self._clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel)
+        self._clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel, root=files.root)
         self._registry = AgentRegistry(files, self._clock)
         self._summary = Summary(files, self._registry, self._clock)
         self._results = Results(files, self._registry)

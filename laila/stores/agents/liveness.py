@@ -49,10 +49,12 @@ MOST = 10**14
 
 
 class VolumeClock:
-    """The clock in `directory`. Safe under threads. `clock` is this process's own, with a monotonic `now`."""
+    """The clock in `directory`, on the volume at `root`. Safe under threads. `clock` is this process's own, with a
+    monotonic `now`.
+    """
 
-    def __init__(self, directory: Path, clock: Clock, *, one_clock: bool) -> None:
-        self._directory = directory
+    def __init__(self, directory: Path, clock: Clock, *, one_clock: bool, root: Path | None = None) -> None:
+        self._directory, self._root = directory, root
         self._clock = clock
         self.wall = clock.wall
         self._one_clock = one_clock
@@ -110,7 +112,7 @@ class VolumeClock:
             if self._listed and now < self._listed + GRAIN:
                 return now
             with reported(f"advance the clock {self._directory}"):
-                make_directory(self._directory)
+                make_directory(self._directory, below=self._root)
                 flags = os.O_RDONLY | os.O_NOFOLLOW  # another node may be making the same value now
                 os.close(open_shared(self._directory / f"{now:015d}", flags))
             self._sweep(self._top)

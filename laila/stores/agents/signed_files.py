@@ -170,7 +170,7 @@ class AgentFiles(StoreDirectory):
         """Make a directory, durably. Raises StorageError."""
         self.require()
         with reported(f"make {directory}"):
-            make_directory(directory)
+            make_directory(directory, below=self.root)
 
     def registration(self, agent_id: str) -> Path:
         return self.agents / f"{check_name('agent', agent_id)}{SUFFIX}"
@@ -265,7 +265,7 @@ class AgentFiles(StoreDirectory):
         """A file with these bytes, on disk and without its final name. Raises StorageError."""
         with contextlib.ExitStack() as stack:
             with reported(f"write in {self.new}"):
-                make_directory(self.new)
+                make_directory(self.new, below=self.root)
                 name = f"{self._now():015d}-{uuid.uuid4().hex}"
                 file = stack.enter_context(AtomicWrite(self.new, name=name))
                 file.write(data)
@@ -321,7 +321,7 @@ class FencedHold(Closable):
         self.guard(path)
         kept = self._files.set_aside / f"{path.name}.{uuid.uuid4().hex[:8]}"
         with reported(f"set {path} aside"):
-            make_directory(kept.parent)
+            make_directory(kept.parent, below=self._files.root)
             if move_durably(path, kept):
                 log.warning("%s was in the way and is kept as %s: %s", path, kept, why)
 

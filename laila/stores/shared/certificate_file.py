@@ -45,7 +45,7 @@ class CertificateFile:
     def write(self, pairs: Iterable[Pair]) -> None:
         """Replace all certificates, durably and atomically. Raises StorageError."""
         with told(f"write {self._path}"):
-            make_directory(self._path.parent)
+            make_directory(self._path.parent, below=self._path.parent.parent)
             replace_durably(self._path, packed(sorted(pairs)[:MOST]))
 
 

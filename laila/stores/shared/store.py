@@ -206,7 +206,7 @@ class SharedArtifactStore(Publisher, Closable):
         record.add_text("older versions were put back on purpose", title="Restored")
         record.name_as(RESTORED, sequence=sequence + 1)
         with told(f"write {self._place.restored}"):
-            make_directory(self._place.restored.parent)
+            make_directory(self._place.restored.parent, below=self._place.root)
             record.save(self._place.restored, key=self._signer)
         self._follow_restoration()
 

@@ -78,7 +78,7 @@ class StoreDirectory:
         """Make the directory of `removed` durably. Symbolic links in its path are refused."""
         removed = self.root / HOUSEKEEPING / _REMOVED
         refuse_links(removed.parent, removed)
-        make_directory(removed)
+        make_directory(removed, below=self.root)
 
     def require(self) -> None:
         """Raise StorageError when the directory that was opened is out of reach.

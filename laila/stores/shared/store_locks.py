@@ -100,7 +100,7 @@ class StoreLocks:
         """
         offset = max(self._offset(), fence)
         with told(f"write {self._offset_file}"):
-            make_directory(self._offset_file.parent)
+            make_directory(self._offset_file.parent, below=self._place.root)
             replace_durably(self._offset_file, b"%d\n" % offset)
         return offset + token
 
