@@ -65,6 +65,11 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- the document -----------------------------------------------------------------------------------------
 
 
+def test_an_error_names_both_quorums_of_a_change() -> None:
+    assert replace(VIEW, next=()).quorum_text("read") == "2 are needed"
+    assert VIEW.quorum_text("write").startswith("2 of the 3 old members and 2 of the 3 new members are needed")
+
+
 def test_a_document_says_what_was_signed(author: Author) -> None:
     for view in (VIEW, replace(VIEW, next=(), quorums=Quorums(1, 1, True)), Configuration(STORE, 1, (A,))):
         data = encode(view, author.signer, author.trust, by="me", change="add /d", parent="ab" * 32)

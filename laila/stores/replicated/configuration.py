@@ -111,6 +111,14 @@ class Configuration:
         """The minimum number of replicas of a quorum."""
         return max(self.quorums.of(kind, len(group)) for group in self.groups)
 
+    def quorum_text(self, kind: str) -> str:
+        """The size of a quorum in words, for error messages."""
+        sizes = [self.quorums.of(kind, len(group)) for group in self.groups]
+        if not self.next:
+            return f"{sizes[0]} are needed"
+        old, new = f"{sizes[0]} of the {len(self.members)} old", f"{sizes[1]} of the {len(self.next)} new"
+        return f"{old} members and {new} members are needed during their change"
+
     def __iter__(self) -> Iterator[Member]:
         return iter(self.everybody)
 

@@ -367,8 +367,8 @@ class QuorumRegister:
             )
         else:
             message = (
-                f"version {tag.sequence} of {name!r} was stored on {len(kept)} of {len(where)} replicas, and {needed} "
-                f"are needed: {listed(reasons)}. It is not known yet if it will be seen: it may be on "
+                f"version {tag.sequence} of {name!r} was stored on {len(kept)} of {len(where)} replicas, and "
+                f"{view.quorum_text(WRITE)}: {listed(reasons)}. It is not known yet if it will be seen: it may be on "
                 f"{', '.join(kept + maybe) or 'none of them'}. Save it again when they answer"
             )
         raise QuorumLost(message, needed=needed, stored=kept, maybe=maybe, reasons=reasons)
@@ -473,9 +473,8 @@ class QuorumRegister:
                 reasons[where[id]] = one.reason
             elif self.members.rebuilding(id):
                 reasons[where[id]] = "it is being rebuilt, and its answers do not count yet"
-        needed = view.needed(READ)
-        answered = f"{len(have)} of {len(where)} replicas answered"
-        raise no_quorum(f"cannot {doing}: {answered}, and {needed} are needed", reasons, needed)
+        answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(READ)}"
+        raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ))
 
     def _until(self, deadline: float | None) -> float:
         return time.monotonic() + self.timeout if deadline is None else deadline
