@@ -244,7 +244,7 @@ class Refusing(Store):
 
 
 def test_a_system_that_refuses_everything_shows_nothing(tmp_path: Path) -> None:
-    with pytest.raises(LabError, match=r"the workload register could not begin: connection refused"):
+    with pytest.raises(LabError, match=r"the workload register could not begin on \w+: connection refused"):
         play(tmp_path, Refusing(lambda asked: True), patience=0.5)
 
 
