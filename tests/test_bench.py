@@ -173,6 +173,7 @@ def test_histories_that_are_measured_are_right_and_are_judged_by_both(tmp_path: 
     numbers |= checker_works.judged("some", checker_works.zones, 500)
     numbers |= checker_works.judged("million", checker_works.search, 500)
     numbers |= checker_works.judged("swaps", checker_works.search, 500, 0.5)
+    numbers |= checker_works.judged_locks("locks", 500)
     checker_works.write_lines(file, 200, "transactions")
     numbers |= checker_works.judged_file("transactions", file, 200)
     numbers |= checker_works.judged_anomalies("anomalies", 200)

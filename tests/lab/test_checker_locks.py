@@ -78,6 +78,7 @@ def test_holds_and_tokens_agree_with_the_search_and_with_trying_every_order() ->
             assert by_times == by_search, ops
         assert by_times or not by_search, ops  # of who died at once the times say less than the search
         assert by_search == some_order(_as_calls(ops), ("", 0), of_lock), ops
+        assert by_search or not locks.in_turn(taken, leased=False), ops
         right, wrong = right + by_search, wrong + (not by_search)
     assert min(right, wrong) > 500, "the histories are too much alike to show anything"
 
@@ -231,10 +232,8 @@ def test_what_shows_nothing_is_unknown() -> None:
     assert "its times are unusable" in backwards.reason
 
 
-def test_the_search_is_bounded() -> None:
-    found = judged(*RIGHT, bounds=Bounds(seconds=60, points=1))
-    assert found.verdict is Verdict.UNKNOWN
-    assert "given up" in found.reason
+def test_holds_in_turn_need_no_search() -> None:
+    assert judged(*RIGHT, bounds=Bounds(seconds=60, points=1)).verdict is Verdict.OK
 
 
 @pytest.mark.parametrize(

@@ -25,6 +25,8 @@ def main() -> None:
             say(dict(checker_works.judged_file(work, Path(file), int(count))))
         elif work == "wrong":
             say(dict(checker_works.judged_wrong(work, int(count))))
+        elif work == "locks":
+            say(dict(checker_works.judged_locks(work, int(count))))
         elif work == "anomalies":
             say(dict(checker_works.judged_anomalies(work, int(count))))
         else:

@@ -28,6 +28,7 @@ COUNTS = {
     "wrong": MILLION,
     "file": MILLION,
     "swaps": MILLION,
+    "locks": MILLION,
     "transactions": 100_000,
     "anomalies": 100_000,
 }
@@ -35,7 +36,7 @@ COUNTS = {
 CONTENDERS: dict[str, Facts] = {
     "laila": Facts(
         "checker_works", "zones", "zones", environment="artifacts", checkout=True,
-        works=("some", "million", "wrong", "file", "transactions", "anomalies"),
+        works=("some", "million", "wrong", "file", "locks", "transactions", "anomalies"),
     ),
     "search": Facts(
         "checker_works", "search", "Wing-Gong-Lowe", environment="artifacts", works=("some", "million", "swaps"),
@@ -60,13 +61,14 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "wrong": _table("wrong", "the same with stale reads through one node in the second half"),
     "file": _table("file", "the same from the lines of a history.jsonl, with integrity"),
     "swaps": _table("swaps", "1,000,000 reads, writes and swaps of 4 names"),
+    "locks": _table("locks", "1,000,000 acquisitions and releases of 4 locks"),
     "transactions": _table(
         "transactions", "100,000 serializable transactions, from the lines of a history.jsonl"
     ),
     "anomalies": _table("anomalies", "100,000 transactions with stale reads, and so with cycles everywhere"),
 }
 
-_MILLIONS = (("million", "laila"), ("wrong", "laila"), ("file", "laila"), ("swaps", "search"))
+_MILLIONS = (*((work, "laila") for work in ("million", "wrong", "file", "locks")), ("swaps", "search"))
 BARS: tuple[Bar, ...] = (
     *(Bar(f"{work}.rate", 100_000) for work in ("some", "million")),
     *(Bar(f"{work}.computing", 10, at_most=True, subject=name) for work, name in _MILLIONS),

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.lab import saved_history
-from laila.lab.checkers import atomic, integrity, swaps, transactions
+from laila.lab.checkers import atomic, integrity, locks, swaps, transactions
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict, judge_each, worst
 from laila.lab.checkers.wing_gong import Bounds
@@ -106,6 +106,22 @@ def lists(count: int, lag: int = 0) -> Iterator[Op]:
         )
         yield op
         asked = script.send(op)
+
+
+def holds(count: int) -> Iterator[Op]:
+    """Acquisitions and releases of a few locks. Each client waits for the one before it."""
+    for number in range(count // 2):
+        turn, key = divmod(number, len(KEYS))
+        node, got = NODES[turn % 3], turn / 1e3 + 1
+        client, name = f"{node}/lock/{key}", f"lock-{key}"
+        yield Op(client, node, "acquire", name, None, turn + 1, got - 15e-4, got)
+        yield Op(client, node, "release", name, None, None, got + 7e-4, got + 11e-4)
+
+
+def judged_locks(work: str, count: int) -> Numbers:
+    """Operations on locks, which are in memory."""
+    ops = list(holds(count))
+    return _timed(work, count, lambda: locks.judge_all(ops))
 
 
 def judged_anomalies(work: str, count: int) -> Numbers:

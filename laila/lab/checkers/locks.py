@@ -4,8 +4,8 @@ Shared holds may overlap each other, but no exclusive one. Their token is at lea
 
 Two checks look at each lock. The first compares the times of sure holds and their tokens, and finds releases by clients
 that never acquired the lock. It is exact, in O(n log n), and its explanations name one or two holders. The second
-searches for an order of all exclusive holds that a lock with fencing tokens allows
-(`laila.lab.checkers.wing_gong`), within bounds. If it cannot decide, the verdict is unknown.
+looks for an order of all exclusive holds that a lock with fencing tokens allows: it tries the order of the tokens, and
+then searches (`laila.lab.checkers.wing_gong`) within bounds. If it cannot decide, the verdict is unknown.
 """
 
 from __future__ import annotations
@@ -60,6 +60,8 @@ def judge(
     faults = [*overlaps(taken.tenures), *unrisen(taken.tenures), *(() if lease > 0 else strays(taken))]
     if faults:
         return conclude(CHECK, key, count, faults, count=len({id(fault.offender) for fault in faults}))
+    if in_turn(taken, leased=lease > 0):
+        return conclude(CHECK, key, count, reason=_vacuous(taken, waits))
     units = calls_of(taken, leased=lease > 0)
     found = decide(units, bounds)
     if found.blocked is not None:
@@ -138,6 +140,30 @@ def _number(one: LockInterval) -> int:
 # -- by search
 
 
+def in_turn(taken: LockTaken, *, leased: bool) -> bool:
+    """Return whether the order of the tokens, or else of the answers, is valid. That saves the search."""
+    holds = [one for one in taken.tenures if not one.shared]
+    tokens = [one.token for one in holds]
+    ranks: Sequence[Any] = [one.got for one in holds] if None in tokens else tokens
+    free, last = -math.inf, -math.inf
+    for number in sorted(range(len(holds)), key=ranks.__getitem__):
+        one, token = holds[number], tokens[number]
+        since, until = _release(one, leased)
+        free = max(free, one.acquired.start)
+        if free > one.acquired.end or free > until or since > until or (token is not None and token <= last):
+            return False
+        free, last = max(free, since), last if token is None else token
+    return not taken.doubtful
+
+
+def _release(one: LockInterval, leased: bool) -> tuple[float, float]:
+    """The earliest and the latest end of a hold; the latest is infinite if the hold may have ended by itself."""
+    release = one.released
+    if release is not None and release.outcome == OK and not leased:
+        return release.start, release.end
+    return one.until if one.lasted else one.acquired.start, math.inf
+
+
 def calls_of(taken: LockTaken, *, leased: bool) -> list[Unit]:
     """Return acquisitions and releases of exclusive holds as calls, those of one hold together.
 
@@ -147,12 +173,7 @@ def calls_of(taken: LockTaken, *, leased: bool) -> list[Unit]:
     units: list[Unit] = []
     for number, one in enumerate(one for one in taken.tenures if not one.shared):
         take = ModelCall((_TAKE, number, one.token), one.acquired.start, one.got, one.acquired)
-        release = one.released
-        if release is not None and release.outcome == OK and not leased:
-            give = ModelCall((_GIVE, number), release.start, release.end, release)
-        else:
-            since = one.until if one.lasted else one.acquired.start
-            give = ModelCall((_GIVE, number), since, math.inf, release or one.acquired)
+        give = ModelCall((_GIVE, number), *_release(one, leased), one.released or one.acquired)
         units.append((take, give))
     doubtful = [pair for pair in taken.doubtful if pair[0].value != SHARED]
     for number, (asked, release) in enumerate(doubtful, len(units)):
