@@ -33,14 +33,14 @@ def run(folder: Path, reads: str) -> subprocess.CompletedProcess[str]:
     return pytest_in(folder / "keyvalue", PYTHON_IMAGE=IMAGE, READS=reads)
 
 
-def pytest_in(example: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+def pytest_in(example: Path, timeout: float = 240, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-W", "error", "--rootdir", "."],
         cwd=example,
         env={**os.environ, **variables},
         capture_output=True,
         text=True,
-        timeout=240,
+        timeout=timeout,
         check=False,
     )
 
@@ -90,6 +90,30 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
     (result,) = tmp_path.glob("lab-runs/*/result.json")
     (record,) = json.loads(result.read_text())["facts"]["bites"]
     assert re.search(r"; r\d had the role primary within [\d.]+ s$", record["proof"])
+    assert run_registry.runs() == []
+
+
+@pytest.mark.container
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("name", "variable", "package", "found"),
+    [
+        ("galera", "GALERA_IMAGE", "pymysql", "stale read"),
+        ("rabbitmq", "RABBIT_IMAGE", "amqp", "an acknowledged message is lost"),
+    ],
+)
+def test_the_safe_setting_passes_and_the_other_is_caught(
+    tmp_path: Path, name: str, variable: str, package: str, found: str
+) -> None:
+    """The examples of docs/systems.md."""
+    pytest.importorskip(package)
+    if not (image := os.environ.get(variable)):
+        pytest.skip(f"{variable} names no image; docs/examples/{name}/compose.yaml says how to make one")
+    need_engine(image)
+    shutil.copytree(ROOT / "docs" / "examples" / name, tmp_path, dirs_exist_ok=True)
+    done = pytest_in(tmp_path, 900)
+    assert done.stdout.count("\n.F ") == 1, done.stdout
+    assert found in done.stdout
     assert run_registry.runs() == []
 
 

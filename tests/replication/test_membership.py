@@ -67,7 +67,9 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_an_error_names_both_quorums_of_a_change() -> None:
     assert replace(VIEW, next=()).quorum_text("read") == "2 are needed"
-    assert VIEW.quorum_text("write").startswith("2 of the 3 old members and 2 of the 3 new members are needed")
+    assert VIEW.quorum_text("write").startswith(
+        "2 of the 3 old members and 2 of the 3 new members are needed"
+    )
 
 
 def test_a_document_says_what_was_signed(author: Author) -> None:

@@ -43,7 +43,8 @@ def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) 
         why = replace(why, kind=LOST)
     more = [*_overtaken(ops, tokens), *(() if leased else _replaced_twice(ops))]
     faults = more if why is None else [why, *more]
-    return conclude(CHECK, key, found.operations, faults, found.reason, count=found.faults + len(more))
+    count = found.faults + len(more)
+    return conclude(CHECK, key, found.operations, faults, found.reason, count=count, loss=found.loss)
 
 
 def _overtaken(ops: Sequence[Op], tokens: Mapping[int, Any]) -> list[Explanation]:

@@ -15,7 +15,8 @@ DEEPEST = 100
 """The most collections inside each other: checkers compare values by recursion."""
 _TOKEN = re.compile(
     r"""[\s,]*+(?:
-        ([^\s,;"\#\\()\[\]{}][^\s,;"()\[\]{}]*+ | \#\#\w++ | \\.\w*+)  # an atom
+        ([^\s,;"\#\\()\[\]{}][^\s,;"()\[\]{}]*+ | \#\#\w++ | \\.\w*+   # an atom
+          | \#"(?:[^"\\]++|\\.)*+")                                    # or a regular expression of Clojure
       | ([(\[{] | \#\{) | ([)\]}])
       | ("(?:[^"\\]++|\\.)*+")
       | (\#_)                                                          # discards the next value

@@ -189,7 +189,9 @@ class Trial:
             self.context.tell(f"{name}: clients begin")
             if not player.once(player.workload.opening, "opening", self.plan.patience):
                 why = f": {player.refusal}" if player.refusal else ""
-                raise LabError(f"the workload {name} could not begin on {player.who.node}{why}{self._last_trouble()}")
+                raise LabError(
+                    f"the workload {name} could not begin on {player.who.node}{why}{self._last_trouble()}"
+                )
 
     def _end(self) -> None:
         """Run the final reads on all clients, in parallel. They find lost data even if the system refuses some clients.
