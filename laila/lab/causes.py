@@ -99,12 +99,24 @@ def as_text(causes: Iterable[Record]) -> str:
         lines += [
             f"{one['check']} {one['names'][0]}: {one['headline']}",
             f"  why: {'; '.join(filter(None, (why['text'], why.get('evidence'))))}",
-            f"  node: {one['node']} answered the client {one['client']}",
+            f"  node: {one['node']} answered the client {one['client']}{_writer(why)}",
             f"  fault: {one['fault']}",
             f"  log: {one['log_title']}",
             *(f"    {line}" for line in one["log"]),
         ]
     return "\n".join(lines)
+
+
+def _writer(why: Record) -> str:
+    """Name the node that acknowledged the last change of an explanation, if another node gave the wrong answer."""
+    changes = [
+        row
+        for row in why["rows"]
+        if row["op"] in ("write", "add", "enqueue") and row["outcome"] == "ok" and not row["offender"]
+    ]
+    if not changes or changes[-1]["node"] == _offender(why)["node"]:
+        return ""
+    return f"; {changes[-1]['node']} acknowledged the {changes[-1]['op']} at {changes[-1]['end']:.2f} s"
 
 
 def _offender(why: Record) -> Record:

@@ -275,7 +275,7 @@ def tiles(result: RunResult, events: Iterable[Mapping[str, Any]]) -> list[dict[s
     if seen or any(step.key == "links" for step in result.steps):
         found.append(tile(f"{len(seen)} / {nodes * (nodes - 1)}", "directed links shook hands"))
     operations = sum(facts.get("operations", {}).values())
-    found.append(tile(f"{operations:,}", "operations from inside the nodes"))
+    found.append(tile(f"{operations:,}", "operations of clients"))
     if crash := facts.get("crash"):
         late = max(crash["lost_seen"].values())
         found.append(tile(f"{late:.2f} s", f"until all saw {crash['victim']} die"))

@@ -48,7 +48,8 @@ def write_json(path: Path, facts: dict[str, Any]) -> None:
 
 def save_logs(folder: Path, driver: Driver) -> None:
     """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""
-    for node in driver.topology.all_nodes:
+    topology = driver.topology
+    for node in topology.nodes if topology.foreign else topology.all_nodes:
         try:
             text = driver.timed_logs(node.name)
         except Exception as error:

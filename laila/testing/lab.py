@@ -59,6 +59,8 @@ class Lab:
     hooks: dict[str, OfNode] = field(default_factory=dict)
     """Roles and hooks in Python, for this test. They replace those of the topology with their names."""
     manual: ManualActions = field(init=False)
+    ports: set[tuple[str, int]] = field(default_factory=set, init=False)
+    """The nodes and ports whose addresses were asked for in the last trial."""
     _count: int = 0
 
     def __post_init__(self) -> None:
@@ -289,6 +291,10 @@ class Lab:
 
     def _played(self, trial: Step, folder: Path) -> TrialResult:
         with History(folder / HISTORY) as history, closing(self._check_context(history)) as context:
+            self.ports.clear()
+            for name in self.topology.names:
+                if self.driver.state(name) in (NodeState.RUNNING, NodeState.PAUSED):
+                    history.event("up", RAN, node=name)
             done = attempt(trial, context)
             judged = [
                 attempt(Step(f"judge-{name}", f"{name}: judged", partial(trials.verdict_of, name)), context)
@@ -298,6 +304,11 @@ class Lab:
         said, trouble = done.detail, ""
         if done.state != "ok":
             said, trouble = "", "; ".join((done.detail, *done.evidence[:3]))
+            served = any("ok" in one for one in context.facts.get("trial_operations", {}).values())
+            if not served and (asked := sorted(self.ports.copy())):
+                trouble += (
+                    f"; the clients asked for {', '.join(f'port {port} of {node}' for node, port in asked)}"
+                )
         records = tuple(context.facts.get("bites", ()))
         return TrialResult(said, tuple(context.judged), records, folder, self._repeat, trouble, context.facts)
 

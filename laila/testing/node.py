@@ -28,6 +28,9 @@ class LabOfNode(Protocol):
     @property
     def manual(self) -> ManualActions: ...
 
+    @property
+    def ports(self) -> set[tuple[str, int]]: ...
+
     def fault(self, text: str) -> AbstractContextManager[list[str]]: ...
 
 
@@ -49,6 +52,7 @@ class Node:
         """The `host:port` at which this machine reaches a port of the node. It may change after `start`, so ask for it
         before each connection: it comes from a cache. Raises LabError for a node that neither runs nor is paused.
         """
+        self.lab.ports.add((self.name, port))
         return self._driver.reach(self.name, port)
 
     @property
@@ -96,6 +100,12 @@ class TrialResult:
     """Why the trial shows nothing; empty if it does."""
     facts: Mapping[str, Any] = field(default_factory=dict, repr=False)
     """The facts of `result.json`, such as `client_errors` and `spared`."""
+    _asked: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
+
+    @property
+    def unread(self) -> bool:
+        """Whether nobody has asked for the verdict, by `check`, `ok` or `verdict`."""
+        return not self._asked
 
     @property
     def bites(self) -> tuple[dict[str, Any], ...]:
@@ -107,6 +117,7 @@ class TrialResult:
     def verdict(self) -> str:
         """`ok`, `illegal` or `unknown`."""
         found = worst(self.judgements)
+        self._asked.add("verdict")
         return Verdict.UNKNOWN.value if self.trouble and found is Verdict.OK else found.value
 
     @property
@@ -125,6 +136,7 @@ class TrialResult:
 
         An ok verdict gives a warning for each volume that a power loss could not strike.
         """
+        __tracebackhide__ = True  # pytest shows the test's line, and not this source
         if self.ok:
             for text in self.facts.get("spared", ()):
                 warnings.warn(text, stacklevel=2)

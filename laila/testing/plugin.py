@@ -112,6 +112,19 @@ def pytest_runtest_makereport(
     return report
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """Check each verdict that the test has not read: a forgotten `.check()` must not pass."""
+    __tracebackhide__ = True
+    yield
+    lab = item.config.stash[_LABS].lab
+    runs = lab.runs if lab is not None else []
+    if getattr(item, "funcargs", {}).get("lab") is lab:
+        for ran in runs:
+            if ran.unread:
+                ran.check()
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Close the lab after the fixtures have ended, also when the session was interrupted."""
@@ -160,7 +173,7 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         evidence = getattr(error, "__notes__", [])
         reports = [Path(one.removeprefix(EVIDENCE)) for one in evidence if one.startswith(EVIDENCE)]
         _failed(request.node, str(error), [report.parent for report in reports])
-        pytest.fail("\n".join([f"no lab for this test: {error}", *evidence]), pytrace=False)
+        _refuse("\n".join([f"no lab for this test: {error}", *evidence]))
     name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.driver.run.run_id}")
     found.begin(name, f"pytest '{request.node.nodeid}' --lab-seed {found.seed}", order)
     found.roles, found.hooks = functions["roles"], functions["hooks"]
@@ -173,6 +186,10 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
         _failed(request.node, f"{failure} (--lab-seed {found.seed})", left, found if keep else None)
         labs.drop()
         return
+    if config.getoption("verbose") >= 0:
+        labs.said += [
+            f"{request.node.nodeid}: {ran.verdict}, {ran.said or ran.trouble}" for ran in found.runs
+        ]
     _clean([ran.folder for ran in found.runs], found.out)
     try:
         found.mend()
@@ -256,7 +273,7 @@ def _order(request: pytest.FixtureRequest) -> tuple[TrialOptions, dict[str, Any]
 
 
 def _refuse(text: str) -> NoReturn:
-    pytest.fail(text, pytrace=False)
+    raise pytest.fail.Exception(text, pytrace=False) from None  # else pytest prints the handled error too
 
 
 def _failed(item: pytest.Item, failure: str, folders: list[Path], keep: Lab | None = None) -> None:

@@ -113,6 +113,12 @@ def test_the_first_damaged_value_is_named_and_all_are_counted() -> None:
     assert "a~0000" in found.why.text
 
 
+def test_a_value_in_quotes_points_to_the_client() -> None:
+    for value, hint in ((integrity.sealed("a"), True), ("a", False)):
+        found = integrity.judge([Op("client", "node", "read", "key", None, f'"{value}"', 0, 1)])
+        assert ("the client probably does not decode" in str(found)) == hint
+
+
 def test_integrity_of_nothing_is_unknown() -> None:
     assert integrity.judge([]).verdict is Verdict.UNKNOWN
     assert (

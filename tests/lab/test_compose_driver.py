@@ -188,7 +188,9 @@ def test_a_service_that_does_not_exist_is_answered_with_those_that_do(tmp_path: 
 
 def test_an_image_that_nobody_has_is_told(tmp_path: Path) -> None:
     file = write(tmp_path, "services: {web: {image: 'laila-lab-nobody:none', pull_policy: never}}", FOREIGN)
-    with pytest.raises(LabError, match=r"compose could not make the project laila-.*laila-lab-nobody:none"):
+    with pytest.raises(
+        LabError, match=r"compose could not make the project laila-.*lacks the image laila-lab-nobody:none"
+    ):
         with running(file):
             pass
 

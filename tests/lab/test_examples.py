@@ -75,7 +75,7 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
     # In turns, until the time is over: on a busy machine the first round takes all of it.
     assert (set(bites[::2]), set(bites[1::2])) == ({"partition@leader/east"}, {"pause@west"})
     assert "illegal" in (folder / "report.html").read_text()
-    assert (folder / "logs" / "leader.log").exists()
+    assert {one.stem for one in (folder / "logs").iterdir()} == {"leader", "east", "west"}
     assert run_registry.runs() == []
 
 

@@ -292,6 +292,7 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
     assert text.count("stale read") == 1
     assert f"at {first:.2f} s through node3, the first of {count} contradictions on 4 names\n" in text
     assert "  node: node3 answered the client node3/register/" in text
+    assert re.search(r"\d; node[124] acknowledged the write at [\d.]+ s\n", text)
     assert "  fault: latency:ms=200 on node4 (6.00 to 7.00 s) was active" in text
     assert "  log: the last lines of node3 until then\n    0.01 s  node3 <started>\n" in text
     assert main(["lab", "recheck", str(made.path), "--json"]) == 1

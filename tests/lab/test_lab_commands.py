@@ -26,7 +26,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab import cli, drivers, faults, run_registry
 from laila.lab.checks import CheckPlan, trials
 from laila.lab.checks.trials import TrialOptions
-from laila.lab.cli import commands
+from laila.lab.cli import commands, doctor
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
 from laila.lab.process_id import ProcessId
@@ -325,6 +325,16 @@ def test_doctor_ends_with_2_where_no_driver_can_have_the_nodes(
     assert told(done)["usable"] is False
     assert not any(one["fine"] for one in findings(done, "driver").values())
     assert "no glusterfs volume" in findings(done, "driver")["process"]["detail"]
+
+
+def test_doctor_asks_for_a_topology_where_laila_has_no_compose_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As after `pip install`."""
+    monkeypatch.setattr(doctor, "SHIPPED_FILES", tmp_path / "none")
+    monkeypatch.setattr("laila.lab.drivers.DRIVERS", {"compose": ""})
+    (found,) = doctor._drivers(replicated())
+    assert (found.fine, found.remedy.endswith("laila lab doctor app.toml")) == (None, True)
 
 
 def test_doctor_of_a_topology_that_is_not_there() -> None:

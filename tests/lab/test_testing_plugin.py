@@ -335,6 +335,53 @@ def test_a_lab_can_be_kept_after_a_failure(tmp_path: Path, workers: tuple[str, .
     assert run_registry.runs() == []
 
 
+UNCHECKED = f"""{HEAD}
+from laila.testing import ok
+
+class Forgets:
+    def __init__(self, node):
+        self.node = node
+    def invoke(self, op):
+        return ok(None)
+
+def test_read(lab):
+    assert lab.run("register", client=Forgets).verdict == "illegal"
+
+def test_forgotten(lab):
+    lab.run("register", client=Forgets)
+
+@pytest.mark.faults("tickle")
+def test_unknown_fault(lab): ...
+"""
+
+
+def test_a_verdict_that_the_test_does_not_read_is_checked(tmp_path: Path) -> None:
+    done = run(tmp_path, "--junitxml=out.xml", test_it=UNCHECKED)
+    found = cases(tmp_path)
+    assert (found["test_read"][0], found["test_forgotten"][0]) == ("ok", "failure"), done.stdout
+    assert "verdict: illegal" in found["test_forgotten"][1]
+    assert "test_it.py::test_read: illegal, " in done.stdout.partition("= labs =")[2]
+    assert "During handling" not in done.stdout
+    (left,) = (tmp_path / "lab-runs").iterdir()
+    events = map(json.loads, (left / "history.jsonl").read_text().splitlines())
+    assert {one["node"] for one in events if one["what"] == "up"} == {"node1", "node2"}
+
+
+def test_clients_that_never_work_name_their_port(tmp_path: Path) -> None:
+    class Mistaken:
+        def __init__(self, node: Node) -> None:
+            self.node = node
+
+        def invoke(self, op: Invocation) -> ClientResult:
+            self.node.address(7400)
+            raise TypeError("on purpose")
+
+    with Lab.start("shared-volume", nodes=2, driver="process", out=tmp_path) as lab:
+        assert re.search(
+            r"the clients asked for port 7400 of node\d", lab.run("register", client=Mistaken).trouble
+        )
+
+
 RERUNS = """
 from _pytest.runner import runtestprotocol
 

@@ -32,9 +32,16 @@ def judge(ops: Iterable[Op], name: str = "all values") -> Judgement:
     read = [op for op in ops if op.op == "read" and op.outcome == OK and op.result is not None]
     good = set(filter(whole, {op.result for op in read if isinstance(op.result, str)}))
     damaged = [op for op in read if not isinstance(op.result, str) or op.result not in good]
-    faults = [Explanation(DAMAGED, f"of {op.key}: {said(op)}", (op,), op) for op in damaged]
+    faults = [Explanation(DAMAGED, f"of {op.key}: {said(op)}{_hint(op.result)}", (op,), op) for op in damaged]
     reason = "" if read else "no read found anything, so nothing was compared"
     return conclude(CHECK, name, len(read), faults, reason)
+
+
+def _hint(value: Any) -> str:
+    """Return advice if the value is right but for its quotes: a client has not decoded it."""
+    if isinstance(value, str) and value[:1] == value[-1:] == '"' and whole(value[1:-1]):
+        return "; it fits without its quotes, so the client probably does not decode the JSON that it wrote"
+    return ""
 
 
 def _sum(text: str) -> str:

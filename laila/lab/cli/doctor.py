@@ -15,6 +15,7 @@ from importlib import util
 from laila.cli.output import table, tell
 from laila.errors import LailaError
 from laila.lab import drivers, faults, run_registry, topology_file
+from laila.lab.drivers.compose_project import SHIPPED_FILES
 from laila.lab.drivers.ssh import connection
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, replicated
@@ -99,6 +100,10 @@ def _drivers(shape: Topology) -> Iterator[Diagnosis]:
             if name == "ssh" and not any(node.host for node in shape.nodes):
                 connection.library()  # raises LabError when the driver's package is missing
                 remedy = "ask again with a topology that names hosts: laila lab doctor mine.toml"
+                yield Diagnosis("driver", name, None, text, remedy)
+                continue
+            if name == "compose" and not (shape.compose or shape.attach or SHIPPED_FILES.is_dir()):
+                remedy = "ask again with a topology that names your compose file: laila lab doctor app.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
             drivers.choose(name, shape)

@@ -77,6 +77,8 @@ class ComposeProject(DockerDriver):
         except LabError as error:
             if why := self._subnet_in_use(table):
                 raise LabError(why) from error
+            if missing := self._missing_images(table):
+                raise LabError(f"{error}; the engine lacks the image {', '.join(missing)}") from error
             raise
         if clock_shift.made(self.run):  # a volume can be filled only when a container mounts it
             container = self._container(self.topology.names[0])
@@ -93,6 +95,17 @@ class ComposeProject(DockerDriver):
         _, why = compose_file.run([*project, *words], timeout, {supervisor.RUN: self.run.run_id})
         if why:
             raise LabError(f"compose could not {doing}: {why}")
+
+    def _missing_images(self, table: Table) -> list[str]:
+        """The images of the services that the engine does not have: the error of a pull may name only a registry."""
+        missing = []
+        for image in sorted({one["image"] for one in table["services"].values() if one.get("image")}):
+            with suppress(self._errors.DockerException, OSError):
+                try:
+                    self._engine.images.get(image)
+                except self._errors.NotFound:
+                    missing.append(image)
+        return missing
 
     def _subnet_in_use(self, table: Table) -> str:
         """Which network of the engine overlaps a fixed subnet of the project, and what to do; empty when none does.
