@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -15,6 +16,7 @@ from tools.benchmarks import (
     checker_works,
     controller_group,
     lock_group,
+    older_build,
     peer_group,
     replica_group,
 )
@@ -29,6 +31,7 @@ from tools.benchmarks.lock_driver import alone, contend, shared_counter
 from tools.benchmarks.replica_contender import Place as ReplicaPlace
 from tools.benchmarks.replica_works import FEWEST, Settings, crowd, durable, in_turns
 from tools.benchmarks.results import Results
+from tools.benchmarks.run import run
 from tools.benchmarks.table import report
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -192,6 +195,35 @@ def test_the_controller_is_measured_by_a_trial_that_passes(
     assert min(numbers.values()) > 0
 
 
+@pytest.mark.real
+@pytest.mark.skipif(shutil.which("git") is None, reason="there is no git")
+def test_an_older_build_does_the_same_work_with_its_own_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository = tmp_path / "repository"
+    (repository / "laila").mkdir(parents=True)
+    (repository / "laila" / "__init__.py").write_text("raise ImportError('the older build')\n")
+    git = ["git", "-C", str(repository), "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    for words in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "-m", "old"]):
+        subprocess.run([*git, *words], check=True, capture_output=True)
+    monkeypatch.setattr(controller_group.environments, "BUILD", tmp_path / "build")
+    monkeypatch.setattr(controller_group.environments, "python", lambda environment: sys.executable)
+    older = older_build.export("HEAD", repository)
+    group, results, lines = (
+        older_build.beside(controller_group.GROUP, older),
+        Results(("few",), ("laila",)),
+        [],
+    )
+    run(group, replace(plan(tmp_path), repetitions=1), results, lines.append, older)
+    (failure,) = results.failures
+    assert failure.startswith("against, few")
+    assert "the older build" in failure
+    results.add("against", 0, {"few.rate": results.all("laila", "few.rate")[0] / 4})
+    table = report(group, results, [])
+    assert f"laila at {older.commit[:7]}" in table
+    assert " 4.000" in table
+
+
 def test_messages_of_etcd_are_written_and_read() -> None:
     # PutRequest{key: "k", value: 200 bytes}, as protoc writes it
     assert field(FIRST, b"k") + field(SECOND, bytes(200)) == b"\x0a\x01k\x12\xc8\x01" + bytes(200)
@@ -228,6 +260,8 @@ def test_a_damaged_cache_keeps_its_size_and_times(tmp_path: Path) -> None:
         (["locks", "--pin", "apart"], "choose the group `peers` alone"),
         (["locks", "--only", "grpc"], "no contender of --only"),
         (["artifacts", "--maif", "/nowhere"], "no checkout of the public MAIF"),
+        (["locks", "--against", "no-such-commit"], "git finds no such commit"),
+        (["locks", "--against", "HEAD", "--only", "bare"], "add laila to --only"),
         (["replicas", "--names", "2"], "--names must be 3 or more"),
     ],
 )

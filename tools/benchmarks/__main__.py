@@ -22,6 +22,7 @@ from . import (
     controller_group,
     environments,
     lock_group,
+    older_build,
     peer_group,
     replica_group,
 )
@@ -57,10 +58,13 @@ def main() -> int:
 
     chosen = choose(options)
     try:
+        older = older_build.export(options.against) if options.against else None
         redis = set_up(chosen, say)
     except environments.SetupFailed as error:
         print(f"tools/bench: {error}", file=sys.stderr)
         return 2
+    if older is not None:
+        chosen = [(older_build.beside(group, older), results) for group, results in chosen]
     load = [os.getloadavg()[0]]
     home = tempfile.mkdtemp(prefix="run-", dir=environments.BUILD)
     plan = Plan(
@@ -77,7 +81,7 @@ def main() -> int:
     )
     try:
         for group, results in chosen:
-            run(group, plan, results, say)
+            run(group, plan, results, say, older)
     except KeyboardInterrupt:
         print("interrupted; what was measured until now:", file=sys.stderr)
         chosen[-1][1].failures.append(INTERRUPTED)
@@ -89,7 +93,7 @@ def main() -> int:
         print(report(group, results, verdicts))
     if load[0] > 0.5:
         print(f"The machine was busy before the run began (load {load[0]:.1f}): take the ratios as rough.")
-    write(options.json, plan, measured, {"began": began, "load": load})
+    write(options.json, plan, measured, {"began": began, "load": load, "against": older and older.commit})
     print(f"written: {options.json}", file=sys.stderr)
     failures = [failure for _, results, _ in measured for failure in results.failures]
     return 130 if INTERRUPTED in failures else 1 if failures else 0
@@ -115,6 +119,9 @@ def parse() -> argparse.Namespace:
         type=_checkout,
         metavar="PATH",
         help="a checkout of the public MAIF (github.com/vineethsai/maif), to measure it beside the artifacts",
+    )
+    parser.add_argument(
+        "--against", metavar="COMMIT", help="measure laila of this commit too, and show the ratios to it"
     )
     parser.add_argument("--reps", type=int, default=None, metavar="N", help="repetitions (5; 2 with --quick)")
     parser.add_argument("--quick", action="store_true", help="two repetitions of half the length")
@@ -144,6 +151,8 @@ def parse() -> argparse.Namespace:
         parser.error(f"--names must be {DIFFERING} or more: as many are made to differ")
     if options.pin != "free" and options.groups != ["peers"]:
         parser.error("--pin is about the two sides of a link: choose the group `peers` alone")
+    if options.against and "laila" not in options.only:
+        parser.error("--against compares two builds of laila: add laila to --only")
     if not choose(options):
         parser.error("no contender of --only does a work of --works in the groups that were chosen")
     return options

@@ -86,7 +86,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one work, once, in a folder of its own."""
     folder = Path(tempfile.mkdtemp(prefix="artifacts-", dir=plan.home))
     python = environments.python(CONTENDERS[name].environment)
-    settings = {"HOME": plan.home, "TMPDIR": plan.home, "BENCH_MAIF": str(plan.maif or "")}
+    settings = plan.settings() | {"BENCH_MAIF": str(plan.maif or "")}
     (work,) = works
     command = [python, "-m", "benchmarks.artifact_driver", name, work, str(plan.seconds), str(folder)]
     try:

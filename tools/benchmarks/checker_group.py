@@ -92,7 +92,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     folder = Path(tempfile.mkdtemp(prefix="checkers-", dir=plan.home))
     python = environments.python(CONTENDERS[name].environment)
     words = [work, str(COUNTS[work]), str(folder / "history.jsonl")]
-    settings = {"HOME": plan.home, "TMPDIR": plan.home}
+    settings = plan.settings()
 
     def run(who: str) -> dict[str, Any]:
         with Child([python, "-m", "benchmarks.checker_driver", who, *words], settings, plan.home) as child:

@@ -43,7 +43,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     (work,) = works
     python = environments.python(CONTENDERS[name].environment)
     argv = [python, "-m", "benchmarks.controller_driver", work, str(CLIENTS[work]), str(plan.crowd_seconds)]
-    with Child(argv, {"HOME": plan.home, "TMPDIR": plan.home}, plan.home) as child:
+    with Child(argv, plan.settings(), plan.home) as child:
         return child.read(PATIENCE)
 
 

@@ -42,6 +42,12 @@ class Plan:
     pin: str
     etcd: str | None = None
     names: int = 10_000  # that a replicated store has when all of it is verified
+    build: Path | None = None  # a folder whose package `laila` is measured instead of this checkout's
+
+    def settings(self) -> dict[str, str]:
+        """The environment variables that every process of a contender gets."""
+        path = os.pathsep.join(str(one) for one in (self.build, Path(__file__).resolve().parents[1]) if one)
+        return {"HOME": self.home, "TMPDIR": self.home, "PYTHONPATH": path}
 
     def cores(self, side: str) -> dict[str, str]:
         """The setting that keeps a side to its cores: `apart` is one core each, `together` both on one."""

@@ -73,7 +73,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one work, once, with lock files of its own."""
     folder = Path(tempfile.mkdtemp(prefix="locks-", dir=plan.home))
     python = environments.python(CONTENDERS[name].environment)
-    settings = {"HOME": plan.home, "TMPDIR": plan.home, "BENCH_REDIS_SERVER": plan.redis or ""}
+    settings = plan.settings() | {"BENCH_REDIS_SERVER": plan.redis or ""}
     (work,) = works
     seconds = plan.crowd_seconds if work in CONTENDED else plan.seconds
     try:

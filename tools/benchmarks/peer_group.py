@@ -118,9 +118,9 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one batch of works, once."""
     if works == ("import",):
-        return dict(start_up(name, plan.home))
+        return dict(start_up(name, plan.home, plan.build))
     python = environments.python(CONTENDERS[name].environment)
-    settings = {"HOME": plan.home, "TMPDIR": plan.home, "BENCH_REDIS_SERVER": plan.redis or ""}
+    settings = plan.settings() | {"BENCH_REDIS_SERVER": plan.redis or ""}
     with Child(
         [python, "-m", "benchmarks.server", name], settings | plan.cores("server"), plan.home
     ) as server:

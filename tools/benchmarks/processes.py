@@ -16,11 +16,9 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 PR_SET_PDEATHSIG = 1
-HERE = Path(__file__).resolve().parent.parent
 
 
 def begin_child() -> None:
@@ -47,7 +45,7 @@ class Child:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self._errors,
-            env={**os.environ, **environment, "PYTHONPATH": str(HERE)},
+            env={**os.environ, **environment},
             cwd=folder,  # `-m` puts it first on the import path, and the checkout holds another `laila` than laila-core
             start_new_session=True,
         )

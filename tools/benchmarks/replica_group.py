@@ -149,7 +149,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     folder = Path(tempfile.mkdtemp(prefix="replicas-", dir=plan.home))
     place = Place(folder, free_ports(2 * SERVERS), secrets.token_hex(32))
     python = environments.python(CONTENDERS[name].environment)
-    settings = {"HOME": plan.home, "TMPDIR": plan.home}
+    settings = plan.settings()
     settings |= {variable: program(plan, each) or "" for each, variable in PROGRAMS.items()}
     try:
         with contextlib.ExitStack() as stack:

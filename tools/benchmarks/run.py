@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 
-from .group import Group, Plan
+from .group import Group, Plan, Step
+from .older_build import NAME, OlderBuild
 from .processes import ChildFailed
 from .results import Results
 
 Progress = Callable[[str], None]
 
 
-def run(group: Group, plan: Plan, results: Results, progress: Progress) -> None:
+def run(
+    group: Group, plan: Plan, results: Results, progress: Progress, older: OlderBuild | None = None
+) -> None:
     """Do every step; a step that fails is noted and the run goes on."""
     steps = list(group.steps(plan, results))
+    if older is not None:
+        steps, results.contenders = list(_doubled(steps)), (*results.contenders, NAME)
     for number, (repetition, works, name) in enumerate(steps, 1):
         place = f"[{number:>{len(str(len(steps)))}}/{len(steps)}] {name} {','.join(works)}"
         try:
-            numbers = group.do(plan, works, name)
+            if older is not None and name == NAME:
+                numbers = group.do(replace(plan, build=older.folder), works, "laila")
+            else:
+                numbers = group.do(plan, works, name)
         except (ChildFailed, OSError) as error:
             results.failures.append(f"{name}, {','.join(works)}, repetition {repetition + 1}: {error}")
             progress(f"{place}: FAILED {error}")
@@ -28,6 +37,13 @@ def run(group: Group, plan: Plan, results: Results, progress: Progress) -> None:
         for metric in numbers.keys() - good.keys():
             work = metric.removeprefix("failed.")
             results.failures.append(f"{name}, {work}, repetition {repetition + 1}: {numbers[metric]}")
+
+
+def _doubled(steps: Iterable[Step]) -> Iterator[Step]:
+    """Add the older build to each step of laila. Each goes first in turn, because the second finds warm caches."""
+    for repetition, works, name in steps:
+        names = (name,) if name != "laila" else (NAME, name) if repetition % 2 else (name, NAME)
+        yield from ((repetition, works, one) for one in names)
 
 
 def shorter(value: float | str) -> str:

@@ -7,6 +7,7 @@ import os
 import statistics
 import subprocess
 import time
+from pathlib import Path
 
 from . import environments
 from .works import Numbers
@@ -19,11 +20,11 @@ print(json.dumps([len(sys.modules) - bare, "numpy" in sys.modules]))
 """
 
 
-def start_up(contender: str, home: str) -> Numbers:
-    """Milliseconds of bare Python and of `import laila`, their ratio, the modules it brings."""
+def start_up(contender: str, home: str, build: Path | None) -> Numbers:
+    """Milliseconds of bare Python and of `import laila`, their ratio, the modules it brings. `build`: see Plan."""
     python = environments.python("laila-core" if contender == "laila-core" else "peers")
     environment = {key: value for key, value in os.environ.items() if not key.startswith("PYTHON")}
-    environment["HOME"] = home
+    environment |= {"HOME": home} | ({"PYTHONPATH": str(build)} if build else {})
 
     def run(code: str) -> tuple[float, str]:
         begin = time.perf_counter()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from . import older_build
 from .bars import Bar, Verdict
 from .group import Group, Table
 from .results import Results
@@ -31,7 +32,7 @@ def _section(group: Group, results: Results, table: Table) -> Iterator[str]:
     names = [n for n in results.contenders if any(results.all(n, metric) for metric, _, _ in table.columns)]
     if not names:
         return
-    references = group.references if table.ratios else ()
+    references = [one for one in group.references if table.ratios or one[0] == older_build.NAME]
     heads = [head for _, name, _ in table.columns for head in (name, *(label for _, label in references))]
     yield table.heading
     yield " " * 30 + "".join(f"{head:>12}" for head in heads)
@@ -62,7 +63,7 @@ def _bars(group: Group, verdicts: list[Verdict]) -> Iterator[str]:
         ]
         shown = "-" if verdict.value is None else f"{verdict.value:.2f}"
         spread = "" if verdict.value is None else f"{verdict.low:.2f} - {verdict.high:.2f}"
-        yield f"  {describe(group, bar):<60}{needs:>10}{shown:>10}   {spread:<18}{words}"
+        yield f"  {describe(group, bar):<60}{needs:>10}{shown:>10}   {spread:<17} {words}"
     judged = [verdict for verdict in verdicts if not verdict.bar.aim]
     met = sum(verdict.met is True for verdict in judged)
     unknown = sum(verdict.met is None for verdict in judged)
