@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import hashlib
 import shutil
 import warnings
@@ -525,10 +526,13 @@ def test_forgotten_agent_leaks_nothing(shared: Path) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         del agent
-        import gc
 
-        until(lambda: gc.collect() or caught, "a warning")
-    assert [one.category for one in caught] == [ResourceWarning]
+        def ours() -> list[type[Warning]]:
+            gc.collect()  # it also finds what other tests of this process have left
+            return [one.category for one in caught if "worker-1" in str(one.message)]
+
+        until(ours, "a warning")
+    assert ours() == [ResourceWarning]
 
 
 def test_storage_error_is_one_sentence(shared: Path) -> None:

@@ -1,6 +1,7 @@
 """RabbitMQ: each client publishes with confirms and fetches through its own node. It needs the package amqp.
 
-Quorum queues pass. Mirrored classic queues fail: both sides of a partition confirm messages, and one side loses them.
+The schedule cuts q2 off and then restarts it, as an operator does after a partition. Quorum queues pass. Mirrored
+classic queues fail: both sides of the partition confirm messages, and the restart drops those of q2.
 """
 
 import contextlib
