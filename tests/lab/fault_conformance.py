@@ -266,9 +266,19 @@ def agents_of(run_id: str) -> list[int]:
 
 
 def kill_agents_of(run_id: str) -> None:
-    for pid in agents_of(run_id):
+    """Kill children first: when the shell above an agent dies, sshd ends its input, and it undoes its faults."""
+    for pid in sorted(agents_of(run_id), key=_depth, reverse=True):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
+
+
+def _depth(pid: int) -> int:
+    """The number of ancestors of a process; 0 for one that has ended."""
+    try:
+        parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+    except OSError:
+        return 0
+    return 1 + _depth(parent) if parent else 0
 
 
 def _command(pid: int) -> bytes:
