@@ -14,7 +14,7 @@ import bisect
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, backwards, by_client, without_collector
@@ -245,7 +245,9 @@ SHARED = "shared"
 """The value of an `acquire` that asks for a shared hold."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(
+    slots=True, eq=False
+)  # not frozen, and with fields: properties took seconds in a million operations
 class LockInterval:
     """One hold of one lock by one client."""
 
@@ -254,32 +256,22 @@ class LockInterval:
     """The client surely held the lock until then."""
     released: Op | None = None
     """The release; None when the client never asked for it."""
+    got: float = field(init=False)
+    shared: bool = field(init=False)
+    token: int | None = field(init=False)
+    lasted: bool = field(init=False)
+    """Whether the client surely held the lock for some time. False when the client gave no answer after that of
+    `acquire`: this one may have come late, so the hold was at an unknown time after the request.
+    """
+
+    def __post_init__(self) -> None:
+        acquired = self.acquired
+        self.got, self.shared, self.lasted = acquired.end, acquired.value == SHARED, acquired.end < self.until
+        self.token = acquired.result if isinstance(acquired.result, int) else None
 
     @property
     def client(self) -> str:
         return self.acquired.client
-
-    @property
-    def got(self) -> float:
-        return self.acquired.end
-
-    @property
-    def shared(self) -> bool:
-        return bool(self.acquired.value == SHARED)
-
-    @property
-    def lasted(self) -> bool:
-        """Whether the client surely held the lock for some time.
-
-        False when the client gave no answer after that of `acquire`: this one may have come late, so the hold was at an
-        unknown time after the request.
-        """
-        return self.got < self.until
-
-    @property
-    def token(self) -> int | None:
-        token = self.acquired.result
-        return token if isinstance(token, int) else None
 
     @property
     def ops(self) -> tuple[Op, ...]:
