@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import uuid
 
 import pytest
 
@@ -21,7 +22,8 @@ pytestmark = pytest.mark.real
 
 
 def test_a_process_that_becomes_another_program_is_found() -> None:
-    environment = {"PATH": os.environ["PATH"], RUN: "a-test"}
+    run = uuid.uuid4().hex  # `marked` sees the whole machine, and so the programs of other tests
+    environment = {"PATH": os.environ["PATH"], RUN: run}
     with subprocess.Popen([sys.executable, "-ISc", AGAIN, "60", AGAIN], env=environment) as process:
         looks = 0
         while process.poll() is None:
@@ -29,10 +31,10 @@ def test_a_process_that_becomes_another_program_is_found() -> None:
                 found = environment_of(process.pid)
             except OSError:
                 break  # it has ended
-            assert f"{RUN}=a-test".encode() in found or process.wait() == 0
+            assert f"{RUN}={run}".encode() in found or process.wait() == 0
             looks += 1
         assert looks > 100
-    assert marked((RUN, "a-test")) == []
+    assert marked((RUN, run)) == []
 
 
 def test_who_is_gone_has_none() -> None:
