@@ -245,9 +245,8 @@ SHARED = "shared"
 """The value of an `acquire` that asks for a shared hold."""
 
 
-@dataclass(
-    slots=True, eq=False
-)  # not frozen, and with fields: properties took seconds in a million operations
+# Not frozen, and with fields instead of properties: a million operations take 5.6 s instead of 10.
+@dataclass(slots=True, eq=False)
 class LockInterval:
     """One hold of one lock by one client."""
 
