@@ -153,7 +153,7 @@ class TestSshDriver(DriverConformance):
     def test_who_is_given_up_takes_all_that_it_started_along(self, driver: Driver, node: str) -> None:
         with pytest.raises(DeadlineExceeded, match="waited 0.5 s for"):
             driver.exec(node, ["sh", "-c", "setsid sleep 4711 & sleep 4711"], timeout=0.5)
-        assert "4711" not in self.hosts.each[0].run("ps", "-ef")
+        assert "sleep 4711" not in self.hosts.each[0].run("ps", "-ef")
 
     def test_a_line_that_is_too_long_ends_the_conversation(self, driver: Driver, node: str) -> None:
         channel = driver.open(node, ["head", "-c", str(MAX_LINE + 70_000), "/dev/zero"])
