@@ -16,6 +16,8 @@ from laila.lab.run_registry import Run
 
 GOES = 60.0
 """Seconds that a pod may take to end: twice its grace period."""
+_NO_LOG = (b"unable to retrieve container logs for ", b"failed to try resolving symlinks in path ")
+"""For a container that was just removed, the kubelet 1.36 sends one of these errors as the log, with status 200."""
 _AGAIN = 0.5
 """Seconds until an eviction that the budget refused is requested again."""
 _REPLACING = (("delete", "", "pods"), ("create", "", "pods/eviction"), ("patch", "apps", "statefulsets"))
@@ -120,7 +122,7 @@ class PodPlacement:
                 with contextlib.suppress(LabError):  # it may have gone meanwhile
                     said = self._pod_log(name)
                     if self._is(name, before):  # else it is the log of the new pod
-                        words = said or words
+                        words = max(words, said, key=len)
                 if time.monotonic() > deadline:
                     raise DeadlineExceeded(f"waited {GOES:g} s for the pod of {name} to go: {before}")
                 time.sleep(0.2)
@@ -143,7 +145,7 @@ class PodPlacement:
         return self.run.path / f"{name}.log"
 
     def _pod_log(self, name: str) -> bytes:
-        """The whole log of a node's pod; empty when there is no pod."""
+        """The whole log of a node's pod; empty when there is no pod or no container."""
 
         def whole(*words: str, **more: Any) -> bytes:
             """Read the log to its end here, so that a broken connection is reported like every other error."""
@@ -151,7 +153,8 @@ class PodPlacement:
             return bytes(answer.data)
 
         where = (objects.pod_name(name), self.namespace)
-        return self.cluster.find(f"give the log of {name}", whole, *where, container=objects.CONTAINER) or b""
+        log = self.cluster.find(f"give the log of {name}", whole, *where, container=objects.CONTAINER) or b""
+        return b"" if log.startswith(_NO_LOG) else log
 
     # -- machines
 
