@@ -274,10 +274,11 @@ def add_container(fake: FakeEngine, **ports: list[dict[str, str]]) -> dict[str, 
     return found
 
 
+@pytest.mark.parametrize("status", ["starting", "reset"])
 @pytest.mark.parametrize(("kind", "healthy"), [("podman4", True), ("docker", False)])
-def test_podman_is_asked_to_run_health_checks(start: Start, kind: str, healthy: bool) -> None:
+def test_podman_is_asked_to_run_health_checks(start: Start, kind: str, healthy: bool, status: str) -> None:
     fake = start(kind)
-    health = add_container(fake)["State"]["Health"] = {"Status": "starting"}
+    health = add_container(fake)["State"]["Health"] = {"Status": status}
     fake.answers["/libpod/containers/.*/healthcheck"] = lambda: health.update(Status="healthy")
     with closing(engine.connect()) as client:
         compose_lifecycle.check_health(container := client.containers.get("db"))

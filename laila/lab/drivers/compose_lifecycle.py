@@ -40,6 +40,7 @@ _EVERY = 0.2
 _BETWEEN_CHECKS = 1.0
 """Seconds after a failed health check that the lab has asked podman for."""
 _LOG_LINES = 5
+_NOT_HEALTHY = ("starting", "unhealthy", "reset")  # podman 5.8.2 says `reset` after a change of limits
 _ONE_SHOT = "; if it is a one-shot service, name only the other services in [[nodes]]"
 
 
@@ -77,7 +78,7 @@ def allowance(container: Any) -> float:
     """
     check, health = container.attrs["Config"].get("Healthcheck") or {}, _health(container)
     retries = check.get("Retries") or 3
-    undecided = health.get("Status") in ("starting", "unhealthy") and health.get("FailingStreak", 0) < retries
+    undecided = health.get("Status") in _NOT_HEALTHY and health.get("FailingStreak", 0) < retries
     if not undecided or container.attrs["State"]["Status"] != "running":
         return 0.0
     one_try = (check.get("Interval") or 30e9) + (check.get("Timeout") or 30e9)  # nanoseconds
@@ -86,7 +87,7 @@ def allowance(container: Any) -> float:
 
 def check_health(container: Any) -> None:
     """Let podman run the health check of a container that is not healthy, and reload the container's state."""
-    waiting = _health(container).get("Status") in ("starting", "unhealthy")
+    waiting = _health(container).get("Status") in _NOT_HEALTHY
     if waiting and podman.check_health(container.client, container.id):
         container.reload()
         time.sleep(0 if _health(container).get("Status") == "healthy" else _BETWEEN_CHECKS)
