@@ -13,7 +13,10 @@ import fcntl
 import gc
 import os
 import signal
+import socket
 import subprocess
+import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -72,6 +75,20 @@ def pytest_configure() -> None:
 def paced(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients of trials work slowly."""
     slow_clients(monkeypatch.setattr)
+
+
+@pytest.fixture
+def only_collector() -> Iterator[None]:
+    """No other copy of the suite runs `laila lab gc` meanwhile, which would take the killed runs of this test."""
+    deadline = time.monotonic() + 1200
+    with socket.socket(socket.AF_UNIX) as name:
+        while True:
+            with contextlib.suppress(OSError):
+                name.bind("\0laila-test-gc")
+                break
+            assert time.monotonic() < deadline, "a test of `laila lab gc` in another process does not end"
+            time.sleep(0.1)
+        yield
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -44,9 +44,12 @@ QUICK = Thresholds(
 FORGETFUL = (PoolSpec("scratch", "memory"), PoolSpec("durable", "memory"))
 """A node that calls a pool durable and keeps it in memory."""
 
-collects = pytest.mark.xdist_group("container laila lab gc")
-"""For tests that call it, and those whose labs it would take: it looks at the whole engine, so they go one by one.
-The first word lets them wait for the engine (tests/conftest.py)."""
+
+def collects(test: Callable[..., None]) -> Callable[..., None]:
+    """For tests that call `laila lab gc`, and those whose labs it would take: it looks at the whole engine, so they go
+    one by one. The first word of their group lets them wait for the engine (tests/conftest.py).
+    """
+    return pytest.mark.xdist_group("container laila lab gc")(pytest.mark.usefixtures("only_collector")(test))
 
 
 def break_nodes(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:

@@ -107,6 +107,8 @@ def interrupted_run(number: int, home: Path) -> Ended:
     process.send_signal(signal.SIGCONT)
     process.wait(GRACE)
     if how is signal.SIGKILL:
+        # Without an engine: there it would take the killed runs of other tests.
+        environment["DOCKER_HOST"] = f"unix://{home.parent}/no-engine.sock"
         subprocess.run(command("gc"), capture_output=True, env=environment, timeout=GRACE, check=False)
     code = process.returncode if alive else None
     said = output.read_text(errors="replace")

@@ -403,8 +403,10 @@ class TestUnreachableHosts:
         assert re.search(said, refused(with_host(hosts.topology(2), "node2", host)))
 
     def test_gc_cleans_up_after_a_killed_controller_and_says_whom_it_cannot_reach(
-        self, hosts: Machines
+        self, hosts: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        # Without an engine: there it would find and take the killed runs of other tests.
+        monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/no-engine.sock")
         words = [sys.executable, "-c", CONTROLLER, json.dumps(hosts.topology(2).to_dict())]
         with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as controller:
             assert controller.stdout is not None
