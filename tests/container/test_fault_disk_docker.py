@@ -165,7 +165,8 @@ def test_gc_removes_the_disks_of_a_killed_run(engine: Any) -> None:
     assert run_id in loops()
     collected = lab("gc")
     assert run_id in collected.stdout + collected.stderr
-    assert run_id not in loops()
+    # A mount namespace that another test made meanwhile has a copy of the mount until it ends.
+    until(lambda: run_id not in loops(), "the devices to go", 120)
     assert run_id not in Path("/proc/self/mounts").read_text()
     assert run_registry.runs() == []
 

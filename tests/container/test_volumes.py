@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from lab_support import until
 from volume_nodes import Cluster, cluster
 
 import laila
@@ -124,9 +125,18 @@ def test_only_mounting_is_root_s(nodes: Cluster, container: Any) -> None:
 
 @on("sshfs")
 def test_what_daemons_leave_is_reaped(nodes: Cluster) -> None:
-    listed = nodes.shell("node2", "(sleep 0.1 &); sleep 0.5; ps -eo stat=,comm=").stdout.decode().splitlines()
-    assert any(line.split()[1] == "tini" for line in listed)
-    assert [line for line in listed if line.startswith("Z")] == []
+    """Every process that ends is a zombie for a moment; one that nobody reaps stays."""
+
+    def listed() -> list[list[str]]:
+        told = nodes.shell("node2", "ps -eo pid=,stat=,comm=")
+        return [line.split() for line in told.stdout.decode().splitlines()]
+
+    orphan = str(int(nodes.shell("node2", "sleep 0.1 & echo $!").stdout))
+    assert any(line[2] == "tini" for line in listed())
+    until(
+        lambda: not any(pid == orphan or state.startswith("Z") for pid, state, *_ in listed()),
+        "the orphan and all zombies to be reaped",
+    )
 
 
 @on("glusterfs")

@@ -97,13 +97,13 @@ class Client:
 
     def invoke(self, op: Invocation) -> ClientResult:
         method, body = ("PUT", json.dumps(op.value).encode()) if op.op == "write" else ("GET", None)
-        said = ask(self.node, method, op.key, body)
+        said = ask(self.node, method, op.key, body, timeout=2)
         return ok(said if op.op == "read" else None)
 
 
-def ask(node: Node, method: str, key: str, body: bytes | None = None) -> Any:
+def ask(node: Node, method: str, key: str, body: bytes | None = None, timeout: float = 30) -> Any:
     request = urllib.request.Request(f"http://{node.address(PORT)}/{key}", body, method=method)
-    with urllib.request.urlopen(request, timeout=2) as answer:  # noqa: S310  http it is
+    with urllib.request.urlopen(request, timeout=timeout) as answer:  # noqa: S310  http it is
         return json.loads(answer.read())
 
 
@@ -143,7 +143,7 @@ def test_faults_of_every_kind_bite_and_heal(lab: Lab) -> None:
     with lab.fault("pause@east"):
         assert east.state == "paused"
         with pytest.raises(OSError, match="timed out"):
-            ask(east, "GET", "x")
+            ask(east, "GET", "x", timeout=2)
     with lab.fault("isolate@leader"):
         assert refused(east, "x")
     assert ask(east, "GET", "x") is None

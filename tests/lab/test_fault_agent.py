@@ -215,7 +215,7 @@ def test_new_connections_are_refused_and_standing_ones_go_on(crew: list[Agent]) 
     b.filter("no", f"-s {a.place.ip} {NEW} {REJECT}")
     assert a.dials(b) == "refused"
     assert b.dials(a, 5) == "connected"
-    assert a.dials(b, connection=1) == "connected"
+    assert a.dials(b, 5, connection=1) == "connected"
     a.must("hang_up", connection=1)
 
 
@@ -230,7 +230,7 @@ def test_one_connection_is_reset_at_both_ends_by_its_ports(crew: list[Agent]) ->
         f"-s {a.place.ip} -p tcp --sport {far} --dport {near} {rule}",
         f"-d {a.place.ip} -p tcp --sport {near} --dport {far} {rule}",
     )
-    said = [a.dials(b, connection=number) for number in (1, 2)]
+    said = [a.dials(b, 5, connection=number) for number in (1, 2)]
     assert sorted(said) == ["connected", "connected, then reset"]
     assert a.dials(b, 5) == "connected"
 

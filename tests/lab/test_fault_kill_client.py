@@ -165,7 +165,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
             looks += 1
             return {"the client": ("node1", pid)} if looks % 2 else {}
 
-        fault = self.fault(driver, holders)
+        fault = self.fault(driver, holders, within=1.0)
         with pytest.raises(FaultHadNoEffect, match=r"was stopped while it held a lock; [1-9]\d* were tried"):
             fault.inject()
         fault.heal()
@@ -175,7 +175,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         with pytest.raises(
             FaultHadNoEffect, match="no client beside node1, node2 was stopped .*; 0 were tried"
         ):
-            self.fault(driver, dict).inject()
+            self.fault(driver, dict, within=1.0).inject()
 
     def test_others_get_nothing_after_a_holder_died(
         self, driver: Driver, client: tuple[RemoteClient, int]
@@ -210,7 +210,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
             return {"the client": ("node1", pid)}
 
         fault = self.fault(driver, dict, "kill-client")
-        fault.context.writers, fault.context.within, fault._keep = writers, 60.0, written.append
+        fault.context.writers, fault._keep = writers, written.append
         fault.inject()
         until(lambda: program.gone, "the program to be gone")
         fault.heal()
@@ -252,9 +252,11 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         assert state(pid) != "T"
         assert program.call("hello").ok
 
-    def fault(self, driver: Driver, holders: object, spec: str = "kill-holder:within=1") -> Fault:
+    def fault(
+        self, driver: Driver, holders: object, spec: str = "kill-holder:within=1", within: float = 60.0
+    ) -> Fault:
         chance = random.Random(SEED)  # noqa: S311  a seed that is told
-        context = FaultContext(driver, driver.topology.names, chance, holders=holders, within=1.0)
+        context = FaultContext(driver, driver.topology.names, chance, holders=holders, within=within)
         return faults.make(context, FaultSpec.parse(spec))
 
 

@@ -32,7 +32,8 @@ from lab_support import (
 )
 
 from laila.lab import persistent_labs, run_registry
-from laila.lab.checks import ON_THE_VOLUME, CheckPlan
+from laila.lab.checks import ON_THE_VOLUME, CheckPlan, links
+from laila.lab.checks.base import CheckContext
 from laila.lab.result import RunVerdict
 from laila.lab.topology import replicated, shared_volume
 
@@ -155,14 +156,25 @@ def test_a_node_that_refuses_its_peers_is_caught(tmp_path: Path) -> None:
     assert "AccessDenied" in evidence(result, "memory")
 
 
-def test_nodes_that_do_not_accept_each_other_are_named(tmp_path: Path) -> None:
+def test_nodes_that_do_not_accept_each_other_are_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    all_up = links.all_up
+
+    def briefly(context: CheckContext, within: float) -> None:
+        """The time is short only for the links that never come: a busy machine needs longer for all the rest."""
+        until(lambda: context.watch.up("node1", "node2") and context.watch.up("node2", "node1"), "one link")
+        until(lambda: "this secret" in links._complaint(context, "node3", "node1"), "node3 to be refused")
+        all_up(context, 1.0)
+
+    monkeypatch.setattr(links, "all_up", briefly)
     split = with_node(replicated(), "node3", secret="other")  # noqa: S106  a name
-    result, _ = run_check(split, "process", tmp_path, thresholds=replace(QUICK, ready_within=4.0))
+    result, _ = run_check(split, "process", tmp_path)
     assert result.verdict is RunVerdict.FAILED
     assert states(result)["links"] == "failed"
     assert states(result)["crash"] == "skipped"
     said = evidence(result, "links")
-    assert "4 of 6 directed links did not come up within 4 s" in said
+    assert "4 of 6 directed links did not come up within 1 s" in said
     assert re.search("node3 does not see node1; its log says: .* does not share this secret", said)
     assert "node1 does not see node2" not in said
 

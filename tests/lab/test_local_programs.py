@@ -91,7 +91,7 @@ def test_the_last_complaints_are_kept_also_when_it_is_closed(opened: Open) -> No
 def _lives(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):  # the second: reaped after the file was opened
         return False
 
 

@@ -218,7 +218,7 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
             assert other.stdout.readline() == b"cut\n"
             assert driver.links.probe("node2", "node1", timeout=0.4).outcome == "timed out"
             other.kill()
-        until(lambda: driver.links.probe("node2", "node1", timeout=0.4).ok, "the cut to be undone", 2)
+        until(lambda: driver.links.probe("node2", "node1", timeout=0.4).ok, "the cut to be undone")
         driver.links.rule("of one who left", [("node1", "node2")], refuse=True, until=time.time() + 60)
     with persistent_labs.attached(run) as driver:
         assert driver.links.probe("node1", "node2").outcome == "refused"

@@ -430,7 +430,8 @@ def test_an_interrupted_session_leaves_nothing(tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider"]
     with subprocess.Popen(argv, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
         deadline = time.monotonic() + 60
-        while not (tmp_path / "notes").exists() and time.monotonic() < deadline:
+        # The file is there before its line is.
+        while not ((tmp_path / "notes").exists() and notes(tmp_path)) and time.monotonic() < deadline:
             time.sleep(0.05)
         os.kill(process.pid, 2)
         said = process.communicate(timeout=60)[0].decode()

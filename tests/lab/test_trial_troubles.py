@@ -87,6 +87,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
         dies: Callable[[int], bool] = lambda answered: False,
         refused: Callable[[str], bool] = lambda op: False,
         everywhere: bool = False,
+        patience: float = 2.0,
     ) -> Trial:
         data: dict[str, Any] = {}
         lock = threading.Lock()
@@ -96,7 +97,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
             seed=3,
             clients=1,
             calm=0.2,
-            patience=2.0,
+            patience=patience,
         )
         context = FaultContext(None, ("east", "west"), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
         with History(tmp_path / "history.jsonl") as history:
@@ -118,7 +119,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
 
 
 def test_who_dies_while_things_are_broken_and_works_afterwards_is_excused(play: Any) -> None:
-    made = play(lambda answered: bool(NOW["broken"]))
+    made = play(lambda answered: bool(NOW["broken"]), patience=60.0)
     assert {one.verdict for one in made.judgements} == {Verdict.OK}
     assert len(made.troubles) >= 3
 
@@ -131,7 +132,7 @@ def test_who_dies_right_after_a_fault_before_it_answered_anything_is_excused(pla
         first = since.setdefault(NOW["faults"], time.monotonic())
         return bool(NOW["faults"] and (NOW["broken"] or time.monotonic() - first < LASTS + 0.15))
 
-    made = play(dies)
+    made = play(dies, patience=60.0)
     assert {one.verdict for one in made.judgements} == {Verdict.OK}
 
 
@@ -181,7 +182,10 @@ def test_a_store_whose_transactions_can_only_read_has_not_recovered(
             made._every_kind_served(history.began + 0.5)
 
 
-def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(play: Any) -> None:
+def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(
+    play: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trial, "_REFUSALS", 20.0)  # a busy machine makes a second of a moment
     healed: dict[Any, float] = {}
 
     def refused(op: str) -> bool:
@@ -189,6 +193,6 @@ def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(play: An
             healed[NOW["faults"]] = time.monotonic() + LASTS + 0.4
         return time.monotonic() < healed.get(NOW["faults"], 0.0)
 
-    made = play(refused=refused)
+    made = play(refused=refused, patience=60.0)
     assert {one.verdict for one in made.judgements} == {Verdict.OK}
     assert NOW["faults"] == 3

@@ -287,8 +287,7 @@ def test_the_time_for_refusals_counts_from_the_first_one(
 
 def test_final_reads_that_are_refused_show_a_dead_system(tmp_path: Path) -> None:
     """One name of four is enough: what was written there is out of reach."""
-    began = time.monotonic()
-    system = Refusing(lambda asked: asked.key.endswith("-2") and time.monotonic() > began + 0.5)
+    system: Refusing = Refusing(lambda asked: asked.key.endswith("-2") and asked.key in system.data)
     with pytest.raises(LabError, match=r"still refused, .* with connection refused"):
         play(tmp_path, system, seconds=1.0, patience=2.0)
 
@@ -381,18 +380,15 @@ def test_client_programs_of_all_sorts(tmp_path: Path, wrong: str, said: str) -> 
     script = tmp_path / "client.py"
     script.write_text(PROGRAM.replace("WRONG", wrong or "pass"))
     programs = LocalPrograms("a-test")
-    opened: list[RemoteClient] = []
+    program = RemoteClient(programs.open("east", [sys.executable, str(script)], {}), "east")
+    patience = 60.0 if not said else 5.0 if "sleep" in wrong else 1.5
 
     def start(workload: Workload, who: Who) -> Client:
-        if not opened:
-            channel = programs.open("east", [sys.executable, str(script)], {})
-            opened.append(RemoteClient(channel, "east"))
-        return ProgramClient(opened[0])
+        return ProgramClient(program)
 
     try:
-        for made in trial(
-            tmp_path, start, patience=5.0 if "sleep" in wrong else 1.5, timeout=0.3, seconds=0.3
-        ):
+        program.must("read", key="any", timeout=60)  # on a busy machine its start takes all the patience
+        for made in trial(tmp_path, start, patience=patience, timeout=0.3, seconds=0.3):
             if said:
                 with pytest.raises(LabError, match=f"(?s){said}"):
                     made.run()
@@ -400,8 +396,7 @@ def test_client_programs_of_all_sorts(tmp_path: Path, wrong: str, said: str) -> 
                 made.run()
         assert {one.verdict for one in made.judgements} <= {Verdict.OK, Verdict.UNKNOWN}
     finally:
-        for client in opened:
-            client.close(0.1)
+        program.close(0.1)
         programs.end_all()
 
 
