@@ -23,6 +23,7 @@ from ..errors import (
     BadConfig,
     Busy,
     Closed,
+    DeadlineExceeded,
     LailaError,
     PeerLost,
     SelfPeer,
@@ -134,6 +135,11 @@ class Communication:
         dialer = self.maintain(host, port, secret, also_accept=also_accept, first=first)
         try:
             first.finish(timeout if timeout is not None else self.limits.connect_timeout + 2)
+        except DeadlineExceeded:
+            # The handshake may end at this moment. The I/O thread decides, so that no peer stays after an error.
+            self._run(lambda: first.done or self.forget_dialer(dialer))
+            if not dialer.peer_id:
+                raise
         except BaseException:
             self.forget_dialer(dialer)
             raise

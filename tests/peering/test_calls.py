@@ -39,6 +39,7 @@ from laila.peering.keyed_executor import EntryOrder, PendingCall, _Turn
 from laila.peering.memory_api import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.transport import link as link_module
+from laila.peering.transport.reactor import Reactor
 from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
 
@@ -56,6 +57,18 @@ def peer() -> Iterator[Peer]:
 
 def ask(peer: Peer) -> CallFuture:
     return peer.remember(nickname="x", pool_nickname="store")
+
+
+@contextlib.contextmanager
+def held_up(reactor: Reactor) -> Iterator[None]:
+    """This I/O thread does nothing meanwhile, however long a busy machine lets the test's own thread wait."""
+    begun, over = threading.Event(), threading.Event()
+    reactor.call_soon(lambda: (begun.set(), over.wait()))
+    try:
+        assert begun.wait(60)
+        yield
+    finally:
+        over.set()
 
 
 def prompt(took: list[float]) -> bool:
@@ -86,7 +99,13 @@ def test_unwaited_calls_do_not_starve_their_link(peer: Peer) -> None:
     for _ in range(int(2 * FAST.dead_after / 0.01)):
         calls.append(ask(peer))
         time.sleep(0.01)
-    assert all(call.done for call in calls[:-10])
+    early = list(calls)
+
+    def answered() -> bool:
+        calls.append(ask(peer))  # they go on, since the link of a caller who pauses is read anyway
+        return all(call.done for call in early)
+
+    until(answered)
     assert [call.data for call in calls] == ["value"] * len(calls)
     assert peer.connected
 
@@ -200,10 +219,12 @@ def test_a_signal_after_a_large_answer_leaves_no_call_waiting(peer: Peer) -> Non
     def interrupt(_: Future) -> None:
         raise KeyboardInterrupt
 
-    large, behind = large_and_next(peer)
-    large.add_done_callback(interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        large.finish(60)
+    assert peer.link is not None
+    with held_up(peer.link._reactor):  # else it may read the answer, and no signal reaches that thread
+        large, behind = large_and_next(peer)
+        large.add_done_callback(interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            large.finish(60)
     with pytest.raises(PeerLost):
         behind.wait(60)
 
@@ -304,7 +325,7 @@ def test_a_callback_may_wait_for_an_answer_itself(peer: Peer) -> None:
             lambda _: seen.append(threading.current_thread().name[:5] == "laila" or ask(peer).wait(60))
         )
         assert call.wait(60) == "value"
-    assert len(seen) == 20
+    until(lambda: len(seen) == 20)  # the I/O thread wakes the caller before it runs a callback
 
 
 def test_a_callback_that_raises_harms_nobody_else(peer: Peer, capfd: pytest.CaptureFixture[str]) -> None:
@@ -374,7 +395,7 @@ def test_a_given_up_dial_leaves_no_peer() -> None:
                 a.communication.remove_peer(
                     a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET, timeout=timeout)
                 )
-        with pytest.raises(DeadlineExceeded):
+        with held_up(b.communication.reactor), pytest.raises(DeadlineExceeded):
             a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET, timeout=1e-6)
         until(lambda: not b.peers)
         time.sleep(0.3)
@@ -385,6 +406,17 @@ def test_a_given_up_dial_leaves_no_peer() -> None:
         a.communication.remove_peer(peer_id)
         time.sleep(0.5)
         assert (dict(a.peers), dict(b.peers)) == ({}, {})
+
+
+def test_a_dial_that_succeeds_as_its_time_runs_out_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    def too_late(future: Future, timeout: float | None) -> None:
+        until(lambda: future.done)
+        raise DeadlineExceeded("for a test")
+
+    with node("b") as (b, at_b), DefaultPolicy(name="a", limits=FAST) as a, monkeypatch.context() as patch:
+        patch.setattr(Future, "finish", too_late)
+        assert a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET) == b.global_id
+        assert len(a.communication.dialers) == 1
 
 
 def test_a_pool_that_fails_in_its_own_way_ends_the_call() -> None:
@@ -431,12 +463,15 @@ def test_a_dataclass_that_computes_in_post_init_comes_back_as_it_was() -> None:
 
 def test_work_handed_to_the_io_thread_is_not_forgotten() -> None:
     """A call that is handed in while others run is run at once too."""
-    with node("a", limits=Limits()) as (a, _):
-        reactor = a.communication.reactor
-        for _ in range(300):
+    reactor = Reactor("test", failed=print)  # it has no timers, so a call that is forgotten is never run
+    with contextlib.closing(reactor):
+        for others in (0, 1):
             done = threading.Event()
-            reactor.call_soon(lambda done=done: reactor.call_soon(done.set))
-            assert done.wait(0.25)
+            with held_up(reactor):
+                reactor.call_soon(lambda done=done: reactor.call_soon(done.set))
+                for _ in range(others):
+                    reactor.call_soon(lambda: None)
+            assert done.wait(60)
 
 
 def test_more_requests_than_allowed_are_refused() -> None:
