@@ -191,6 +191,14 @@ class Cluster:
     def at(self, **options: Any) -> str:
         return f"{self.url}&{urlencode(options)}"
 
+    def leases(self) -> list[dict[str, Any]]:
+        from kubernetes import client
+
+        api = self._core.api_client
+        listed = client.CoordinationV1Api(api).list_namespaced_lease(self.namespace)
+        found: list[dict[str, Any]] = api.sanitize_for_serialization(listed)["items"]
+        return found
+
     def close(self) -> None:
         self._core.delete_namespace(self.namespace)
         self._core.api_client.close()

@@ -51,6 +51,10 @@ class ServedLock(LockConformance):
         """A service that does not wait long for its server."""
         return connect(server.at(ttl=TTL, timeout=1))
 
+    def waiters(self, server: Any, service: Any) -> int:
+        """How many the server has in the queue of the lock "a", behind its one holder."""
+        raise NotImplementedError
+
     # --- holders and waiters
 
     def test_a_hold_outlives_many_leases(self, service, another):
@@ -74,7 +78,7 @@ class ServedLock(LockConformance):
             hold.release()
             waiting.result(SOON).release()
 
-    def test_who_waits_comes_in_order(self, service):
+    def test_who_waits_comes_in_order(self, server, service):
         """First come, first served."""
         order: list[int] = []
 
@@ -84,22 +88,22 @@ class ServedLock(LockConformance):
 
         threads = [threading.Thread(target=work, args=(place,)) for place in range(5)]
         with service.lock("a").acquire(0):
-            for thread in threads:
+            for count, thread in enumerate(threads, 1):
                 thread.start()
-                time.sleep(0.2)
+                _until(lambda count=count: self.waiters(server, service) == count)
         for thread in threads:
             thread.join(SOON)
         assert order == [0, 1, 2, 3, 4]
 
-    def test_readers_do_not_starve_a_writer(self, service, another):
+    def test_readers_do_not_starve_a_writer(self, server, service, another):
         """While a writer waits, no new reader passes it; the readers behind it go in together."""
         reader = service.lock("a").acquire(0, shared=True)
         with ThreadPoolExecutor(3) as pool:
             writing = pool.submit(another.lock("a").acquire, SOON)
-            time.sleep(0.3)
+            _until(lambda: self.waiters(server, service) == 1)
             assert service.lock("b").try_acquire(shared=True) is not None
             reading = [pool.submit(service.lock("a").acquire, SOON, shared=True) for _ in range(2)]
-            time.sleep(0.3)
+            _until(lambda: self.waiters(server, service) == 3)
             assert not any(each.done() for each in [writing, *reading])
             reader.release()
             writer = writing.result(SOON)

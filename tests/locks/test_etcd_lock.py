@@ -42,6 +42,9 @@ class TestEtcdLock(LeasedLock):
         found = server.post("kv/range", {"key": text64(prefix), "range_end": text64(prefix + "\x7f")})
         return [plain64(each["key"]) for each in found.get("kvs", [])]
 
+    def waiters(self, server: Any, service: Any) -> int:
+        return len(self.keys(server, f"{service.settings.prefix}a/queue/")) - 1
+
     def test_a_login_that_expired_is_renewed(self, own):
         """etcd forgets who logged in after some minutes: the service logs in again by itself."""
         own.require_password()

@@ -82,6 +82,9 @@ class TestKubernetesLock(LeasedLock):
         full = service.settings.prefix + lock
         return next(each for each in server.leases() if each["metadata"]["annotations"]["laila/lock"] == full)
 
+    def waiters(self, server: Any, service: Any) -> int:
+        return len(state_of(self.lease(server, "a", service), f"{service.settings.prefix}a").queue) - 1
+
     # --- other processes: they import a client that takes seconds to load, which must not count
 
     @pytest.fixture

@@ -94,13 +94,13 @@ class TestKeeper:
     def test_closing_ends_it(self):
         """Also before its first beat; afterwards it does not start any more."""
         keeper = LeaseRenewer(lambda: 3600.0, lambda: False, first=3600.0)
-        before = threading.active_count()
+        before = set(threading.enumerate())  # those of earlier tests may end meanwhile
         keeper.wake()
-        assert threading.active_count() == before + 1
+        assert len(set(threading.enumerate()) - before) == 1
         keeper.close(SOON)
-        assert threading.active_count() == before
+        assert set(threading.enumerate()) <= before
         keeper.wake()
-        assert threading.active_count() == before
+        assert set(threading.enumerate()) <= before
 
 
 def _until(true) -> None:

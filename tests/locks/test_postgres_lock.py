@@ -49,6 +49,12 @@ class TestPostgresLock(ServedLock):
         assert found is not None
         return int(found[0])
 
+    def waiters(self, server: Any, service: Any) -> int:
+        with closing(psycopg.connect(server.url, autocommit=True)) as raw:
+            return raw.execute(
+                "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+            ).rowcount
+
     def test_a_paused_holder_keeps_it(self, service, other):
         """A connection lives on while its process is stopped: nobody overtakes it, and it has lost nothing."""
         token = other("acquire", "a", SOON)
@@ -81,7 +87,7 @@ class TestPostgresLock(ServedLock):
         lock = service.lock("a")
         for ask in (lambda: lock.acquire(0).release(), lock.holder):
             lock.acquire(0).release()
-            assert self.backends(raw) == 1
+            _until(lambda: self.backends(raw) == 1)  # one that was ended is listed for a while yet
             raw.execute(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'laila'"
             )
@@ -102,7 +108,7 @@ class TestPostgresLock(ServedLock):
     def test_few_connections_stay_open_and_none_after_closing(self, service, raw):
         """As many as there are holds; a handful stays for the next ones."""
         holds = [service.lock(f"a{each}").acquire(0) for each in range(8)]
-        assert self.backends(raw) == 8
+        _until(lambda: self.backends(raw) == 8)  # those of the test before may still be listed
         for hold in holds:
             hold.release()
         _until(lambda: self.backends(raw) == 4)

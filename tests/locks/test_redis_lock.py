@@ -37,6 +37,10 @@ class TestRedisLock(LeasedLock):
         with closing(redis.Redis.from_url(server.url, decode_responses=True)) as client:
             yield client
 
+    def waiters(self, server: Any, service: Any) -> int:
+        with closing(redis.Redis.from_url(server.url)) as client:
+            return int(client.zcard(f"{service.settings.prefix}{{a}}:q"))
+
     def protected(self) -> tuple[Any, str, str]:
         server = started(RedisServer, PASSWORD)
         return server, server.url, server.url.replace(PASSWORD, PASSWORD[::-1])

@@ -186,7 +186,13 @@ def test_metrics_count_what_happened(nodes: Nodes) -> None:
         with pytest.raises(LailaError):
             peer.remember(nickname="missing").wait(60)
         with pytest.raises(LailaError):
-            client.communication.add_tcpip_peer("127.0.0.1", node.port, new_secret(), timeout=5)
+            client.communication.add_tcpip_peer("127.0.0.1", node.port, new_secret(), timeout=60)
+        until(  # the client knows it before the node does
+            lambda: any(
+                v for (name, _), v in samples(node).items() if name == "laila_refused_handshakes_total"
+            ),
+            "the refusal",
+        )
         found = samples(node)
         links = found["laila_links", ("accepted", "up")]
     assert links == 1

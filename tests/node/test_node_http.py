@@ -18,9 +18,14 @@ from laila.node.http import HttpLimits, HttpServer, Response, Route
 from laila.node.settings import ListenAddress
 
 LIMITS = HttpLimits(
-    connections=8, request_bytes=1024, request_seconds=0.6, answer_seconds=0.6, slow_seconds=0.5
+    connections=8, request_bytes=1024, request_seconds=60.0, answer_seconds=60.0, slow_seconds=60.0
 )
+"""No time runs out on a busy machine. A test that is about one of them shortens it, by `limited`."""
 BIG = b"x" * (8 << 20)
+
+
+def limited(**seconds: float) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("server", [replace(LIMITS, **seconds)], indirect=True, ids=["limited"])
 
 
 class Slow:
@@ -32,7 +37,7 @@ class Slow:
 
     def __call__(self) -> Response:
         self.calls += 1
-        self.gate.wait(10)
+        self.gate.wait(60)
         return Response(b"at last")
 
 
@@ -48,14 +53,14 @@ def slow() -> Iterator[Slow]:
 
 
 @pytest.fixture
-def server(slow: Slow) -> Iterator[HttpServer]:
+def server(slow: Slow, request: pytest.FixtureRequest) -> Iterator[HttpServer]:
     routes = {
         "/healthz": Route(lambda: Response(b"ok")),
         "/slow": Route(slow, slow=True),
         "/broken": Route(broken),
         "/big": Route(lambda: Response(BIG)),
     }
-    server = HttpServer("127.0.0.1", 0, routes, LIMITS)
+    server = HttpServer("127.0.0.1", 0, routes, getattr(request, "param", LIMITS))
     yield server
     slow.gate.set()
     server.close()
@@ -120,6 +125,7 @@ def test_request_byte_by_byte_is_understood(server: HttpServer) -> None:
         assert sock.recv(100).startswith(b"HTTP/1.1 200")
 
 
+@limited(request_seconds=0.6)
 def test_dribbling_client_is_sent_away_in_time(server: HttpServer) -> None:
     """The seconds are for the whole request: sending a byte now and then does not prolong them."""
     started = time.monotonic()
@@ -188,6 +194,7 @@ def test_slow_page_holds_up_nobody_and_is_computed_once(server: HttpServer, slow
     assert slow.calls == 1
 
 
+@limited(slow_seconds=0.5)
 def test_page_whose_disk_hangs_answers_503(server: HttpServer, slow: Slow) -> None:
     """A computation that does not end is given up on, and not started twice."""
     for _ in range(3):
@@ -197,6 +204,7 @@ def test_page_whose_disk_hangs_answers_503(server: HttpServer, slow: Slow) -> No
     assert slow.calls == 1
 
 
+@limited(answer_seconds=3.0)
 def test_client_that_does_not_read_is_dropped(server: HttpServer) -> None:
     """An answer that is not taken in time frees its slot and memory."""
     with connect(server) as sock:

@@ -75,8 +75,9 @@ def test_a_link_heals_by_itself_and_acknowledged_entries_are_there(tmp_path: Pat
                 if not a.peers:
                     peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
                 until(lambda peer=peer: peer.connected)
-                threading.Timer(0.4, process.kill).start()
                 for number in range(100_000):
+                    if number == 4:  # a busy disk may take all of the 0.4 s for the first ones
+                        threading.Timer(0.4, process.kill).start()
                     entry = laila.constant(number)
                     try:
                         peer.memorize(entry, pool_nickname="durable").wait(60)
@@ -161,7 +162,7 @@ def test_closing_says_goodbye() -> None:
             lambda kind, fields: kind == "link_lost" and lost.append(fields["error"])
         )
         b.close(grace=2.0)
-        until(lambda: not dict(a.peers))
+        until(lambda: lost and not dict(a.peers))  # the event comes after the peer is gone
         assert "goodbye" in lost[0]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import gc
 import logging
+import random
 import socket
 import ssl
 import time
@@ -157,9 +158,10 @@ def test_weak_secrets_are_refused_without_being_shown(secret: object) -> None:
 
 
 def test_random_secrets_are_accepted() -> None:
+    chance = random.Random(1)  # noqa: S311  one UUID in 400,000 holds "123456" or "abcdef", and is refused
     for _ in range(500):
         check_secret(laila.new_secret())
-        check_secret(uuid.uuid4().hex)
+        check_secret(uuid.UUID(int=chance.getrandbits(128), version=4).hex)
 
 
 def test_secrets_show_nowhere(capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture) -> None:
@@ -216,4 +218,4 @@ def test_nothing_outlives_close() -> None:
         with pytest.raises(Unreachable):
             b.communication.add_tcpip_peer("127.0.0.1", 1, SECRET)
     gc.collect()
-    assert set(threading.enumerate()) == before
+    assert set(threading.enumerate()) <= before  # those of earlier tests may have ended

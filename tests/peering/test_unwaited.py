@@ -60,19 +60,19 @@ class Slow(MemoryPool):
     capabilities = PoolCapabilities(durable=False, blocking=True, shared=False)
 
     def put(self, key: str, record: Encoded) -> None:
-        time.sleep(0.02)
+        time.sleep(0.1)
         super().put(key, record)
 
 
 @pytest.mark.real
 def test_a_program_waits_at_its_end_as_long_as_answers_come() -> None:
     impatient = LEAVES.replace(
-        "policy =", "import laila.peering.communication as c; c._HANDED_OVER = 0.3; policy ="
+        "policy =", "import laila.peering.communication as c; c._HANDED_OVER = 2.0; policy ="
     )
     with node("hub") as (hub, port):
         slow = hub.memory.extend(Slow(), "store", replace=True)
         subprocess.run([sys.executable, "-c", impatient, str(port.port), SECRET], check=True, timeout=120)
-        assert slow.count() == 300  # 0.75 s
+        assert slow.count() == 300  # 3.75 s
 
 
 @pytest.mark.real
@@ -135,6 +135,8 @@ def test_a_forked_child_tells_no_failure_of_its_parents_calls() -> None:
 
 
 def test_a_failure_that_nobody_looked_at_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+    gc.collect()  # futures that other tests have left are told too
+    caplog.clear()
     with DefaultPolicy(name="alone") as policy:
         for number in range(3):
             policy.memorize(laila.constant(number), pool_nickname="typo")

@@ -285,8 +285,10 @@ def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureF
         repair.run = broken  # type: ignore[method-assign]
         worker.wake()
         eventually(lambda: "nobody expected this" in str(worker._troubles))
+        eventually(  # it is logged after it is noted
+            lambda: any("nobody expected this" in str(getattr(one, "reason", "")) for one in caplog.records)
+        )
         assert worker._thread.is_alive()
-    assert any("nobody expected this" in str(getattr(one, "reason", "")) for one in caplog.records)
     repair.run = run  # type: ignore[method-assign]
     house.plant("plan", 1, A)
     worker.wake()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -192,7 +193,7 @@ def test_watching_sees_each_newest_version_and_ends(store: ReplicatedStore) -> N
     began = threading.Event()
 
     def watch() -> None:
-        for found in store.watch("plan", timeout=1.5, interval=0.02):
+        for found in itertools.islice(store.watch("plan", timeout=60, interval=0.02), 2):
             seen.append(text(found))
             began.set()
 
@@ -205,6 +206,7 @@ def test_watching_sees_each_newest_version_and_ends(store: ReplicatedStore) -> N
     store.save("plan", artifact("two"))
     watcher.join(60)
     assert seen == ["one", "two"]
+    assert [text(found) for found in store.watch("plan", timeout=0.1, interval=0.02)] == ["two"]
 
 
 @pytest.mark.real

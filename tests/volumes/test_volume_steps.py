@@ -134,7 +134,7 @@ def test_looking_says_what_was_seen_first(hands: StepRunner) -> None:
     assert hands.carry_out({"do": "publish", "file": "v", "version": 3})["last"] == 3
     seen = hands.carry_out({"do": "look", "file": "v", "version": 4, "seconds": 0.02})
     assert (seen["first"], seen["seen"], seen["torn"], seen["gone"]) == (3, 3, 0, 0)
-    gone = hands.carry_out({"do": "look", "file": "w", "version": 1, "seconds": 0.02})
+    gone = hands.carry_out({"do": "look", "file": "w", "version": 1, "seconds": 1.0})
     assert (gone["first"], gone["seen"]) == (None, None)
     assert gone["gone"] == gone["looks"] > 1
     assert gone["longest_gone"] > 0
