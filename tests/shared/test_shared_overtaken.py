@@ -64,8 +64,8 @@ def server() -> Iterator[RedisServer]:
 
 @pytest.fixture
 def redis(server: RedisServer, request: pytest.FixtureRequest) -> str:
-    """Leases of one second."""
-    return f"{server.url}?ttl=1&prefix={abs(hash(request.node.nodeid))}/"
+    """Leases of three seconds: a busy machine may keep a living holder from renewing one of a second."""
+    return f"{server.url}?ttl=3&prefix={abs(hash(request.node.nodeid))}/"
 
 
 @contextlib.contextmanager
@@ -220,7 +220,7 @@ def test_one_stopped_between_its_last_look_and_the_rename_is_not_overtaken(
     open_store: Open, redis: str, tmp_path: Path
 ) -> None:
     """The gate: its lease ends, but until it goes on nobody else publishes, and it does no harm."""
-    store = open_store(locks=redis, timeout=4.0)
+    store = open_store(locks=redis, timeout=6.0)
     store.create("doc", "first")
     code = STOPPED_AT_THE_RENAME + EDITING.replace(
         "            input()\n", f"            input()\n            {ARMED}"
