@@ -137,7 +137,7 @@ class Communication:
             first.finish(timeout if timeout is not None else self.limits.connect_timeout + 2)
         except DeadlineExceeded:
             # The handshake may end at this moment. The I/O thread decides, so that no peer stays after an error.
-            self._run(lambda: first.done or self.forget_dialer(dialer))
+            self._run(lambda: None if first.done else self.forget_dialer(dialer))
             if not dialer.peer_id:
                 raise
         except BaseException:
