@@ -5,6 +5,7 @@ images `laila-node:dev` and `laila-faults:dev`.
 from __future__ import annotations
 
 import urllib.request
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from compose_support import IMAGE, write
 
 from laila.errors import LabError
 from laila.lab.drivers import podman
+from laila.lab.topology import replicated
 from laila.testing import Lab
 
 pytestmark = [pytest.mark.container, pytest.mark.thorough]
@@ -53,3 +55,10 @@ def test_each_fault_works_or_says_what_is_missing(tmp_path: Path) -> None:
 def test_our_nodes_link(tmp_path: Path, driver: str) -> None:
     with Lab.start("shared-volume", driver=driver, nodes=2, out=tmp_path) as lab:
         assert b"node2" in lab.nodes["node1"].exec("laila", "peers").stdout
+
+
+def test_a_disk_gets_full(tmp_path: Path) -> None:
+    """A rootless engine has the limited state of a node in memory."""
+    topology = replace(replicated(2), state_mib=16)
+    with Lab.start(topology, driver="docker", out=tmp_path) as lab, lab.fault("disk-full@node1"):
+        assert lab.nodes["node1"].state == "running"

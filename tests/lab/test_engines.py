@@ -285,6 +285,23 @@ def test_podman_is_asked_to_run_health_checks(start: Start, kind: str, healthy: 
         assert compose_lifecycle.reached(container, "service_healthy", "db", 0, 60) is healthy
 
 
+@pytest.mark.parametrize(
+    ("kind", "given", "wanted"),
+    [
+        ("podman4", "size=8m,uid=1", "nr_blocks=2048,uid=1"),
+        ("podman4", "uid=1,size=5000", "uid=1,nr_blocks=2"),
+        ("podman5", "size=8m", "size=8m"),
+        ("docker", "size=8m", "size=8m"),
+    ],
+)
+def test_a_tmpfs_has_a_limit_that_the_engine_takes(start: Start, kind: str, given: str, wanted: str) -> None:
+    start(kind)
+    volume = {"driver_opts": {"type": "tmpfs", "device": "tmpfs", "o": given}}
+    with closing(engine.connect()) as client:
+        compose_project.fit_to_engine({"services": {}, "volumes": {"small": volume, "plain": None}}, client)
+    assert volume["driver_opts"]["o"] == wanted
+
+
 def test_a_running_program_has_no_exit_code_although_podman_says_0() -> None:
     program = object.__new__(containers.ContainerProgram)
     facts = {"Running": True, "ExitCode": 0}

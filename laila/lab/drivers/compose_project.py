@@ -292,7 +292,7 @@ def read_services(
 
 
 def fit_to_engine(table: Table, client: Any) -> None:
-    """Adapt health checks to this engine. Raises LabError when a network of the table would carry nothing."""
+    """Adapt health checks and volumes to this engine. Raises LabError when a network would carry nothing."""
     internal = any((network or {}).get("internal") for network in (table.get("networks") or {}).values())
     if internal and (why := podman.blocked_networks(client)):
         raise LabError(why)
@@ -301,6 +301,9 @@ def fit_to_engine(table: Table, client: Any) -> None:
             check.pop("start_interval", None)
         if "test" in check:
             check["test"] = podman.health_command(client, check["test"])
+    for volume in (table.get("volumes") or {}).values():
+        if volume and volume.get("driver_opts"):
+            volume["driver_opts"] = podman.volume_options(client, volume["driver_opts"])
 
 
 def services_running(project: str) -> dict[str, Table]:

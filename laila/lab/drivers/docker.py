@@ -531,7 +531,9 @@ class DockerDriver(Driver):
     def _make_volume(self, what: str, options: dict[str, str] | None = None) -> str:
         """Make a volume and return its name. `options` are the engine's options for its file system."""
         name = self._name(what)
-        self._engine.volumes.create(name, driver_opts=options, labels=self._labels())
+        self._engine.volumes.create(
+            name, driver_opts=podman.volume_options(self._engine, options), labels=self._labels()
+        )
         return name
 
     def _fill(self, volume: str, archive: bytes) -> None:

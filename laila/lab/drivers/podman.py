@@ -5,6 +5,7 @@ Every function takes a client of `engine.connect`, and also accepts one of Docke
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -41,6 +42,20 @@ def health_command(client: Any, test: list[str]) -> list[str]:
     if test[:1] == ["CMD"] and " ".join(test).split() != test and () < version(client) < (5, 8):
         return ["CMD-SHELL", shlex.join(test[1:])]
     return test
+
+
+def volume_options(client: Any, options: dict[str, str] | None) -> dict[str, str] | None:
+    """The `driver_opts` of a volume in a form that the engine takes. podman 4 takes the `size` of a tmpfs for a quota,
+    and refuses the volume where its disk has no quotas. `nr_blocks` counts pages, usually of 4 KiB.
+    """
+    if not options or options.get("type") != "tmpfs" or not () < version(client) < (5,):
+        return options
+
+    def pages(size: re.Match[str]) -> str:
+        unit = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}[size[2].lower()]
+        return f"nr_blocks={math.ceil(int(size[1]) * unit / 4096)}"
+
+    return options | {"o": re.sub(r"(?i)\bsize=(\d+)([kmg]?)(?=,|$)", pages, options.get("o", ""))}
 
 
 def check_health(client: Any, container: str) -> bool:
