@@ -13,10 +13,11 @@ See also README.md, docs/design.md, and `laila --help`.
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
 from importlib import import_module
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
+
+# Type checkers know this name. Importing `typing` takes most of the time of a bare Python.
+TYPE_CHECKING = False
 
 _MODULES = {
     "codec": "register",
@@ -33,6 +34,9 @@ _MODULES = {
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
 
 if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
+    from collections.abc import Mapping
+    from typing import Any
+
     from .codec import register as register
     from .common.limits import Limits as Limits
     from .common.secret import new_secret as new_secret

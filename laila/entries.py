@@ -6,14 +6,13 @@ do not change the entry. A record is the codec's encoding of `[kind, nickname, e
 
 from __future__ import annotations
 
-import uuid
 from enum import Enum
 from typing import Any, Final
 
 from . import codec
 from .codec import Encoded
 from .common import buffers
-from .common.ids import nickname_id
+from .common.ids import nickname_id, random_id
 from .errors import BadValue, Corrupt, UnsupportedType
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
@@ -64,7 +63,7 @@ class Entry:
         if nickname is not None and (not isinstance(nickname, str) or not nickname):
             raise BadValue(f"a nickname is a text with at least one character, not {nickname!r}")
         try:
-            encoded = codec.encode([kind.value, nickname, evolution, data])
+            encoded = codec.encode([kind._value_, nickname, evolution, data])
         except UnsupportedType as error:
             # The user's value is the fourth part of what is encoded.
             path = error.path.replace("value[3]", "value", 1)
@@ -73,9 +72,9 @@ class Entry:
             ) from None
         if not copy:
             _freeze(data)
-        record = buffers.private(encoded) if copy else encoded
+        record = buffers.private(encoded) if copy and encoded.buffers else encoded
         if global_id is None:
-            global_id = nickname_id(nickname) if nickname is not None else str(uuid.uuid4())
+            global_id = nickname_id(nickname) if nickname is not None else random_id()
         return cls._build(global_id, kind, nickname, evolution, record, data)
 
     @classmethod
@@ -156,12 +155,12 @@ def variable(data: Any, *, nickname: str | None = None, global_id: str | None = 
     return Entry._make(Kind.VARIABLE, data, nickname, 0, global_id)
 
 
-def unpack_record(record: Encoded) -> tuple[str, str | None, int, Any]:
+def unpack_record(record: Encoded) -> list[Any]:
     """Kind, nickname, evolution and payload of a record; arrays use its buffers as they are. Raises Corrupt."""
     value = codec.decode(record)
     if type(value) is not list or len(value) != 4 or value[0] not in _KINDS:
         raise Corrupt("these bytes are a value, but not an entry's record")
-    return value[0], value[1], value[2], value[3]
+    return value
 
 
 def _freeze(data: Any) -> None:

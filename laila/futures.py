@@ -140,6 +140,12 @@ class Future:
         if self.done:
             self._run_callbacks()
 
+    def detach(self) -> None:
+        """Send what is queued, and leave the reading of the answer to the I/O thread: no thread will wait for it."""
+        driver = self.driver
+        if driver is not None:
+            driver.drive(self, 0.0)
+
     def __await__(self) -> Generator[Any, None, Any]:
         if not self.done:
             import asyncio  # imported here, because it takes 100 ms and only `await` needs it
@@ -156,9 +162,7 @@ class Future:
                     loop.call_soon_threadsafe(settle)
 
             self.add_done_callback(wake)
-            driver = self.driver
-            if driver is not None:
-                driver.drive(self, 0.0)  # sends what is queued; the I/O thread reads the answer
+            self.detach()
             yield from waiter
         return self.data
 
@@ -175,19 +179,16 @@ class Future:
 
     def resolve(self, value: Any) -> None:
         self._value = value
-        self._end()
-
-    def reject(self, error: BaseException) -> None:
-        self._error = error
-        self._end()
-
-    def _end(self) -> None:
         self.done = True
         self.driver = None
         if self._event is not None:
             self._event.set()
         if self._callbacks is not None:
             self._run_callbacks()
+
+    def reject(self, error: BaseException) -> None:
+        self._error = error
+        Future.resolve(self, None)
 
     def _run_callbacks(self) -> None:
         # pop is atomic, so each callback runs once even when the end and add_done_callback meet.

@@ -85,6 +85,12 @@ def test_only_policies_and_peers_can_be_active() -> None:
         pass
 
 
+def test_import_loads_no_module_that_it_can_do_without() -> None:
+    """`typing` alone takes most of the time of a bare Python."""
+    code = "import __future__, importlib, sys, types; old = {*sys.modules}; import laila; print(*{*sys.modules} - old)"
+    assert run(code) == "laila"
+
+
 def test_import_is_light(tmp_path: Path) -> None:
     """No numpy, no asyncio, no TLS, no container tools, and nothing written to HOME."""
     home = tmp_path / "home"

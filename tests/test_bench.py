@@ -14,10 +14,13 @@ from tools.benchmarks import (
     artifact_group,
     checker_group,
     checker_works,
+    command_group,
+    command_works,
     controller_group,
     lock_group,
     older_build,
     peer_group,
+    pool_group,
     replica_group,
 )
 from tools.benchmarks.artifact_works import LARGE, damage
@@ -28,6 +31,7 @@ from tools.benchmarks.flock_locks import Bare
 from tools.benchmarks.group import Group, Plan
 from tools.benchmarks.lock_contender import Place
 from tools.benchmarks.lock_driver import alone, contend, shared_counter
+from tools.benchmarks.processes import ChildFailed
 from tools.benchmarks.replica_contender import Place as ReplicaPlace
 from tools.benchmarks.replica_works import FEWEST, Settings, crowd, durable, in_turns
 from tools.benchmarks.results import Results
@@ -42,6 +46,8 @@ GROUPS = (
     replica_group.GROUP,
     checker_group.GROUP,
     controller_group.GROUP,
+    pool_group.GROUP,
+    command_group.GROUP,
 )
 
 
@@ -65,7 +71,7 @@ def test_bars_tables_and_references_name_what_the_group_has(group: Group) -> Non
     assert set(group.tables) == set(group.works)
     assert {name for name, _ in group.references} <= set(group.contenders)
     for bar in group.bars:
-        assert {bar.subject, bar.reference} <= {*group.contenders, None}
+        assert {bar.subject, bar.reference} <= {*group.contenders, older_build.NAME, None}
         assert bar.metric.partition(".")[0] in group.works
         assert bar.metric in columns
 
@@ -136,13 +142,15 @@ def test_values_are_put_and_got_by_one_and_by_a_crowd(tmp_path: Path) -> None:
         numbers = durable(contender, settings) | crowd(contender, settings)
     finally:
         contender.close()
-    assert sorted(numbers) == ["crowd.get", "crowd.put", "durable.get", "durable.put"]
+    assert sorted(numbers) == ["crowd.get", "crowd.put", "durable.first", "durable.get", "durable.put"]
     assert min(numbers.values()) > 0
     assert {path.name.partition("-")[0] for path in (tmp_path / "server-0").iterdir()} == {"crowd", "durable"}
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("works", [("durable", "crowd", "quorum"), ("verify", "repair")], ids=",".join)
+@pytest.mark.parametrize(
+    "works", [("durable", "crowd", "quorum"), ("verify", "repair"), ("catchup",)], ids=",".join
+)
 @pytest.mark.thorough(but=["verify"])
 def test_a_store_on_three_nodes_is_measured_whole(
     works: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -222,6 +230,51 @@ def test_an_older_build_does_the_same_work_with_its_own_code(
     table = report(group, results, [])
     assert f"laila at {older.commit[:7]}" in table
     assert " 4.000" in table
+
+
+@pytest.mark.parametrize("group", GROUPS, ids=lambda group: group.name)
+def test_every_bar_is_measured_in_every_repetition_and_the_builds_take_turns(
+    group: Group, tmp_path: Path
+) -> None:
+    done: list[tuple[tuple[str, ...], bool]] = []
+
+    def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, float]:
+        done.append((works, plan.build is not None))
+        return dict.fromkeys(works, 1.0)
+
+    results, older = Results(group.works, ("laila",)), older_build.OlderBuild("0", tmp_path)
+    run(replace(group, do=do), replace(plan(tmp_path), repetitions=5), results, lambda line: None, older)
+    # The container needs an image, and `verify` and `repair` count the same in every repetition.
+    exempt = {"image", "verify", "repair"} if group.name in ("commands", "replicas") else set()
+    for work in {bar.metric.partition(".")[0] for bar in group.bars if bar.subject == "laila"} - exempt:
+        assert len(results.ratios("laila", work, older_build.NAME)) == 5, work
+        assert [old for works, old in done if work in works][:4] == [False, True, True, False], work
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("work", pool_group.WORKS)
+@pytest.mark.thorough(but=["from-peer"])
+def test_a_pool_is_filled_and_read(work: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool_group.environments, "python", lambda environment: sys.executable)
+    monkeypatch.setitem(pool_group.WORKS, work, (20, ""))
+    assert pool_group.do(plan(tmp_path), (work,), "laila")[f"{work}.rate"] > 0
+    assert len(list(tmp_path.glob("pool-*/??/*.rec"))) == 20
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("work", ["health", *command_works.COMMANDS])
+@pytest.mark.thorough(but=["health"])
+def test_commands_are_timed(work: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(command_works, "RUNS", 1)
+    numbers = command_works.measure(work, sys.executable, plan(tmp_path).settings())
+    assert list(numbers) == [metric for metric, _, _ in command_group.TABLES[work][0].columns]
+    assert min(numbers.values()) > 0
+
+
+@pytest.mark.real
+def test_a_command_that_fails_is_not_timed(tmp_path: Path) -> None:
+    with pytest.raises(ChildFailed, match="exit code 2"):
+        command_works.Shell(sys.executable, tmp_path, {}).laila("nonsense")
 
 
 def test_messages_of_etcd_are_written_and_read() -> None:

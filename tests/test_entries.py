@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import pickle
+import uuid
 
 import numpy as np
 import pytest
 
 import laila
+from laila import codec
 from laila.codec import msgpack_head
 from laila.common.ids import nickname_id
 from laila.entries import Entry, Kind
@@ -29,6 +31,20 @@ def test_nickname_ids_are_those_of_the_public_library() -> None:
     assert nickname_id("remote-entry") == "f69bf63a-dc0f-5a54-a7bc-92438d0f83df"
     assert laila.constant(1, nickname="remote-entry").global_id == nickname_id("remote-entry")
     assert laila.constant(1).global_id != laila.constant(1).global_id
+
+
+def test_random_ids_are_uuids_of_version_4() -> None:
+    ids = {laila.constant(0).global_id for _ in range(500)}
+    assert len(ids) == 500
+    assert {str(uuid.UUID(one, version=4)) for one in ids} == ids
+    assert {one[19] for one in ids} == set("89ab")
+
+
+def test_a_nested_value_of_few_items_is_packed_without_the_encoder(monkeypatch: pytest.MonkeyPatch) -> None:
+    value = {"tags": ["a", b"b"], "more": [{"deep": [2**70, None, "x" * 100_000]}]}
+    expected = codec._encode_tree(["constant", None, 0, value])
+    monkeypatch.delattr(codec, "_encode_tree")
+    assert laila.constant(value).record == expected
 
 
 def test_a_constant_is_one() -> None:

@@ -32,6 +32,11 @@ RUN rm -rf /var/run /var/lock /var/lib/glusterd /usr/lib/*/glusterfs/gsyncd* /us
     grep -q '^sshd:' /etc/passwd || echo 'sshd:x:110:65534::/run/sshd:/usr/sbin/nologin' >>/etc/passwd && \
     echo 'laila:x:10001:0:laila node:/var/lib/laila:/bin/sh' >>/etc/passwd && \
     install -d -o 10001 -g 0 -m 0770 /var/lib/laila /mnt/shared && install -d /srv/volume
+# The bytecode of the standard library, as in images/node: without it every health check compiles what it imports.
+RUN if python3 -B -c "import importlib.util, os, sys; sys.exit(os.path.exists(importlib.util.cache_from_source(os.__file__)))"; then \
+      PYTHONHASHSEED=0 python3 -B -m compileall -q --invalidation-mode unchecked-hash \
+        -x '/(test|idlelib|tkinter|turtledemo|ensurepip|pydoc_data|site-packages)/' "$(python3 -B -c 'import os; print(os.path.dirname(os.__file__))')"; \
+    fi
 COPY --from=node /opt/laila /opt/laila
 COPY --chmod=0755 laila-volume-node /usr/local/bin/
 COPY glusterfs.sh sshfs.sh s3fs.sh waiting.sh /usr/local/lib/laila-volumes/

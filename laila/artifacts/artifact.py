@@ -188,6 +188,19 @@ class Artifact(Versioned):
         """Whether something was added since it was loaded or saved."""
         return bool(self._drafts)
 
+    @property
+    def sound(self) -> bool:
+        """Whether a signed save of it is sure to pass verification.
+
+        False if its file was not verified yet, or if it has bytes in a mapped file, which may change meanwhile.
+        """
+        old = self._document
+        return (
+            (old is None or (self._findings == [] and not old.source.mapped))
+            and all(draft.source is None for draft in self._drafts)
+            and provenance.plain(self.agent_id)
+        )
+
     def __repr__(self) -> str:
         try:
             version, blocks = self.version, 0 if self._document is None else len(self._document.blocks)
@@ -271,6 +284,12 @@ class Artifact(Versioned):
         other = Artifact.create(ascii_agent_id(self.agent_id) if agent_id is None else agent_id)
         for item in self._items():
             other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=_now()))
+        return other
+
+    def as_loaded(self) -> Artifact:
+        """Another object for the file that was loaded or saved last, which is not parsed or verified again."""
+        other = Artifact(self._identity, self._document)
+        other._findings, other._unusual = self._findings, self._unusual
         return other
 
     # ---- content ----

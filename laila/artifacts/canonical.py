@@ -6,6 +6,7 @@ SHA-256 over the content hashes; with an odd number the last one is doubled.
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import json
 from collections.abc import Callable, Iterable
@@ -26,7 +27,7 @@ MAX_DEPTH = 64
 def json_bytes(what: str, value: Any, **form: Any) -> bytes:
     """The value as JSON text. Raises UnsupportedType for other types, BadValue for what JSON or UTF-8 cannot hold."""
     try:
-        return json.dumps(value, allow_nan=False, **form).encode()
+        return _encoder(**form).encode(value).encode()
     except TypeError as error:
         raise UnsupportedType(
             f"{what} must be JSON: texts, numbers, lists, maps with text keys; {error}"
@@ -37,10 +38,15 @@ def json_bytes(what: str, value: Any, **form: Any) -> bytes:
         ) from error
 
 
+@functools.cache
+def _encoder(**form: Any) -> json.JSONEncoder:
+    return json.JSONEncoder(allow_nan=False, **form)
+
+
 def canonical(value: Any) -> bytes:
     """The value as canonical JSON. Raises as `json_bytes`, and BadValue for too deep nesting."""
     raw = json_bytes("metadata", value, sort_keys=True)
-    _check_depth(value)  # after `dumps`, which finds circles
+    _check_depth(value, raw)  # after the encoder, which finds circles
     return raw
 
 
@@ -50,15 +56,20 @@ def load_json(raw: bytes, *, constant: Callable[[str], Any] | None = None) -> An
     NaN and infinities also raise ValueError, unless `constant` converts these words to values.
     """
     try:
-        value = json.loads(raw, parse_constant=constant or _no_number, object_pairs_hook=_object)
+        if constant is None:
+            value = _DECODER.decode(raw.decode(json.detect_encoding(raw), "surrogatepass"))  # as `json.loads`
+        else:
+            value = json.loads(raw, parse_constant=constant, object_pairs_hook=_object)
     except RecursionError as error:
         raise ValueError("it is nested too deeply") from error
-    _check_depth(value)
+    _check_depth(value, raw)
     return value
 
 
-def _check_depth(value: Any) -> None:
-    """Raise BadValue for JSON that is nested too deeply to be read again."""
+def _check_depth(value: Any, raw: bytes) -> None:
+    """Raise BadValue for JSON that is nested too deeply to be read again. `raw`: its text."""
+    if raw.count(b"{") + raw.count(b"[") < MAX_DEPTH:
+        return
     layer = [value]
     for _ in range(MAX_DEPTH):
         layer = [inner for outer in layer for inner in _inside(outer)]
@@ -83,6 +94,9 @@ def _no_number(word: str) -> None:
     raise ValueError(f"{word} is no number of JSON")
 
 
+_DECODER = json.JSONDecoder(parse_constant=_no_number, object_pairs_hook=_object)
+
+
 def load_object(raw: bytes, *, constant: Callable[[str], Any] | None = None) -> dict[str, Any]:
     """As `load_json`, and raises ValueError when it is not a JSON object."""
     value = load_json(raw, constant=constant)
@@ -96,7 +110,7 @@ def parse_metadata(raw: bytes, *, constant: Callable[[str], Any] = float) -> dic
 
     Python programs also write NaN and infinities there; `constant` converts these words to values.
     """
-    return load_object(raw, constant=constant) if raw else {}
+    return load_object(raw, constant=constant) if raw and raw != EMPTY else {}
 
 
 def content_hash(data: Any, metadata: bytes) -> bytes:

@@ -61,6 +61,10 @@ def metadata_of(title: str | None, metadata: Mapping[str, Any] | None, **more: A
         raise BadValue(
             f"metadata of {len(raw)} bytes; at most {MAX_METADATA} fit, the rest belongs into the data"
         )
+    try:
+        parse_metadata(raw)
+    except ValueError as error:  # two keys may have the same JSON text
+        raise BadValue(f"this metadata could not be read again: {error}; use other keys") from error
     return raw
 
 

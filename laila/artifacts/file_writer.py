@@ -359,7 +359,7 @@ class FileWriter:
         old = None if self.old is None else self.old.source
         sources = [written, old, *(block.source for block in self.blocks)]
         for source in {id(source): source for source in sources}.values():
-            if source is not None:
+            if source is not None and source.mapped:
                 stack.enter_context(source.trimming())
         return stack
 

@@ -14,7 +14,7 @@ from typing import Any
 from .canonical import MerkleTree, canonical, load_json
 from .layout import Block, FileHeader, word_of
 from .reading import ParsedFile
-from .signing import SIGNATURE, did_of, holds, in_parallel, shares
+from .signing import SIGNATURE, WORTH_IT, did_of, holds, in_parallel, shares
 
 FORMAT_VERSION = "2.1"
 _FIELDS = {
@@ -56,6 +56,11 @@ def parse(raw: bytes) -> list[dict[str, Any]]:
         if not all(-_MOST < entry[name] < _MOST for name in ("timestamp", "chain_position")):
             raise ValueError(f"entry {position}: a number is out of range")
     return entries
+
+
+def plain(agent_id: str) -> bool:
+    """Whether an agent's id has none of the characters that `parse` counts to limit the number of values."""
+    return not any(character in agent_id for character in "{[,")
 
 
 def last_entries(end: bytes) -> list[dict[str, Any]]:
@@ -140,8 +145,11 @@ def _sign_all(entries: list[dict[str, Any]], sign: Sign | None) -> None:
         for entry in part:
             entry["signature"] = sign(entry["entry_hash"].encode()).hex() if sign is not None else ""
 
-    jobs = [partial(work, part) for part in shares(entries)]
-    in_parallel(jobs, weight=SIGNATURE * len(entries))
+    weight = SIGNATURE * len(entries)
+    if weight < WORTH_IT:
+        work(entries)
+    else:
+        in_parallel([partial(work, part) for part in shares(entries)], weight=weight)
 
 
 def resigned(raw: bytes, sign: Sign | None) -> bytes:

@@ -35,6 +35,7 @@ class ParsedFile:
     security: dict[str, Any]
     index: bytes
     footer: bytes
+    _newest: Version | None = None
 
     @property
     def path(self) -> str:
@@ -71,9 +72,9 @@ class ParsedFile:
 
     def newest(self) -> Version | None:
         """The version that the file's last block ends. Raises ValueError when it cannot be read."""
-        if not self.blocks or not self.is_lineage(self.blocks[-1]):
-            return None
-        return layout.decode_version(bytes(self.data(self.blocks[-1])), self.header.root.hex())
+        if self._newest is None and self.blocks and self.is_lineage(self.blocks[-1]):
+            self._newest = layout.decode_version(bytes(self.data(self.blocks[-1])), self.header.root.hex())
+        return self._newest
 
     def versions(self) -> list[tuple[int, Version]]:
         """(block number, version) of each lineage block. Raises ValueError when one cannot be read."""

@@ -6,6 +6,7 @@ user, which is made at the first signature and kept.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import threading
@@ -160,8 +161,13 @@ def shares(work: Sequence[T]) -> Iterator[Sequence[T]]:
 
 def in_parallel(jobs: Sequence[Callable[[], object]], *, weight: int) -> None:
     """Run all jobs, in parallel from `WORTH_IT` bytes of work (`weight`) on. Raises the first error at the end."""
-    count = min(cores(), len(jobs))
-    if count < 2 or weight < WORTH_IT:
+    in_threads(jobs, 1 if weight < WORTH_IT else cores(), "laila-artifact-work")
+
+
+def in_threads(jobs: Sequence[Callable[[], object]], most: int, name: str) -> None:
+    """Run all jobs in up to `most` threads, the calling one included. Raises the first error at the end."""
+    count = min(most, len(jobs))
+    if count < 2:
         for job in jobs:
             job()
         return
@@ -179,9 +185,12 @@ def in_parallel(jobs: Sequence[Callable[[], object]], *, weight: int) -> None:
             except BaseException as error:  # it is raised again in the calling thread
                 errors.append(error)
 
-    threads = [threading.Thread(target=work, name="laila-artifact-work") for _ in range(count - 1)]
-    for thread in threads:
-        thread.start()
+    threads = []
+    with contextlib.suppress(RuntimeError):  # the system has no further thread: the others do its work
+        for _ in range(count - 1):
+            thread = threading.Thread(target=work, name=name, daemon=True)  # a job may hang on a dead disk
+            thread.start()
+            threads.append(thread)
     work()
     for thread in threads:
         thread.join()

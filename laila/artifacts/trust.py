@@ -40,6 +40,9 @@ Pair = tuple[bytes, bytes]
 """A public key, 32 bytes, and its certificate, 64 bytes."""
 
 
+_node_id = functools.lru_cache(maxsize=256)(node_id)
+
+
 class KeyCertificates:
     """A collection of certificates by public key. Safe under threads."""
 
@@ -136,7 +139,7 @@ class TrustSet:
         if public_key in self._keys:
             return "a pinned key"
         ids = self._node_ids() if callable(self._node_ids) else self._node_ids
-        if (node := node_id(public_key)) in ids:
+        if (node := _node_id(public_key)) in ids:
             return f"the key of peer {node}"
         if voucher is not None and self.vouches(public_key, voucher):
             return "a key that the cluster's authority certified"

@@ -1,6 +1,6 @@
 """Codec: turns values into bytes and back, with their types. It never uses pickle or eval. Format: docs/codec.md.
 
-Most values are a flat dict or list of scalars. For these, one fast check of the types is enough, and msgpack does the
+Most values are a few dicts and lists of scalars. For these, one fast check of the types is enough, and msgpack does the
 rest. All others use the encoder and decoder trees. Received bytes are not trusted: every error in them raises Corrupt
 or LimitExceeded.
 """
@@ -8,13 +8,13 @@ or LimitExceeded.
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, overload
 
 import msgpack
 
 from laila.codec import msgpack_head, type_registry
-from laila.codec.decoder import FLAT, MARK, Decoder, extension, is_deeper
+from laila.codec.decoder import MARK, Decoder, extension, is_deeper
 from laila.codec.encoder import BYTES_OUT_OF_BAND, Encoder, is_native
 from laila.codec.msgpack_head import (
     ATOMS,
@@ -40,10 +40,9 @@ __all__ = [
 
 T = TypeVar("T", bound=type)
 
-_SHORT = 1024  # items; longer containers go to the encoder, so that they are packed only once
-_ROW = 8  # items
+_SHORT = 2048  # items in all; the encoder checks larger values faster
 _SMALL = 4096  # bytes; for shorter heads the containers are counted, for longer ones the depth is measured
-_NO_CONTAINERS = bytes({*range(256)} - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
+_BEGINS_CONTAINER = bytes(0x80 <= byte < 0xA0 or 0xDC <= byte < 0xE0 for byte in range(256))
 _FIRST = MARK[0]
 
 
@@ -65,38 +64,36 @@ def encode(value: Any) -> Encoded:
     Raises UnsupportedType with the path of a value that cannot be encoded, LimitExceeded, and BadValue when an object
     lacks a field or a registered function fails. See also `decode`.
     """
-    kind = type(value)
-    if _is_flat(value, kind) or (kind is list and _is_flat_within(value)):
+    if not _is_plain(value):
+        return _encode_tree(value)
+    try:
         head = msgpack_head.pack(value)
-        if len(head) < BYTES_OUT_OF_BAND:  # it has no bytes that belong in a buffer, and is within all limits
-            return Encoded(head)
-    return _encode_tree(value)
+    except MemoryError as error:
+        raise out_of_memory() from error
+    if len(head) > msgpack_head.MAX_BYTES:
+        check_bytes(len(head))
+    return Encoded(head)
 
 
-def _is_flat(value: Any, kind: type) -> bool:
-    """Whether a value is a short dict or list with only types that msgpack packs itself, and no large bytes."""
-    if kind is dict:
-        return len(value) < _SHORT and _are_flat(value.values()) and ATOMS.issuperset(map(type, value))
-    return kind is list and len(value) < _SHORT and _are_flat(value)
-
-
-def _are_flat(values: Collection[Any]) -> bool:
-    return ATOMS.issuperset(map(type, values)) or (
-        FLAT.issuperset(map(type, values))
-        and not any(type(one) is bytes and len(one) >= BYTES_OUT_OF_BAND for one in values)
-    )
-
-
-def _is_flat_within(value: list[Any]) -> bool:
-    """Whether a list has only a few such values, as the record of an entry usually has."""
-    if len(value) > _ROW:
-        return False
-    for item in value:
-        kind = type(item)
-        if kind not in FLAT and not _is_flat(item, kind):
+def _is_plain(value: Any) -> bool:
+    """Whether a value has few items, only types that msgpack packs itself, and no large bytes."""
+    items, containers, count = [value], 0, 0
+    for item in items:  # the content of each container is appended, and checked in its turn
+        if type(item) in ATOMS:
+            continue
+        if type(item) is list:
+            count += len(item)
+        elif type(item) is dict and len(item) < _SHORT and ATOMS.issuperset(map(type, item)):
+            count += 2 * len(item)
+            item = item.values()
+        elif type(item) is bytes and len(item) < BYTES_OUT_OF_BAND:
+            continue
+        else:  # also large bytes: msgpack would copy them, and no other thread could run meanwhile
             return False
-        if kind is bytes and len(item) >= BYTES_OUT_OF_BAND:
-            return False  # msgpack would copy it, and no other thread could run meanwhile
+        containers += 1
+        if count > _SHORT or count > msgpack_head.MAX_ITEMS or containers > msgpack_head.MAX_DEPTH:
+            return False
+        items += item
     return True
 
 
@@ -137,7 +134,7 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:
             return Decoder(buffers).value(msgpack_head.unpack(head, extension))
         # Without marks the tree is the value. Its depth is at most the number of bytes that can begin a container.
         tree = msgpack_head.unpack(head, decode_scalar)
-        depth = size if size > _SMALL else len(head.translate(None, _NO_CONTAINERS))
+        depth = size if size > _SMALL else head.translate(_BEGINS_CONTAINER).count(1)
         if depth > msgpack_head.MAX_DEPTH and is_deeper(tree, msgpack_head.MAX_DEPTH):
             raise too_deep()
         return tree

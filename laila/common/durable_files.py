@@ -68,17 +68,20 @@ def make_directory(path: Path, *, private: bool = False, below: Path | None = No
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
 
 
-def share(path: Path | int, directory: Path) -> None:
+def share(path: Path | int, directory: Path) -> bool:
     """Give a new file or directory the group permissions of its parent directory, independent of the umask.
 
-    Users of one group, and containers that run as different users, change the same files.
+    Users of one group, and containers that run as different users, change the same files. Returns False if it had
+    these permissions already.
     """
     with contextlib.suppress(OSError):  # a volume without modes, or a file that another user has replaced
         rights = directory.stat().st_mode & 0o070
         mode = os.stat(path).st_mode  # noqa: PTH116  # the path may be a descriptor
         wanted = mode | (rights if stat.S_ISDIR(mode) else rights & 0o060)
-        if wanted != mode:
-            os.chmod(path, stat.S_IMODE(wanted))  # noqa: PTH101  as above
+        if wanted == mode:
+            return False
+        os.chmod(path, stat.S_IMODE(wanted))  # noqa: PTH101  as above
+    return True
 
 
 @contextlib.contextmanager
@@ -140,6 +143,14 @@ def sync_file(path: Path | str) -> None:
         os.fsync(descriptor)
 
 
+def start_writing(descriptor: int, at: int = 0, size: int = 0) -> None:
+    """Let the system begin to write these new bytes of a file, by default all, so that a later fsync waits less."""
+    with contextlib.suppress(OSError, AttributeError):  # macOS has no such call
+        os.posix_fadvise(
+            descriptor, at, size, os.POSIX_FADV_DONTNEED
+        )  # Linux writes dirty pages, and keeps them
+
+
 def sync_directory(path: Path) -> None:
     """Make the directory's entries durable (fsync)."""
     with closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
@@ -163,6 +174,7 @@ class AtomicWrite:
     def __init__(self, directory: Path, unnamed: int = -1, *, name: str = "", private: bool = False) -> None:
         self.taken = False
         self._unnamed = unnamed
+        self._directory = directory
         self.path = directory / (name or f"{secrets.token_hex(8)}{TEMPORARY}")
         self._locked, self._private = not name, private
         self._descriptor = -1
@@ -171,14 +183,15 @@ class AtomicWrite:
     def __enter__(self) -> Self:
         if self._unnamed >= 0:
             with contextlib.suppress(OSError):
-                os.link(f"/proc/self/fd/{self._unnamed}", self.path, follow_symlinks=True)
+                # Without a `src_dir_fd`, which an absolute path ignores, Python 3.11 does not follow the link.
+                os.link(f"/proc/self/fd/{self._unnamed}", self.path, src_dir_fd=self._unnamed)
                 self.taken = True
                 self._descriptor = os.dup(self._unnamed)
         if not self.taken:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
             self._descriptor = os.open(self.path, flags, 0o600 if self._private else 0o666)
         if not self._private:
-            share(self._descriptor, self.path.parent)
+            share(self._descriptor, self._directory)
         if self._locked:
             with contextlib.suppress(OSError):  # volumes without flock are refused, or never swept
                 fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -196,14 +209,18 @@ class AtomicWrite:
         while len(view):
             view = view[os.write(self._descriptor, view) :]
 
+    def start_writing(self) -> None:
+        start_writing(self._descriptor)
+
     def sync(self) -> None:
         os.fsync(self._descriptor)
 
-    def publish(self, target: str | os.PathLike[str]) -> os.stat_result:
-        """Rename the file to `target`, durably. Return its status there."""
-        self.path.rename(target)
+    def publish(self, target: str | os.PathLike[str], *, durably: bool = True) -> os.stat_result:
+        """Rename the file to `target`. Return its status there. Without `durably`, the caller syncs the directory."""
+        os.rename(self.path, target)  # noqa: PTH104  # Path.rename builds a path for its result
         self._published = True
-        sync_directory(Path(target).parent)
+        if durably:
+            sync_directory(Path(target).parent)
         return os.fstat(self._descriptor)
 
 

@@ -244,10 +244,11 @@ class Disk:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self.point = ""
+        self.point = self.fstype = ""
         self._known: tuple[int, int] | None = None
         with contextlib.suppress(StorageError, OSError):  # without /proc no exchange is noticed
-            self.point = mount_of(path).point
+            mount = mount_of(path)
+            self.point, self.fstype = mount.point, mount.fstype
             self._known = self._now()
 
     def exchanged(self) -> bool:

@@ -36,7 +36,7 @@ class Stats:
     """
 
     def __init__(self) -> None:
-        self.requests: Counter[tuple[str, str]] = Counter()
+        self.requests: defaultdict[tuple[str, str], int] = defaultdict(int)
         self.latency: defaultdict[str, list[int]] = defaultdict(lambda: [0] * (len(BOUNDS) + 1))
         self.seconds: defaultdict[str, float] = defaultdict(float)
         self.refused: Counter[str] = Counter()

@@ -12,8 +12,9 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry, topology_file
 from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import at_once
 from laila.lab.process_id import ProcessId
-from laila.lab.runner import undisturbed
+from laila.lab.signals import undisturbed
 from laila.lab.topology import replicated
 
 
@@ -48,7 +49,7 @@ def view(driver: Driver) -> list[dict[str, Any]]:
     found = []
     for name in driver.topology.names:
         state = driver.state(name)
-        node: dict[str, Any] = {"name": name, "state": state.value, "address": "", "page": "", "peers": ()}
+        node: dict[str, Any] = {"name": name, "state": state.value, "address": "", "page": ""}
         if state in ALIVE:
             with suppress(LabError):  # it is on no network, or this machine does not reach its page
                 address = driver.address(name)
@@ -56,9 +57,10 @@ def view(driver: Driver) -> list[dict[str, Any]]:
                 node["page"] = (
                     f"http://{driver.reach(name, address.status_port)}/" if address.status_port else ""
                 )
-            node["peers"] = _peers(driver, name) if state is NodeState.RUNNING else ()
         found.append(node)
-    return found
+    running = [node["name"] for node in found if node["state"] == NodeState.RUNNING.value]
+    peers = at_once(running, lambda name: _peers(driver, name))
+    return [node | {"peers": peers.get(node["name"], ())} for node in found]
 
 
 def _peers(driver: Driver, name: str) -> tuple[str, ...]:

@@ -9,14 +9,11 @@ the verdict unknown.
 from __future__ import annotations
 
 import os
-import signal
-import threading
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 from laila.errors import LabError, LailaError
@@ -32,6 +29,7 @@ from laila.lab.process_id import ProcessId
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import RunResult, StepResult
 from laila.lab.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun, environment
+from laila.lab.signals import interruptible, undisturbed
 from laila.lab.topology import Topology
 
 SHOWN = 8
@@ -52,35 +50,6 @@ class CheckOptions:
     """After the first failed step, run only the steps marked `always`."""
     thresholds: Thresholds | None = None
     """None: the usual values for this topology."""
-
-
-def interruptible() -> AbstractContextManager[None]:
-    """SIGTERM and SIGHUP end a run as Ctrl-C does."""
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        raise KeyboardInterrupt(signal.Signals(number).name)
-
-    return _handled(interrupt)
-
-
-def undisturbed() -> AbstractContextManager[None]:
-    """Ignore SIGTERM, SIGHUP and Ctrl-C during the removal, which is short and bounded."""
-    return _handled(signal.SIG_IGN)
-
-
-@contextmanager
-def _handled(handler: Any) -> Iterator[None]:
-    """Handle the signals that end a run. Main thread only: other threads cannot set signal handlers."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    numbers = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
-    before = {number: signal.signal(number, handler) for number in numbers}
-    try:
-        yield
-    finally:
-        for number, former in before.items():
-            signal.signal(number, former)
 
 
 def begin(topology: Topology, choice: Choice, mode: str) -> Driver:

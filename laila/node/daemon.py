@@ -28,7 +28,7 @@ from laila.node.discovery import Discovery
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
 from laila.node.pools import open_pool, room
-from laila.node.replicas import SERVICE, ReplicaConfig, ServedReplica, open_replica, trust_of
+from laila.node.replicas import SERVICE, ServedReplica, open_replica, trust_of
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes
 from laila.peering.policy import DefaultPolicy
@@ -38,7 +38,6 @@ from laila.pools.pool_registry import ALPHA
 from laila.version import VERSION
 
 if TYPE_CHECKING:
-    from laila.artifacts import TrustSet
     from laila.stores.replicated.store import ReplicatedStore
 
 log = logging.getLogger("laila.node")
@@ -109,10 +108,9 @@ class Daemon:
         undo.callback(discovery.close)
         discovery.start()
         state.discovery, state.await_names = discovery, config.await_names == "yes"
-        for replica, served in zip(config.replicas, state.replicas, strict=True):
+        for served in state.replicas:
             maintenance.callback(served.end)
-            open_store = partial(self._open_store, policy, replica, served.service.trust)
-            served.maintain(open_store, self._secrets)
+            served.maintain(partial(self._open_store, policy, served), self._secrets)
         state.phase = "ready"
         log.info("ready", extra=self._facts(policy))
         return link_log
@@ -157,17 +155,15 @@ class Daemon:
                 policy.services.offer(f"{SERVICE}{replica.name}", service)
             yield served
 
-    def _open_store(
-        self, policy: DefaultPolicy, config: ReplicaConfig, trust: TrustSet, own: str
-    ) -> ReplicatedStore:
+    def _open_store(self, policy: DefaultPolicy, served: ServedReplica, own: str) -> ReplicatedStore:
         from laila.stores.replicated.store import ReplicatedStore
 
         # The store trusts the files in this directory, so no other program may write there.
         state = None if self.config.state_dir is None else self.config.state_dir / "care"
         return ReplicatedStore(
-            [open_replica(config, trust, policy)],
+            [served.replica.lent()],
             identity=policy.identity,
-            trust=trust,
+            trust=served.service.trust,
             secret=self._secrets[0],
             policy=policy,
             state=state,

@@ -4,9 +4,9 @@ The page, the status document and the metrics show one view per served store: th
 last known state of the others. A view asks no other node.
 
 The membership document in a replica names the store and its other members. While the replica belongs to no store
-there is no such document, and the maintenance thread checks again every second. It opens the replica a second time, so
-that closing its store does not close the served one. Then it compares all replicas every few seconds; replicas that
-agree exchange only digests.
+there is no such document, and the maintenance thread checks again every second. Its store borrows the served replica,
+so that no file is verified twice. It compares all replicas every few seconds; replicas that agree exchange only
+digests.
 """
 
 from __future__ import annotations

@@ -37,13 +37,13 @@ from .keyed_executor import KeyedExecutor
 from .memory_api import CallFuture
 from .peer import Events, LinkInfo, Peer, PeerTable
 from .request_handler import AnswerBudget, PeerReply, RequestHandler
-from .services import AccessRules, Caller, Services
+from .services import AccessRules, Services
 from .transport.identity import Identity
 from .transport.link import Link, LinkState
 from .transport.reactor import Reactor
 from .transport.tcp import ContextCache, DefaultTCPIPProtocol, Listener, check_address
 from .wire import frames as wire
-from .wire.messages import Call, Hello, Opcode, pack, pack_call, unpack_call
+from .wire.messages import PEERS, Call, Hello, pack, pack_call, unpack_call
 
 _HANDED_OVER = 5.0
 """Seconds without progress after which a program that ends no longer waits for the answers to its calls."""
@@ -379,23 +379,22 @@ class Communication:
         return any(dialer.peer_id == peer_id for dialer in self._dialers)
 
     def requested(self, link: Link, request: wire.Request) -> None:
-        assert link.peer is not None
         call = unpack_call(request.envelope)
-        if call.route is not None and call.route[0] == "to":
-            self._relay(link, request, call.route[1], call)
-        elif call.op is Opcode.PEERS:
+        op, _, route, _ = call
+        if route is not None and route[0] == "to":
+            self._relay(link, request, route[1], call)
+        elif op is PEERS:
             link.reply(request.request_id, pack([info.as_dict() for info in self.links()]))
         else:
-            origin = None if call.route is None else (call.route[1], call.route[2])
-            asker = Caller(link.peer_id, link.peer.name, origin)
-            self._server.serve(call, request.buffers, asker, PeerReply(link, request.request_id))
+            self._server.serve(link, request.request_id, call, request.buffers)
 
     # ---- inside ----
 
     def _relay(self, link: Link, request: wire.Request, target: str, call: Call) -> None:
         """Send a request on to a peer with its buffers unchanged, and send the answer back."""
         assert link.peer is not None
-        relay = PeerReply(link, request.request_id, relayed=True)
+        relay = PeerReply(link, request.request_id)
+        op, pool, _, arguments = call
         try:
             peer = self.peers.named(target)
             onward = peer.link_for_calls
@@ -405,7 +404,7 @@ class Communication:
                 )
             if onward is link:
                 raise UnknownPeer(f"{target!r} is the caller itself; name another node")
-            envelope = pack_call(call.op, call.pool, call.arguments, ["from", link.peer_id, link.peer.name])
+            envelope = pack_call(op, pool, arguments, ["from", link.peer_id, link.peer.name])
             # Without ids: the asking node keeps the order of its own calls.
             onward.submit(envelope, request.buffers, relay, self.limits.request_timeout)
         except LailaError as error:

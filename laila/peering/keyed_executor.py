@@ -7,6 +7,9 @@ earlier call on one of its entries was sent, and until the answer of every earli
 run in the order in which they came; all others run in parallel. When no further thread can be started, the existing
 workers run all calls. A call that has to wait for something else than its pool raises Postponed: it is run again in a
 thread that may wait, keeps its place in the order, and blocks no worker.
+
+Group commit: puts that would wait for a worker anyway queue for their pool, and one worker stores them together. Each
+is answered when its group is on disk. A put that the group could not store is run alone, and so gets its own error.
 """
 
 from __future__ import annotations
@@ -15,13 +18,22 @@ import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from ..codec import Buffer
 from ..errors import Busy, Closed, LailaError
 
+if TYPE_CHECKING:
+    from ..pools.base import Pool
+    from .memory_api import Put
+
+MAX_GROUP = 2048
+"""Most puts that are committed together."""
+MAX_GROUPED_BYTES = 65_536
+"""Largest record that joins a group; a larger one would delay the others."""
 _NO_THREAD = "can't start new thread"
 """The text of Python's error. When it is raised, the executor has already queued the call."""
 _thread = threading.local()
@@ -119,10 +131,15 @@ class KeyedExecutor:
         self._idle = threading.Condition()
         self._running = 0
         self._order: _KeyOrder[_Task] = _KeyOrder()
+        self._count = workers
+        self._groups: dict[Pool, deque[tuple[_Task, Put]]] = {}
+        """The puts that wait for a group commit, for each pool that has one running or due."""
         self._closed = False
 
-    def submit(self, call: Callable[[], object], keys: Sequence[Hashable] = ()) -> None:
-        """Run `call` in a worker. `call` must not raise.
+    def submit(
+        self, call: Callable[[], object], keys: Sequence[Hashable] = (), put: Put | None = None
+    ) -> None:
+        """Run `call` in a worker, or commit `put` in a group instead. `call` must not raise.
 
         Raises Closed, and Busy when there is no worker and none can be started; then `call` is not run.
         """
@@ -131,7 +148,7 @@ class KeyedExecutor:
             if self._closed:
                 raise Closed("this node is closing; it takes no more calls")
             self._running += 1
-            if self._order.enter(task):
+            if self._order.enter(task) or (put is not None and self._joined(task, put)):
                 return
             try:
                 self._workers.submit(partial(self._run, task))
@@ -141,6 +158,58 @@ class KeyedExecutor:
                 if _NO_THREAD not in str(error):
                     raise Closed(f"this program is ending; it takes no more calls ({error})") from error
                 raise Busy(f"this node {error}; ask again in a moment") from error
+
+    def _joined(self, task: _Task, put: Put) -> bool:
+        """Queue a put for a group commit, if it is small and would have to wait. Call it with the lock."""
+        queue = self._groups.get(put.pool)
+        if queue is None and self._running <= self._count:
+            return False
+        if len(put.items) != 1 or put.items[0][1].nbytes > MAX_GROUPED_BYTES:
+            return False
+        if queue is not None:
+            queue.append((task, put))
+            return True
+        queue = deque([(task, put)])  # in this order, Ctrl-C leaves no registered queue without a worker
+        if not self._taken(partial(self._commit, put.pool, queue)):
+            queue.clear()
+            return False
+        self._groups[put.pool] = queue
+        return True
+
+    def _commit(self, pool: Pool, queue: deque[tuple[_Task, Put]]) -> None:
+        """Store the next group of a queue, and answer its calls."""
+        while True:
+            with self._idle:
+                group = [queue.popleft() for _ in range(min(len(queue), MAX_GROUP))]
+            if not group:
+                return
+            stored, failure = set(), None
+            try:
+                stored = pool.put_group([put.items[0] for _, put in group])
+            except Exception as error:  # the waiting callers get the error
+                failure = error
+            with self._idle:
+                if not queue and self._groups.get(pool) is queue:
+                    del self._groups[pool]
+                # The next group waits behind the other calls, so that a stream of puts does not keep a worker.
+                last = not queue or self._taken(partial(self._commit, pool, queue))
+            with ExitStack() as answers:  # gives every answer, also after a callback raised
+                for task, put in reversed(group):
+                    ended = failure is not None or put.items[0][0] in stored
+                    if ended:
+                        task.call = partial(put.ended, failure)
+                    if (ended and not put.has_callbacks()) or not self._taken(partial(self._run, task)):
+                        answers.callback(self._run, task)
+            if last:
+                return
+
+    def _taken(self, call: Callable[[], object]) -> bool:
+        """Give a call to the workers. False when the program is ending, or when there is no worker."""
+        try:
+            self._workers.submit(call)
+        except RuntimeError:
+            return False
+        return True
 
     def _run(self, task: _Task) -> None:
         ready = [task]
@@ -178,13 +247,7 @@ class KeyedExecutor:
         """Submit the calls that waited for this one. Return those that the workers do not take."""
         with self._idle:
             free = self._forget(task)
-        ready = []
-        for follower in free:
-            try:
-                self._workers.submit(partial(self._run, follower))
-            except RuntimeError:  # the program is ending, and the executor takes no more calls
-                ready.append(follower)
-        return ready
+        return [follower for follower in free if not self._taken(partial(self._run, follower))]
 
     def _forget(self, task: _Task) -> list[_Task]:
         self._running -= 1
@@ -219,10 +282,8 @@ class EntryOrder:
         self.waiting = 0
         """Number of calls that are not sent yet."""
         self._order: _KeyOrder[_Turn] = _KeyOrder()
-
-    def __bool__(self) -> bool:
-        """Whether a call may have to wait."""
-        return bool(self._order.last)
+        self.last = self._order.last
+        """Empty when no call has to wait."""
 
     def submit(
         self, ids: Sequence[str], answer: PendingCall, send: Callable[[PendingCall], None], *, large: bool

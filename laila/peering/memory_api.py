@@ -15,7 +15,7 @@ import threading
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..codec import Buffer, Encoded
 from ..common import buffers
@@ -23,7 +23,18 @@ from ..common.ids import nickname_id
 from ..entries import Entry, unpack_record
 from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
 from ..futures import Future, collect
-from .wire.messages import Opcode, ServiceAnswer, join_records, unpack
+from .wire.messages import (
+    EXISTS,
+    FORGET,
+    INVOKE,
+    KEYS,
+    MEMORIZE,
+    REMEMBER,
+    Opcode,
+    ServiceAnswer,
+    join_records,
+    unpack,
+)
 
 if TYPE_CHECKING:
     from ..pools.base import Pool
@@ -90,7 +101,7 @@ class CallFuture(Future):
     __slots__ = ("ids", "keep", "op", "persist", "plural")
 
     def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
-        super().__init__(count=len(ids) if plural else 1)
+        Future.__init__(self, "", len(ids) if plural else 1)
         self.op = op
         self.ids = ids
         self.plural = plural
@@ -125,13 +136,23 @@ class CallFuture(Future):
         else:
             (self.keep or CallFuture.resolve)(self, value)
 
+    def has_callbacks(self) -> bool:
+        return bool(self._callbacks)
+
+    def stored(self, error: Exception | None) -> None:
+        """Complete a memorize after its group commit."""
+        if error is None:
+            self.resolve(len(self.ids))
+        else:
+            self.reject(error)
+
     def failed(self, error: LailaError) -> None:
         self.reject(error)
 
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
         """The value in the reply, still encoded. Raises ProtocolError."""
         value = unpack(envelope)
-        if self.op is Opcode.REMEMBER:
+        if self.op is REMEMBER:
             if type(value) is not list or len(value) != 2:
                 raise ProtocolError("the other side's answer to remember cannot be read")
             records = join_records(value[0], value[1], buffers)
@@ -140,22 +161,26 @@ class CallFuture(Future):
             return records
         if not _believable(self.op, value, len(self.ids)):
             raise ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid")
-        return ServiceAnswer(value, buffers) if self.op is Opcode.INVOKE else value
+        return ServiceAnswer(value, buffers) if self.op is INVOKE else value
 
     def _to_data(self, value: Any) -> Any:
-        if self.op is Opcode.REMEMBER:
-            payloads = [unpack_record(record)[3] for record in value]
-            if any(record.buffers for record in value):
+        if self.op is REMEMBER:
+            if self.plural:
+                data = [unpack_record(record)[3] for record in value]
+                large = any(record.buffers for record in value)
+            else:
+                data, large = unpack_record(value[0])[3], value[0].buffers
+            if large:
                 self._value = None  # the caller may change this memory from now on
-            return payloads if self.plural else payloads[0]
-        if self.op is Opcode.MEMORIZE:
+            return data
+        if self.op is MEMORIZE:
             return list(self.ids) if self.plural else self.ids[0]
-        if self.op is Opcode.EXISTS:
+        if self.op is EXISTS:
             return value if self.plural else value[0]
         return value
 
     def _to_result(self, value: Any) -> Any:
-        if self.op is not Opcode.REMEMBER:
+        if self.op is not REMEMBER:
             return self.data
         if value is None:
             raise BadValue(
@@ -170,6 +195,16 @@ class CallFuture(Future):
         return entries if self.plural else entries[0]
 
 
+class Put(NamedTuple):
+    """A call of memorize that may join a group commit. Then `ended` answers it, with the error or None."""
+
+    pool: Pool
+    items: Sequence[tuple[str, Encoded]]
+    ended: Callable[[Exception | None], object]
+    has_callbacks: Callable[[], bool] = bool
+    """Whether `ended` runs code of the caller, which may wait for another call of the group."""
+
+
 class MemoryApi(ABC):
     """The operations on a memory, of this process or of another node."""
 
@@ -180,15 +215,19 @@ class MemoryApi(ABC):
 
         Raises (from the future): UnknownPool, AccessDenied, StorageError, LimitExceeded, PeerLost, DeadlineExceeded.
         """
+        if len(args) == 1 and entries is None and type(entry := args[0]) is Entry:  # the most frequent case
+            future = CallFuture(MEMORIZE, [entry.global_id], False)
+            return self._start(future, pool_nickname, (future.ids, [entry.record]))
         given, plural = _one_or_many(args, entries, "memorize takes an entry, or a list of entries")
+        ids, records = [], []
         for entry in given:
             if not isinstance(entry, Entry):
                 raise BadValue(
                     f"memorize takes entries, not {type(entry).__name__}: wrap it, laila.constant(value)"
                 )
-        items = [(entry.global_id, entry.record) for entry in given]
-        ids = [entry.global_id for entry in given]
-        return self._start(CallFuture(Opcode.MEMORIZE, ids, plural), pool_nickname, items)
+            ids.append(entry.global_id)
+            records.append(entry.record)
+        return self._start(CallFuture(MEMORIZE, ids, plural), pool_nickname, (ids, records))
 
     def remember(
         self,
@@ -204,7 +243,7 @@ class MemoryApi(ABC):
         Raises (from the future): EntryNotFound, UnknownPool, AccessDenied, Corrupt, PeerLost, DeadlineExceeded.
         """
         ids, plural = _ids(args, entry_ids, nickname, "remember")
-        return self._start(CallFuture(Opcode.REMEMBER, ids, plural, persist), pool_nickname, ids)
+        return self._start(CallFuture(REMEMBER, ids, plural, persist), pool_nickname, ids)
 
     def forget(
         self,
@@ -216,7 +255,7 @@ class MemoryApi(ABC):
     ) -> CallFuture:
         """Remove entries. `.data` is how many there were. Raises EntryNotFound unless `missing_ok`."""
         ids, plural = _ids(args, entry_ids, nickname, "forget")
-        return self._start(CallFuture(Opcode.FORGET, ids, plural), pool_nickname, [ids, missing_ok])
+        return self._start(CallFuture(FORGET, ids, plural), pool_nickname, [ids, missing_ok])
 
     def exists(
         self,
@@ -227,11 +266,11 @@ class MemoryApi(ABC):
     ) -> CallFuture:
         """Whether entries are there. `.data` is a bool, or a list of bools."""
         ids, plural = _ids(args, entry_ids, nickname, "exists")
-        return self._start(CallFuture(Opcode.EXISTS, ids, plural), pool_nickname, ids)
+        return self._start(CallFuture(EXISTS, ids, plural), pool_nickname, ids)
 
     def keys(self, pool_nickname: str | None = None) -> CallFuture:
         """All ids in a pool, sorted, in `.data`."""
-        return self._start(CallFuture(Opcode.KEYS, (), True), pool_nickname, None)
+        return self._start(CallFuture(KEYS, (), True), pool_nickname, None)
 
     def _start(self, future: CallFuture, pool: str | None, arguments: Any) -> CallFuture:
         if pool is not None and (type(pool) is not str or not pool):
@@ -251,15 +290,15 @@ class MemoryApi(ABC):
 
 def _believable(op: Opcode, value: Any, count: int) -> bool:
     """Whether a peer's answer has the expected type and length."""
-    if op is Opcode.MEMORIZE:
+    if op is MEMORIZE:
         return type(value) is int and value == count
-    if op is Opcode.FORGET:
+    if op is FORGET:
         return type(value) is int and 0 <= value <= count
-    if op is Opcode.EXISTS:
+    if op is EXISTS:
         return type(value) is list and len(value) == count and all(type(one) is bool for one in value)
-    if op is Opcode.INVOKE:
+    if op is INVOKE:
         return type(value) is dict
-    kind = str if op is Opcode.KEYS else dict
+    kind = str if op is KEYS else dict
     return type(value) is list and all(type(one) is kind for one in value)
 
 
@@ -269,27 +308,28 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
     `arguments` as `arguments_of` returns them. Raises EntryNotFound, which names the missing entries; then `forget` has
     removed nothing.
     """
-    if op is Opcode.REMEMBER:
+    if op is REMEMBER:
         found = [pool.get(arguments[0])] if len(arguments) == 1 else pool.get_many(arguments)
         if None in found:
             raise _not_found(
                 [one for one, record in zip(arguments, found, strict=True) if record is None], nickname
             )
         return found
-    if op is Opcode.MEMORIZE:
-        if len(arguments) == 1:
-            pool.put(*arguments[0])
+    if op is MEMORIZE:
+        ids, records = arguments
+        if len(ids) == 1:
+            pool.put(ids[0], records[0])
         else:
-            pool.put_many(arguments)
-        return len(arguments)
-    if op is Opcode.FORGET:
+            pool.put_many(list(zip(ids, records, strict=True)))
+        return len(ids)
+    if op is FORGET:
         ids, missing_ok = arguments
         if not missing_ok:
             missing = [one for one, here in zip(ids, pool.exists_many(ids), strict=True) if not here]
             if missing:
                 raise _not_found(missing, nickname)
         return pool.delete_many(ids)
-    return pool.exists_many(arguments) if op is Opcode.EXISTS else sorted(pool.keys())
+    return pool.exists_many(arguments) if op is EXISTS else sorted(pool.keys())
 
 
 def may_block(pool: Pool) -> bool:
@@ -318,7 +358,7 @@ def _one_or_many(args: tuple[Any, ...], keyword: Any, usage: str) -> tuple[list[
     if (len(args) == 1) == (keyword is not None) or len(args) > 1:
         raise BadValue(f"{usage}; several go in one list")
     value = args[0] if args else keyword
-    if isinstance(value, str | Entry) or not isinstance(value, Iterable):
+    if isinstance(value, (Entry, str)) or not isinstance(value, Iterable):
         return [value], False
     return list(value), True
 

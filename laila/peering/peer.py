@@ -24,7 +24,16 @@ from ..errors import (
 )
 from .memory_api import CallFuture, MemoryApi
 from .transport.link import Link, LinkState
-from .wire.messages import VERSION_FIRST, VERSION_LAST, Hello, Opcode, ServiceAnswer, pack_call, split_records
+from .wire.messages import (
+    MEMORIZE,
+    VERSION_FIRST,
+    VERSION_LAST,
+    Hello,
+    Opcode,
+    ServiceAnswer,
+    pack_call,
+    split_records,
+)
 
 
 class PeerOwner(Protocol):
@@ -107,9 +116,8 @@ class RemoteMemory(MemoryApi):
     def _call(
         self, future: CallFuture, pool: str | None, arguments: Any, buffers: Sequence[Buffer] = ()
     ) -> None:
-        if future.op is Opcode.MEMORIZE:
-            records: list[Encoded] = [record for _, record in arguments]
-            heads, counts, buffers = split_records(records)
+        if future.op is MEMORIZE:
+            heads, counts, buffers = split_records(arguments[1])
             arguments = (future.ids, heads, counts)
         if future.persist:
             future.keep = self.communication.keep
@@ -234,7 +242,7 @@ class Peer(RemoteMemory):
         )
 
     def _route(self) -> tuple[Link, list[str] | None]:
-        link = self.link_for_calls
+        link = self.link if self.replaced is None else self.link_for_calls
         if link is None:
             raise PeerLost(
                 f"{self.name or self.global_id} is not connected; the call was not sent", executed="no"

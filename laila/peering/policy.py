@@ -23,7 +23,7 @@ from ..codec import Encoded
 from ..common.buffers import copy
 from ..common.closable import Closable
 from ..errors import BadValue, Closed
-from .memory_api import CallFuture, MemoryApi, at_exit, left_to_parent, may_block, perform, tell_unread
+from .memory_api import CallFuture, MemoryApi, Put, at_exit, left_to_parent, may_block, perform, tell_unread
 from .wire.messages import Opcode
 
 if TYPE_CHECKING:
@@ -173,7 +173,10 @@ class DefaultPolicy(MemoryApi, Closable):
         store = self.memory.pool(pool)
         if may_block(store) or future.persist:
             keys = [("", store.global_id, key) for key in future.ids]
-            self.lanes().submit(lambda: self._run(future, store, pool, arguments), keys)
+            grouped = store.commits_groups and future.op is Opcode.MEMORIZE
+            items = list(zip(*arguments, strict=True)) if grouped else []
+            put = Put(store, items, future.stored, future.has_callbacks) if grouped else None
+            self.lanes().submit(lambda: self._run(future, store, pool, arguments), keys, put)
         else:
             self._run(future, store, pool, arguments)
 
@@ -284,7 +287,7 @@ class _Active(MemoryApi):
     """The verbs of the policy that is active when they are called."""
 
     def _call(self, future: CallFuture, pool: str | None, arguments: Any) -> None:
-        get()._call(future, pool, arguments)
+        (_using.get() or _active or get())._call(future, pool, arguments)
 
 
 _verbs = _Active()

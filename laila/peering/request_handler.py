@@ -11,7 +11,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -20,14 +20,27 @@ from ..codec import Buffer
 from ..common.buffers import MAP_FROM, counted
 from ..common.limits import Limits
 from ..common.stats import Stats
-from ..errors import Busy, LailaError, LimitExceeded, ProtocolError
+from ..errors import Busy, LimitExceeded, ProtocolError
 from ..pools.base import Pool
 from ..pools.pool_registry import ALPHA, PoolRegistry
 from .keyed_executor import KeyedExecutor, Postponed, may_wait
-from .memory_api import may_block, perform
+from .memory_api import Put, may_block, perform
 from .services import AccessRules, Caller, Handler, Services
 from .transport.link import Link
-from .wire.messages import WRITES, Call, Opcode, ServiceAnswer, arguments_of, pack, split_records
+from .wire.messages import (
+    FORGET,
+    INVOKE,
+    MEMORIZE,
+    POOLS,
+    REMEMBER,
+    WRITES,
+    Call,
+    Opcode,
+    ServiceAnswer,
+    arguments_of,
+    pack,
+    split_records,
+)
 
 Out = tuple[bytes, Sequence[Buffer]]
 """The envelope and the buffers of an answer."""
@@ -46,60 +59,82 @@ class RequestHandler:
     services: Services
     answers: AnswerBudget
 
-    def serve(self, call: Call, buffers: Sequence[Buffer], asker: Caller, ticket: PeerReply) -> None:
-        """Answer a call, now or from a worker thread. Raises ProtocolError for a call that cannot be read."""
+    def serve(self, link: Link, request_id: int, call: Call, buffers: Sequence[Buffer]) -> None:
+        """Answer a call, now or from a worker thread. Raises ProtocolError for an unreadable call of a service."""
         started = time.perf_counter()
-        work: Callable[[], Out]
+        op, name, route, arguments = call
         try:
-            if call.op is Opcode.POOLS:
-                work = partial(self._pools, asker)
-            elif call.op is Opcode.INVOKE:
-                question = arguments_of(call, buffers)
-                if self.access.rules:
-                    self.access.check(asker, f"service:{call.pool}", write=True)
-                work = partial(_invoked, self.services.find(call.pool), asker, question, buffers)
+            if op is POOLS:
+                envelope, out = self._pools(_caller(link, route))
+            elif op is INVOKE:
+                work = self._invocation(_caller(link, route), name, arguments, buffers)
                 # An error of any kind is sent to the caller, which would wait for ever without it.
-                self.services.lanes.submit(partial(self._run, call, work, started, ticket, BaseException))
+                self.services.lanes.submit(
+                    partial(self._run, link, request_id, op, work, started, BaseException)
+                )
                 return
             else:
-                nickname = call.pool or ALPHA
+                nickname = name or ALPHA
                 pool = self.memory.pool(nickname)
                 if self.access.rules:
-                    self.access.check(asker, nickname, write=call.op in WRITES)
-                work = partial(self._answer, pool, nickname, call, buffers)
+                    self.access.check(_caller(link, route), nickname, write=op in WRITES)
                 if may_block(pool):
-                    keys = [(asker.node_id, pool.global_id, key) for key in _keys_of(call)]
-                    self.lanes().submit(partial(self._run, call, work, started, ticket), keys)
+                    work = partial(self._answer_within_budget, op, pool, nickname, arguments, buffers)
+                    keys = [(link.peer_id, pool.global_id, key) for key in _keys_of(op, arguments)]
+                    run = partial(self._run, link, request_id, op, started=started, reported=Exception)
+                    grouped = pool.commits_groups and op is MEMORIZE and len(keys) == 1
+                    put = _put(pool, arguments, buffers, run) if grouped else None
+                    self.lanes().submit(partial(run, work), keys, put)
                     return
-        except ProtocolError:
-            raise
-        except LailaError as error:
-            self.stats.served(_NAMES[call.op], time.perf_counter() - started, error)
-            ticket.failed(error)
+                envelope, out = self._answer(op, pool, nickname, arguments, buffers)
+        except Exception as error:  # the caller gets the error
+            if op is INVOKE and isinstance(error, ProtocolError):
+                raise
+            self.stats.served(_NAMES[op], time.perf_counter() - started, error)
+            link.reply(request_id, error)
             return
-        self._run(call, work, started, ticket)
+        link.reply(request_id, envelope, out)
+        self.stats.served(_NAMES[op], time.perf_counter() - started, None)
 
     def _run(
         self,
-        call: Call,
+        link: Link,
+        request_id: int,
+        op: Opcode,
         work: Callable[[], Out],
         started: float,
-        ticket: PeerReply,
-        reported: type[BaseException] = Exception,
+        reported: type[BaseException],
     ) -> None:
-        """Send the result of `work`, or its error."""
+        """Send the result of `work`, or its error, from a worker thread."""
         try:
             envelope, out = work()
         except reported as error:
-            self.stats.served(_NAMES[call.op], time.perf_counter() - started, error)
-            ticket.failed(error)
+            self.stats.served(_NAMES[op], time.perf_counter() - started, error)
+            link.reply(request_id, error, flush=True)
             return
-        ticket.answered(envelope, out)
-        self.stats.served(_NAMES[call.op], time.perf_counter() - started, None)
+        link.reply(request_id, envelope, out, flush=True)
+        self.stats.served(_NAMES[op], time.perf_counter() - started, None)
 
-    def _answer(self, pool: Pool, nickname: str, call: Call, buffers: Sequence[Buffer]) -> Out:
-        arguments = arguments_of(call, buffers)
-        given = arguments[0] if call.op is Opcode.FORGET else arguments or ()
+    def _invocation(
+        self, asker: Caller, service: str | None, arguments: Any, buffers: Sequence[Buffer]
+    ) -> Callable[[], Out]:
+        question = arguments_of(INVOKE, arguments, buffers)
+        if self.access.rules:
+            self.access.check(asker, f"service:{service}", write=True)
+        return partial(_invoked, self.services.find(service), asker, question, buffers)
+
+    def _answer_within_budget(
+        self, op: Opcode, pool: Pool, nickname: str, arguments: Any, buffers: Sequence[Buffer]
+    ) -> Out:
+        """Answer from a pool that allocates memory for the records that it reads. A pool in memory allocates none."""
+        with self.answers.reading() if op is REMEMBER else nullcontext():
+            return self._answer(op, pool, nickname, arguments, buffers)
+
+    def _answer(
+        self, op: Opcode, pool: Pool, nickname: str, arguments: Any, buffers: Sequence[Buffer]
+    ) -> Out:
+        arguments = arguments_of(op, arguments, buffers)
+        given = arguments[0] if op is MEMORIZE or op is FORGET else arguments or ()
         if len(given) > self.limits.max_batch:
             raise LimitExceeded(
                 f"{len(given)} entries in one call; this node allows max_batch={self.limits.max_batch}: "
@@ -108,10 +143,10 @@ class RequestHandler:
                 allowed=self.limits.max_batch,
                 got=len(given),
             )
-        if call.op is not Opcode.REMEMBER:
-            return pack(perform(call.op, pool, nickname, arguments)), ()
-        with self.answers.reading():
-            heads, counts, out = split_records(perform(call.op, pool, nickname, arguments))
+        value = perform(op, pool, nickname, arguments)
+        if op is not REMEMBER:
+            return pack(value), ()
+        heads, counts, out = split_records(value)
         return pack((heads, counts)), out
 
     def _pools(self, asker: Caller) -> Out:
@@ -134,9 +169,30 @@ def _invoked(handler: Handler, asker: Caller, question: dict[str, Any], buffers:
     return pack(dict(words)), out
 
 
-def _keys_of(call: Call) -> Sequence[str]:
-    arguments = call.arguments
-    if call.op is Opcode.MEMORIZE or call.op is Opcode.FORGET:
+def _put(
+    pool: Pool, arguments: Any, buffers: Sequence[Buffer], run: Callable[[Callable[[], Out]], None]
+) -> Put | None:
+    """A call of memorize as a part of a group commit; None if it cannot be read. `run` sends the result of a work."""
+    try:
+        items = list(zip(*arguments_of(MEMORIZE, arguments, buffers), strict=True))
+    except ProtocolError:  # the worker answers with it
+        return None
+    return Put(pool, items, lambda error: run(partial(_stored, error)))
+
+
+def _stored(error: Exception | None) -> Out:
+    if error is not None:
+        raise error
+    return pack(1), ()
+
+
+def _caller(link: Link, route: list[str] | None) -> Caller:
+    assert link.peer is not None
+    return Caller(link.peer_id, link.peer.name, None if route is None else (route[1], route[2]))
+
+
+def _keys_of(op: Opcode, arguments: Any) -> Sequence[str]:
+    if op is MEMORIZE or op is FORGET:
         arguments = arguments[0] if type(arguments) is list and arguments else []
     return arguments if type(arguments) is list and all(type(key) is str for key in arguments) else ()
 
@@ -209,24 +265,16 @@ class AnswerBudget:
             self._changed.notify_all()
 
 
+@dataclass(frozen=True, slots=True)
 class PeerReply:
-    """Sends an answer to the peer that asked. The answer comes from this node, or from the node that the call was
-    relayed to.
-    """
+    """Sends the answer of the node that a call was relayed to back to the peer that asked."""
 
-    __slots__ = ("_link", "_request_id", "_thread")
-
-    def __init__(self, link: Link, request_id: int, *, relayed: bool = False) -> None:
-        self._link = link
-        self._request_id = request_id
-        # The thread that reads the link flushes once for all events that it handled; other threads must flush
-        # themselves.
-        self._thread = 0 if relayed else threading.get_ident()
-
+    link: Link
+    request_id: int
     what = "a relayed call"
 
     def answered(self, envelope: bytes, buffers: Sequence[Buffer]) -> None:
-        self._link.reply(self._request_id, envelope, buffers, flush=threading.get_ident() != self._thread)
+        self.link.reply(self.request_id, envelope, buffers, flush=True)
 
     def failed(self, error: BaseException) -> None:
-        self._link.reply(self._request_id, error, flush=threading.get_ident() != self._thread)
+        self.link.reply(self.request_id, error, flush=True)

@@ -73,6 +73,8 @@ class Pool(Closable):
     capabilities: ClassVar[PoolCapabilities]
     kind: ClassVar[str]
     """Short name of the store, such as "memory", for configuration and status pages."""
+    commits_groups = False
+    """Whether `put_group` is much faster than as many calls of `put` in several threads."""
     _where = ""
     """The place of the records, such as a path; empty when they are in memory."""
 
@@ -229,6 +231,14 @@ class Pool(Closable):
     def put_many(self, items: Sequence[tuple[str, Encoded]]) -> None:
         """Store several records, all or nothing unless the store says otherwise; of equal keys the last one counts."""
         self._put_many(items, replace=True)
+
+    def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
+        """Store the records of independent calls together (group commit); return the keys of those that were stored.
+
+        The other records are unchanged, and `put` stores each or raises its own error. A pool without `commits_groups`
+        stores none. Raises StorageError if records were replaced but could not be made durable.
+        """
+        return set()
 
     @abstractmethod
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:

@@ -11,9 +11,10 @@ shared.
     root/.tmp/<writer>.tmp.<random>                     an unfinished file
     root/.swap                                          empty; locked (flock) for an instant at a time
 
-record_format.py describes the content and the names of the files.
+Many entries are committed as a group: one sync of the file system replaces the fsyncs of all files, and a second one
+those of all directories, where common/syncfs.py allows it.
 
-The lock of a writer ends with it, however that dies; the next process that opens the pool removes its unfinished files.
+record_format.py describes the content and the names of the files, unfinished_files.py the directory `.tmp`.
 """
 
 from __future__ import annotations
@@ -21,17 +22,17 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import math
 import os
 import secrets
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, ClassVar
 
 from laila.codec import Encoded
+from laila.common import syncfs
 from laila.common.buffers import same
 from laila.common.durable_files import (
     TEMPORARY,
@@ -46,23 +47,23 @@ from laila.common.durable_files import (
     sync_directory,
 )
 from laila.common.mounts import Disk, remember, require_mounted
-from laila.errors import StorageError
-from laila.pools.base import PoolCapabilities, StoredPool
-from laila.pools.record_format import HASHED_SUFFIX, RECORD_SUFFIX, content, file_name, key_of, pack, unpack
+from laila.errors import LailaError, StorageError
+from laila.pools.base import PoolCapabilities, StoredPool, check_key
+from laila.pools.record_format import HASHED_SUFFIX, RECORD_SUFFIX, content, file_name, key_of, unpack
+from laila.pools.unfinished_files import announce, remove_dead, write_records
 
-_GROUP = 128  # files of a batch that are open at once
 _SWAP = ".swap"
 _GRAIN = 10_000_000  # nanoseconds by which a file's time may be behind the clock: at most one tick of Linux
 _REMEMBERED = 10_000
+_NOTED = 1000  # in a larger batch, reading each ctime costs more than the few fsyncs that it spares readers
 _WAIT_SECONDS = 30.0  # for other writers to finish; after that the write fails with EBUSY
 _UNLOCKABLE = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS)
-_ABANDONED = 3600.0  # seconds; where locks do not work, unfinished files this old belong to a dead writer
 
 
 class FilesystemPool(StoredPool):
     """Entries in the directory `path`, which is created if missing (a read-only one can only be read).
 
-    Durable: file and directory are fsynced before a put returns. Any number of threads and processes may use the
+    Durable: file and directory are on disk before a put returns. Any number of threads and processes may use the
     directory at once. `put_many` is not all or nothing. Each entry is replaced atomically, and all are written before
     the first is replaced, so a full disk changes nothing; but a crash in between may leave some new and some old.
     `swap` is as safe as flock is on that volume; without flock it raises StorageError.
@@ -98,12 +99,13 @@ class FilesystemPool(StoredPool):
         """Use the disk that is mounted at the pool's path now, and forget what was known of another one."""
         make_directory(self.path)
         self._close()
-        self._known_shards: set[Path] = set()
+        self._known_shards: set[str] = set()
         self._synced: dict[str, int] = {}
         """Time of the last fsync of each directory, by its name, in nanoseconds since the epoch."""
         self._written: dict[str, int] = {}
         """ctime of the files that this process wrote last, by name; it has made them durable itself."""
         self._identity, self._disk = identity(self.path), Disk(self.path)
+        self.commits_groups = syncfs.is_safe(self._disk.fstype)
 
     def empty(self) -> None:
         self._unlink([Path(entry.path) for entry in self._files()])
@@ -150,18 +152,27 @@ class FilesystemPool(StoredPool):
         if self._written.get(path.name) != changed and changed > self._synced.get(path.parent.name, -1):
             # The directory may be unreadable, though its files are not.
             with contextlib.suppress(PermissionError):
-                self._sync(path.parent)
+                self._sync([path.parent.name])
 
-    def _sync(self, shard: Path, *written: Path) -> None:
-        """Fsync a directory, and remember the ctime of the files that this process wrote there."""
+    def _sync(self, shards: Collection[str], whole: int | None = None) -> None:
+        """Make the names in these directories durable. `whole`: see `_file_system`."""
         now = time.time_ns() - _GRAIN
-        if len(self._written) > _REMEMBERED:
-            self._written.clear()
-        for path in written:
-            with contextlib.suppress(FileNotFoundError):  # removed meanwhile
-                self._written[path.name] = path.stat().st_ctime_ns
-        sync_directory(shard)
-        self._synced[shard.name] = now
+        if whole is None:
+            for shard in shards:
+                sync_directory(self.path / shard)
+        elif shards:
+            syncfs.sync(whole)
+        self._synced.update(dict.fromkeys(shards, now))
+
+    @contextlib.contextmanager
+    def _file_system(self, fsyncs: int) -> Iterator[int | None]:
+        """Open the pool's directory for `syncfs.sync`, if that is to replace so many fsyncs; else give None."""
+        if not (self.commits_groups and syncfs.is_faster(fsyncs)):
+            yield None
+            return
+        with closing(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
+            # After an unmount the path leads to another file system.
+            yield directory if os.fstat(directory).st_dev == self._identity[0] else None
 
     def _find(self, keys: list[bytes]) -> list[bool]:
         return [self._is_stored(key) for key in keys]
@@ -190,7 +201,7 @@ class FilesystemPool(StoredPool):
                     yield from [file for file in files if file.name.endswith((RECORD_SUFFIX, HASHED_SUFFIX))]
 
     def _file(self, raw: bytes) -> Path:
-        return self.path / f"{zlib.crc32(raw) & 0xFF:02x}" / file_name(raw)
+        return self.path / _shard(raw) / file_name(raw)
 
     def _check_root(self) -> None:
         """Raise if the directory went away: its entries are then unreachable, not absent."""
@@ -221,44 +232,90 @@ class FilesystemPool(StoredPool):
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         return self._write({key: after}, _place, only_if=lambda: same(self._record(key), before))
 
+    def put_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
+        placed: dict[bytes, int] = {}
+        what = f"{len(items)} entries in {self.path}"
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(LailaError), self._writing(what):
+                self._check_root()
+                whole = stack.enter_context(self._file_system(len(items)))
+                # Several workers fsync faster than this one, and a subclass may check or change records in `put`.
+                if whole is not None and type(self) is FilesystemPool:
+                    self._put_files({check_key(key): record for key, record in items}, _place, placed, whole)
+            if placed:
+                with self._writing(what):
+                    self._commit(placed, whole)
+        return {key.decode() for key in placed}
+
     def _write(
         self,
         batch: dict[bytes, Encoded],
-        place: Callable[[Path, Path], None],
+        place: Callable[[str, str, int], None],
         only_if: Callable[[], bool] | None = None,
     ) -> bool:
-        """Write all files, then place them all, then make the names durable. No unfinished file remains.
+        """Write all files, then place them all, then make the names durable.
 
         `only_if` is asked while no other writer can change anything; when it is false, so is the result.
         """
-        finals = [self._file(raw) for raw in batch]
-        shards: dict[Path, list[Path]] = {}
-        for final in finals:
-            shards.setdefault(final.parent, []).append(final)
-        unfinished: list[Path] = []
+        placed: dict[bytes, int] = {}
         self._check_root()
-        with reported(
-            f"write {finals[0]}" if len(batch) == 1 else f"write {len(batch)} entries in {self.path}"
-        ):
-            self._make_shards(shards.keys() - self._known_shards)
-            try:
-                self._stage(list(batch.items()), unfinished)
-                with self._changing(alone=only_if is not None):
-                    if only_if is not None and not only_if():
-                        return False
-                    for temporary, final in zip(unfinished, finals, strict=True):
-                        place(temporary, final)
-                unfinished.clear()
-                for shard, files in shards.items():
-                    self._sync(shard, *files)
-            except OSError:
-                self._known_shards.clear()  # another process may have removed a directory
-                raise
-            finally:
-                for temporary in unfinished:
-                    with contextlib.suppress(OSError):
-                        temporary.unlink()
-        return True
+        what = f"{len(batch)} entries in {self.path}" if len(batch) > 1 else self._file(next(iter(batch)))
+        with self._writing(what), self._file_system(len(batch)) as whole:
+            self._put_files(batch, place, placed, whole, only_if)
+            self._commit(placed, whole)
+        return bool(placed)
+
+    def _commit(self, placed: dict[bytes, int], whole: int | None) -> None:
+        """Make the names of these keys durable, and remember the ctime of each file."""
+        self._sync(set(map(_shard, placed)), whole)
+        self._written |= {file_name(key): changed for key, changed in placed.items() if changed >= 0}
+        if len(self._written) > _REMEMBERED:
+            self._written.clear()
+
+    @contextlib.contextmanager
+    def _writing(self, what: str | Path) -> Iterator[None]:
+        """Raise an OSError of the block as StorageError."""
+        try:
+            with reported(f"write {what}"):
+                yield
+        except OSError:
+            self._known_shards.clear()  # another process may have removed a directory
+            raise
+
+    def _put_files(
+        self,
+        batch: dict[bytes, Encoded],
+        place: Callable[[str, str, int], None],
+        placed: dict[bytes, int],
+        whole: int | None,
+        only_if: Callable[[], bool] | None = None,
+    ) -> None:
+        """Write all files durably, then name each and note its key and ctime in `placed`. No unfinished file stays."""
+        shards: dict[str, list[bytes]] = {}
+        for key in batch:
+            shards.setdefault(_shard(key), []).append(key)
+        self._make_shards(shards.keys() - self._known_shards)
+        prefix = self._unfinished()
+        unfinished = {key: f"{prefix}{number:x}" for number, key in enumerate(batch)}
+        try:
+            records = zip(unfinished.values(), batch.items(), strict=True)
+            write_records(records, self.path, fsync=whole is None)
+            if whole is not None:
+                syncfs.sync(whole)
+            with self._changing(alone=only_if is not None):
+                if only_if is not None and not only_if():
+                    return
+                for shard, keys in shards.items():
+                    with inside(self.path / shard) as directory:
+                        for key in keys:
+                            name = file_name(key)
+                            place(unfinished[key], name, directory)
+                            del unfinished[key]
+                            placed[key] = _changed(name, directory) if len(batch) <= _NOTED else -1
+        finally:
+            for path in unfinished.values():
+                with contextlib.suppress(OSError):
+                    Path(path).unlink()
 
     @contextlib.contextmanager
     def _changing(self, *, alone: bool) -> Iterator[None]:
@@ -274,30 +331,17 @@ class FilesystemPool(StoredPool):
             _lock_within(descriptor, fcntl.LOCK_EX if alone else fcntl.LOCK_SH, self.path)
             yield
 
-    def _make_shards(self, shards: set[Path]) -> None:
+    def _make_shards(self, shards: set[str]) -> None:
         """Create directories, and also fsync those that another process has just created but not yet fsynced."""
         for shard in shards:
+            path = self.path / shard
             with contextlib.suppress(FileExistsError):
-                shard.mkdir()
-                share(shard, self.path)
-        refuse_links(*shards)
+                path.mkdir()
+                share(path, self.path)
+            refuse_links(path)
         if shards:
             sync_directory(self.path)
             self._known_shards |= shards
-
-    def _stage(self, batch: Sequence[tuple[bytes, Encoded]], unfinished: list[Path]) -> None:
-        """Write the records to new files, on disk. Each name is added to `unfinished` before its file is made."""
-        for start in range(0, len(batch), _GROUP):
-            with contextlib.ExitStack() as stack:
-                files = []
-                for raw, record in batch[start : start + _GROUP]:
-                    unfinished.append(self._unfinished())
-                    files.append(stack.enter_context(unfinished[-1].open("xb")))
-                    share(files[-1].fileno(), self.path)
-                    files[-1].writelines(pack(raw, record))
-                    files[-1].flush()
-                for file in files:  # after all writes: the first fsync also writes most of the others
-                    os.fsync(file.fileno())
 
     def _remove(self, keys: list[bytes]) -> int:
         return self._unlink([self._file(key) for key in keys])
@@ -314,28 +358,29 @@ class FilesystemPool(StoredPool):
                                 os.unlink(path.name, dir_fd=directory)
                             gone.append(path)
             finally:
-                for shard in {path.parent for path in gone}:
-                    self._sync(shard)
+                shards = {path.parent.name for path in gone}
+                with self._file_system(len(shards)) as whole:
+                    self._sync(shards, whole)
         return len(gone)
 
-    def _unfinished(self) -> Path:
-        """Return a name for a new file."""
+    def _unfinished(self) -> str:
+        """Return a path with which the paths of new files can begin."""
         alive = self._alive
         if alive is None or self._process != os.getpid() or not Path(alive.name).exists():
             with self._opening:
                 alive = self._alive
                 if alive is None or self._process != os.getpid() or not Path(alive.name).exists():
                     self._close()
-                    alive = self._alive = _announce(self.path / TEMPORARY)
+                    alive = self._alive = announce(self.path / TEMPORARY)
                     self._process = os.getpid()
-        return Path(f"{alive.name}.{secrets.token_hex(8)}")
+        return f"{alive.name}.{secrets.token_hex(8)}"
 
     def _sweep(self) -> None:
         """Remove what dead writers left. Without permission to remove, all files stay."""
         with contextlib.suppress(OSError):
             for path in list((self.path / TEMPORARY).iterdir()):
                 with contextlib.suppress(OSError):
-                    _remove_dead(path)
+                    remove_dead(path)
 
     def _close(self) -> None:
         alive, self._alive = self._alive, None
@@ -369,69 +414,36 @@ def _lock_within(descriptor: int, kind: int, path: Path) -> None:
         pause = min(pause * 2, 0.01)
 
 
-def _announce(directory: Path) -> BinaryIO:
-    """Make the empty file of a writer, which is locked while the writer lives."""
-    while True:
-        make_directory(directory, below=directory.parent)
-        file = (directory / f"{secrets.token_hex(8)}{TEMPORARY}").open("xb")
-        share(file.fileno(), directory)  # so that users of the group can sweep it
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            pass  # another process takes it for a dead writer's, and removes it
-        except OSError:
-            return file  # locks do not work here
-        else:
-            if Path(file.name).exists():
-                return file
-        file.close()
+def _shard(key: bytes) -> str:
+    """The name of the directory of an entry."""
+    return f"{zlib.crc32(key) & 0xFF:02x}"
 
 
-def _remove_dead(path: Path) -> None:
-    """Remove a file in `.tmp` if its writer is dead, and the unfinished files of that writer. Raises OSError.
-
-    In earlier versions each writer had a directory there, with its unfinished files and a locked one.
-    """
-    refuse_links(path)
-    before, changed, is_directory = math.inf, path.stat().st_mtime, path.is_dir()
-    if not is_directory and path.suffix != TEMPORARY:
-        if changed < time.time() - _ABANDONED and not path.with_suffix("").exists():
-            path.unlink()
-        return
-    lock = path / "lock" if is_directory else path
-    with contextlib.ExitStack() as stack:
-        try:
-            fcntl.flock(stack.enter_context(lock.open("r+b")), fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return
-        except OSError:  # locks do not work here: only old files belong to a dead writer
-            before = time.time() - _ABANDONED
-        left = path.iterdir() if is_directory else path.parent.glob(f"{path.name}.*")
-        for file in [*(file for file in left if file != lock), lock]:  # the lock goes last
-            with contextlib.suppress(FileNotFoundError):
-                if file.stat().st_mtime < before:
-                    file.unlink()
-        if is_directory and changed < before:
-            path.rmdir()
+def _changed(name: str, directory: int) -> int:
+    """The ctime of a file in nanoseconds; -1 if it is gone or cannot be read."""
+    try:
+        return os.stat(name, dir_fd=directory, follow_symlinks=False).st_ctime_ns
+    except OSError:
+        return -1
 
 
-def _place(temporary: Path, final: Path) -> None:
+def _place(temporary: str, name: str, directory: int) -> None:
     """Give the file its final name."""
-    with inside(final.parent) as shard:
-        os.replace(temporary, final.name, dst_dir_fd=shard)
+    os.replace(temporary, name, dst_dir_fd=directory)
 
 
-def _place_new(temporary: Path, final: Path) -> None:
+def _place_new(temporary: str, name: str, directory: int) -> None:
     """Give the file its final name unless that exists; never replaces."""
     try:
-        with inside(final.parent) as shard:
-            os.link(temporary, final.name, dst_dir_fd=shard)
+        os.link(temporary, name, dst_dir_fd=directory)
     except FileExistsError:
         pass
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.ENOTSUP, errno.EMLINK):
             raise
-        if not final.exists():  # no hard links here: a write in this instant would be lost
-            _place(temporary, final)
+        try:
+            os.stat(name, dir_fd=directory)
+        except FileNotFoundError:  # no hard links here: a write in this instant would be lost
+            _place(temporary, name, directory)
             return
-    temporary.unlink()
+    Path(temporary).unlink()

@@ -23,7 +23,8 @@ from laila.lab.history import History
 from laila.lab.progress import ProgressDisplay
 from laila.lab.result import StepResult
 from laila.lab.run_folder import ENVIRONMENT, HISTORY, environment
-from laila.lab.runner import attempt, begin, undisturbed, write_result
+from laila.lab.runner import attempt, begin, write_result
+from laila.lab.signals import undisturbed
 from laila.lab.topology import Topology
 from laila.lab.trials.client import Client, ObjectClient, raised
 from laila.lab.trials.client_programs import chosen

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -225,22 +226,36 @@ def test_every_help_has_examples(command: str) -> None:
     assert f"  laila {command}" in examples
 
 
-HEAVY = ("ssl", "_ssl", "cryptography", "asyncio", "numpy", "logging", "http", "email", "concurrent")
+NEVER = "asyncio numpy http docker rich prometheus_client sqlite3 laila.node.daemon laila.lab.checks"
+LIGHT = "ssl _ssl cryptography logging email concurrent msgpack laila.peering laila.lab"
+UNNEEDED = {
+    "health": LIGHT,
+    "peers": LIGHT,
+    "version": LIGHT,
+    "secret new": LIGHT,
+    "ls": "laila.artifacts laila.stores laila.lab",
+    "artifact verify none": "ssl laila.stores.replicated laila.lab",
+    "agents --store none": "ssl laila.stores.replicated laila.lab",
+    "replicas status": "laila.stores.agents laila.lab",
+    "lab status": "cryptography laila.lab.checkers laila.lab.drivers.docker",
+    "lab judge none --as cas": "ssl cryptography laila.lab.faults",
+}
 
 
-@pytest.mark.parametrize("command", [["health"], ["version"], ["secret", "new"]])
-def test_quick_commands_import_nothing_heavy(command: list[str]) -> None:
-    """Health checks run every few seconds in every container: they load no TLS."""
-    code = (
-        "import sys\nfrom laila.cli.main import main\nmain(sys.argv[1:])\n"
-        "print(*sorted(m for m in sys.modules if '.' not in m), file=sys.stderr)"
-    )
+@pytest.mark.parametrize("command", UNNEEDED)
+def test_short_commands_import_nothing_heavy(command: str, tmp_path: Path) -> None:
+    """Imports take most of their time, and health checks run every few seconds in every container."""
+    code = "import sys\nfrom laila.cli.main import main\nmain(sys.argv[1:])\nprint(*sys.modules, file=sys.stderr)"
     done = subprocess.run(
-        [sys.executable, "-c", code, *command], env=environment(), capture_output=True, check=True, timeout=60
+        [sys.executable, "-c", code, *command.split()],
+        env=environment() | {"LAILA_LAB_HOME": str(tmp_path)},
+        capture_output=True,
+        check=True,
+        timeout=60,
     )
     loaded = done.stderr.decode().splitlines()[-1].split()
-    assert "json" in loaded or "argparse" in loaded
-    assert [name for name in HEAVY if name in loaded] == []
+    assert "argparse" in loaded
+    assert [name for name in f"{NEVER} {UNNEEDED[command]}".split() if name in loaded] == []
 
 
 def test_lab_without_its_extra_names_the_extra() -> None:

@@ -85,10 +85,11 @@ def test_nothing_to_build_with_is_left(engine: Any) -> None:
     assert output.decode().split() == ["[]", "[]"]
 
 
-def test_nothing_is_compiled_at_a_start(engine: Any) -> None:
+@pytest.mark.parametrize("image", ["node", "volumes"])
+def test_nothing_is_compiled_at_a_start(engine: Any, image: str, request: pytest.FixtureRequest) -> None:
     """The root is read-only: without valid bytecode it is compiled at every start of every program in the container."""
     told = engine.containers.run(
-        IMAGE,
+        IMAGE if image == "node" else request.getfixturevalue("volumes_image"),
         entrypoint=["/opt/laila/bin/python", "-v", "-c", "import laila.cli.main, laila.node.daemon"],
         remove=True,
         network_mode="none",

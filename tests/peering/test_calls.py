@@ -206,7 +206,7 @@ def test_calls_wait_for_earlier_ones_on_each_of_their_entries() -> None:
     assert isinstance(refused.error, PeerLost)
     receivers["array"].failed(PeerLost("for a test"))
     assert went[7:] == ["last", "late"]
-    assert not order
+    assert not order.last
 
 
 def large_and_next(peer: Peer) -> tuple[CallFuture, CallFuture]:

@@ -118,9 +118,9 @@ def test_a_file_is_on_disk_before_it_gets_its_name_and_the_name_before_put_retur
         calls.append(f"sync {Path(f'/proc/self/fd/{descriptor}').readlink().relative_to(tmp_path)}")
         real_fsync(descriptor)
 
-    def replace(source: Path, target: str, *, dst_dir_fd: int) -> None:
+    def replace(source: str, target: str, *, dst_dir_fd: int) -> None:
         shard = Path(f"/proc/self/fd/{dst_dir_fd}").readlink()
-        calls.append(f"rename {source.relative_to(tmp_path)} {shard.relative_to(tmp_path) / target}")
+        calls.append(f"rename {Path(source).relative_to(tmp_path)} {shard.relative_to(tmp_path) / target}")
         real_replace(source, target, dst_dir_fd=dst_dir_fd)
 
     with FilesystemPool(tmp_path) as pool:

@@ -126,6 +126,9 @@ class Members:
     def rebuilding(self, id: str) -> bool:
         return id in self._cluster.rebuilding
 
+    def vetted(self, id: str) -> bool:
+        return True
+
     def verify_identity(self, view: Configuration, id: str, replica: Replica) -> None: ...
 
     def stale(self, error: MembershipStale) -> None: ...

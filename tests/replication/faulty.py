@@ -29,6 +29,7 @@ class Faulty(_PassesOn):
         self.where = replica.where
         self.faults: dict[str, Exception | Callable[..., Any]] = {}
         self.calls: dict[str, int] = {}
+        self._counting = threading.Lock()
         self._open = threading.Event()
         self._open.set()
 
@@ -46,7 +47,8 @@ class Faulty(_PassesOn):
         self.faults = {}
 
     def _do(self, what: str, *arguments: Any) -> Any:
-        self.calls[what] = self.calls.get(what, 0) + 1
+        with self._counting:
+            self.calls[what] = self.calls.get(what, 0) + 1
         self._open.wait(60)
         fault = self.faults.get(what, self.faults.get(""))
         method = getattr(self.replica, what)

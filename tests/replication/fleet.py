@@ -15,6 +15,7 @@ import os
 import random
 import signal
 import sys
+import threading
 import time
 from pathlib import Path
 from typing import Any, NoReturn
@@ -30,9 +31,9 @@ from laila.stores.replicated.store import ReplicatedStore
 from tests.ports import free_port
 
 SECRET = "4f1c2a9d8b7e6f5041327c6d5e4f3a2b"  # noqa: S105  only the nodes of these tests have it
-NODES, CLIENTS, NAMES = 3, 3, 4
-WORK = 900
-"""Bytes of notes between two kills: some five operations."""
+NODES, CLIENTS, THREADS, NAMES = 3, 3, 3, 4
+WORK = 1800
+"""Bytes of notes between two kills: some ten operations."""
 PATIENCE = 3.0
 """Seconds to wait for them at most."""
 
@@ -68,20 +69,26 @@ def node(root: Path, number: int, port: int) -> NoReturn:
 
 
 def client(root: Path, name: str, ports: list[int], seed: int) -> NoReturn:
-    """A child: saves, loads and forgets until it is killed."""
+    """A child: its threads share one store, and so their rounds, until it is killed."""
+    while True:
+        try:
+            store = open_store(root, ports, timeout=5.0)
+            break
+        except LailaError:
+            time.sleep(0.05)
+    for number in range(1, THREADS):
+        threading.Thread(target=work, args=(root, f"{name}.{number}", store, seed * THREADS + number)).start()
+    work(root, name, store, seed * THREADS)
+
+
+def work(root: Path, name: str, store: ReplicatedStore, seed: int) -> NoReturn:
+    """Save, load and forget."""
     chance = random.Random(seed)  # noqa: S311  repeatable on purpose
     log = os.open(root / "logs" / f"{name}.jsonl", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
     def note(**words: Any) -> None:
         os.write(log, (json.dumps({**words, "at": time.monotonic()}) + "\n").encode())
 
-    while True:
-        try:
-            store = open_store(root, ports, timeout=5.0)
-            break
-        except LailaError as error:
-            note(do="open", error=f"{type(error).__name__}: {error}")
-            time.sleep(0.05)
     for turn in itertools.count():
         number, kind = f"{name}-{turn}", chance.random()
         target = f"shared-{chance.randrange(NAMES)}"

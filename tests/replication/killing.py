@@ -1,6 +1,6 @@
 """Programs that are killed with SIGKILL at every line of a replica's code, and what they leave.
 
-    python -m tests.replication.killing put|care|ballot PLACE KILLS
+    python -m tests.replication.killing put|group|care|ballot PLACE KILLS
 
 Runs in a process of its own, because it forks: each victim is a child that opens the replica as a new program would.
 One JSON object per kill goes to stdout.
@@ -19,6 +19,7 @@ from typing import Any
 from laila.common.durable_files import sweep
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.versions import VersionInfo
+from laila.stores.shared import store_directory
 from tests.replication.versions import ANOTHER, ME, STAMP, Author, clear_suspect, trust_of
 from tests.shared.killing import ROOT, in_child, kill_me_at, killed, read_all
 
@@ -70,6 +71,23 @@ class Puts(Victims):
     def prepare(self, number: int) -> Callable[[DirectoryReplica], object]:
         copy = AUTHOR.version("doc", number, "x" * 5000, gone=number % 3 == 0)
         return lambda replica: replica.put(copy, 0)
+
+
+class Groups(Victims):
+    """Version `number` of three names in one put."""
+
+    NAMES = ("a", "doc", "z")
+
+    def begin(self) -> None:
+        store_directory.SETTLED = 0.0  # else the number of lines depends on the age of the files
+
+    def prepare(self, number: int) -> Callable[[DirectoryReplica], object]:
+        copies = [AUTHOR.version(name, number) for name in self.NAMES]
+        return lambda replica: replica.put_many(copies, 0)
+
+    def seen(self, replica: DirectoryReplica) -> Any:
+        checks = [replica.check(name, 0) for name in self.NAMES]
+        return [one.found.sequence if one.valid else str(one) for one in checks]
 
 
 class Cares(Victims):
@@ -141,7 +159,7 @@ def at_lines(victims: Victims, kills: int) -> Iterator[dict[str, Any]]:
 
 def main() -> None:
     what, place, kills = sys.argv[1], sys.argv[2], int(sys.argv[3])
-    kinds: dict[str, type[Victims]] = {"put": Puts, "care": Cares, "ballot": Ballots}
+    kinds: dict[str, type[Victims]] = {"put": Puts, "group": Groups, "care": Cares, "ballot": Ballots}
     with contextlib.closing(DirectoryReplica(place, TRUST)):
         for outcome in at_lines(kinds[what](place), kills):
             print(json.dumps(outcome), flush=True)

@@ -225,6 +225,32 @@ class ReplicaConformance:
         assert held(replica) == expected
         assert found(replica) == greatest.stand
 
+    def test_of_several_versions_in_one_put_each_newer_one_is_taken(self, replica, open_replica, author):
+        """Also tombstones, versions after tombstones, and two versions of one name."""
+        for name, gone in (("newer", False), ("older", False), ("forgotten", False), ("again", True)):
+            put(replica, author.version(name, 5, gone=gone))
+        wanted = [
+            ("new", 1),
+            ("newer", 6),
+            ("older", 4),
+            ("forgotten", 6),
+            ("again", 6),
+            ("two", 2),
+            ("two", 1),
+        ]
+        copies = [author.version(name, sequence, gone=name == "forgotten") for name, sequence in wanted]
+        answers = replica.put_many(copies, 0)
+        assert [one.sequence for one in answers[:-1]] == [1, 6, 5, 6, 6, 2]
+        names = [name for name, _ in wanted[:-1]]
+        assert replica.stat(names, 0) == open_replica().stat(names, 0) == answers[:-1]
+        assert replica.names(0).live == ["again", "new", "newer", "older", "two"]
+        assert held(replica, "two") == bytes_of(copies[-2])
+
+    def test_a_damaged_one_among_several_is_refused(self, replica, author):
+        with pytest.raises(ArtifactError):
+            replica.put_many([author.version("good", 1), tampered(author.version("doc", 1))], 0)
+        assert found(replica) is None
+
     def test_a_large_one_comes_back_byte_for_byte(self, replica, open_replica, author):
         """More than is kept in memory (4 MiB), and several chunks."""
         with author.version("doc", 1, size=amount(7, 20) << 20) as copy:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import json
 import os
 import shutil
@@ -24,7 +25,7 @@ from laila.common.mounts import mount_of
 from laila.errors import ArtifactError, MembershipStale, StorageError, UnsafeVolume, UntrustedSigner
 from laila.locks import connect
 from laila.maif import load_maif
-from laila.stores.replicated import directory_layout
+from laila.stores.replicated import directory_layout, directory_replica
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.index import File, unchanged
 from laila.stores.replicated.replica import RESTORED, Replica, ReplicaIdentity
@@ -142,6 +143,17 @@ def test_killed_at_every_line_of_a_put(path: Path) -> None:
         before = sequence
     assert taken, "some kills came after it took its place"
     assert sum(one["swept"] for one in outcomes) > len(outcomes) / 11, "some left what was on its way"
+
+
+def test_killed_at_every_line_of_a_group_commit(path: Path) -> None:
+    """Each name has its old version or its new one, whole; all have the new one if the put was acknowledged."""
+    before, partly = [2, 2, 2], 0
+    for one in kills("group", path, amount(40, 160)):
+        for old, now in zip(before, one["witness"], strict=True):
+            assert now in ((one["number"],) if one["done"] else (old, one["number"])), one
+        partly += 0 < one["witness"].count(one["number"]) < 3
+        before = one["witness"]
+    assert partly, "some kills came between two renames"
 
 
 def test_killed_at_every_line_of_care(path: Path) -> None:
@@ -463,6 +475,36 @@ def test_a_copy_that_changes_while_it_is_read_is_refused(replica, tmp_path, trus
     assert found(replica) is None
 
 
+def test_changed_content_with_a_matching_footer_is_found_by_every_program(
+    replica, path, again, author
+) -> None:
+    """Only the digest of a version that this process has put spares its signatures."""
+    for name, one in (("a", replica), ("b", again())):
+        put(replica, author.version(name, 1, "x" * 500))
+        data = (path / f"{name}.maif").read_bytes().replace(b"xxxx", b"yyyy")
+        (path / f"{name}.maif").write_bytes(data[:-36] + hashlib.sha256(data[:-48]).digest() + data[-4:])
+        with pytest.raises(ArtifactError):
+            one.fetch(name, 0)
+
+
+def test_a_bit_that_rots_after_a_put_is_found_by_the_digest(replica, author, monkeypatch) -> None:
+    """The file's times do not change then."""
+    put(replica, author.version("doc", 1, "x" * 500))
+    read = directory_replica.contents
+    monkeypatch.setattr(directory_replica, "contents", lambda path: read(path).replace(b"xxxx", b"xyxx", 1))
+    with pytest.raises(ArtifactError):
+        replica.fetch("doc", 0)
+    assert replica.quarantined() == ["doc"]
+
+
+def test_closing_a_lent_replica_leaves_it_open(replica, author) -> None:
+    lent = replica.lent()
+    assert isinstance(lent, Replica)
+    stand = put(lent, author.version("doc", 1))
+    lent.close()
+    assert found(replica) == stand
+
+
 def test_a_file_that_changed_just_now_is_read_again(tmp_path) -> None:
     """File times come in steps: what a file was within the step of its last change proves nothing."""
     file = tmp_path / "file"
@@ -708,6 +750,72 @@ def test_what_is_acknowledged_is_on_disk(replica, author, steps) -> None:
     replica.mark_suspect("doc", "as a test")
     assert steps[:2] == ["sync /.laila/suspect/doc", "sync /.laila/suspect"]
     assert steps[2].startswith("rename /doc.maif /.laila/quarantine/doc.")
+
+
+@pytest.mark.parametrize("slow", [0.0, 600.0], ids=["in parallel", "in turn"])
+def test_a_group_is_on_disk_with_one_sync_of_the_directory(replica, author, steps, monkeypatch, slow) -> None:
+    monkeypatch.setattr(directory_replica, "SLOW", slow)
+    put(replica, author.version("a", 1))
+    steps.clear()
+    replica.put_many([author.version(name, 2) for name in "abc"], 0)
+    renames = [f"rename /.laila/incoming/… /{name}.maif" for name in "abc"]
+    assert [step for step in steps if "locks" not in step] == [
+        *["sync /.laila/incoming/…"] * 3,
+        *renames,
+        "sync /",
+    ]
+
+
+def test_a_large_copy_that_was_received_here_is_not_written_again(replica, path, trust, author) -> None:
+    with author.version("doc", 1, size=5 << 20) as sent:
+        arriving = replica.arrival("doc", sent.size)
+        for at, piece in sent.chunks():
+            arriving.write(at, piece)
+    with arriving.seal(trust) as copy:
+        try:
+            os.close(os.open(path, os.O_TMPFILE | os.O_RDWR))
+        except OSError:
+            pytest.skip("this file system has no files without a name")
+        replica.put(copy, 0)
+        assert (path / "doc.maif").stat().st_ino == os.fstat(copy.descriptor).st_ino
+    assert replica.check("doc", 0).valid
+
+
+def test_a_long_put_is_committed_in_several_groups(replica, author, steps, monkeypatch) -> None:
+    monkeypatch.setattr(directory_replica, "GROUP", 2)
+    copies = [author.version(name, 1) for name in "abcde"]
+    assert replica.put_many(copies, 0) == [copy.stand for copy in copies]
+    assert steps.count("sync /") == 3
+
+
+def test_a_version_of_a_group_is_synced_by_a_thread_that_finds_it_early(
+    replica, author, steps, monkeypatch
+) -> None:
+    """Between its rename and the sync of the group it must not be reported as if it were on disk."""
+    rename, early = os.rename, []
+
+    def renamed(source: object, target: str) -> None:
+        rename(source, target)
+        if target.endswith("b.maif"):
+            steps.clear()
+            early.extend([found(replica, "a").sequence, *steps])
+
+    monkeypatch.setattr(os, "rename", renamed)
+    replica.put_many([author.version(name, 1) for name in "ab"], 0)
+    assert early == [1, "sync /"]
+
+
+def test_a_newer_version_that_comes_while_a_group_is_written_stays(replica, again, author) -> None:
+    other, newer = again(), author.version("b", 9)
+
+    class Overtaken(VersionFile):
+        def chunks(self, size: int = CHUNK) -> Iterator[tuple[int, Buffer]]:
+            other.put(newer, 0)
+            return super().chunks(size)
+
+    first, second = author.version("a", 1), author.version("b", 1)
+    copies = [first, Overtaken("b", second.stand, bytes_of(second))]
+    assert replica.put_many(copies, 0) == [first.stand, newer.stand] == again().stat(["a", "b"], 0)
 
 
 def test_what_is_told_of_others_is_on_disk(replica, again, author, steps) -> None:

@@ -89,6 +89,7 @@ def opened(place: str, trust: TrustSet) -> Replica:
     but=[
         "processes_that_put",
         "large_one",
+        "several",
         "ballot",
         "membership",
         "opened_again",
@@ -227,6 +228,30 @@ def test_memory_is_bounded_to_a_few_pieces_on_both_sides(tmp_path: Path) -> None
     up, down = map(float, done.stdout.split())
     assert up < 64, f"{up} MiB to send 160"
     assert down < 64, f"{down} MiB to fetch 160"
+
+
+def test_several_copies_are_one_question_and_single_ones_for_an_older_node(link: Served) -> None:
+    """That node knows neither `puts` nor manifests. It is asked again after its next stamp."""
+    asked, older = [], True
+
+    def answer(asker: Any, words: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
+        asked.append(words["do"])
+        if older and words["do"] == "puts":
+            raise BadValue("a replica has no operation 'puts'")
+        return link.service(asker, words | ({"manifest": None} if older else {}), buffers)
+
+    def questions(sequence: int) -> list[str]:
+        asked.clear()
+        copies = [version(name, sequence) for name in "ab"]
+        assert link.peer.put_many(copies, 0) == [copy.stand for copy in copies] == link.replica.stat("ab", 0)
+        return asked
+
+    link.answer = answer
+    assert questions(1) == ["puts", "put", "put"]
+    assert questions(2) == ["put", "put"]
+    older = False
+    link.peer.stamp()
+    assert questions(3) == ["puts"]
 
 
 # ---- everything else that a replica answers ----
@@ -568,6 +593,8 @@ NONSENSE: list[tuple[str, Any, Any]] = [
     ("check", ("a", 0), {"health": [None, "yes", ""]}),
     ("check", ("a", 0), {"health": [None, True]}),
     ("check", ("a", 0), {}),
+    ("put_many", ([version("a"), version("b")], 0), {"stands": [STAND]}),
+    ("put_many", ([version("a", 9), version("b")], 0), {"stands": [STAND, STAND]}),
 ]  # fmt: skip
 
 
@@ -577,7 +604,9 @@ def liar(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         yield found
 
 
-@pytest.mark.parametrize(("call", "arguments", "answer"), NONSENSE, ids=lambda part: str(part)[:40])
+@pytest.mark.parametrize(
+    ("call", "arguments", "answer"), NONSENSE, ids=lambda part: str(part).partition("<")[0][:40]
+)
 def test_an_answer_that_cannot_be_is_an_error_of_that_node(
     liar: Served, call: str, arguments: tuple[Any, ...], answer: Any
 ) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from laila.artifacts import Signer, TrustSet, create_maif
+from laila.common.ids import node_id
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -28,7 +29,7 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.peering.transport.identity import Identity
-from laila.stores.replicated import quorum_call, quorum_register
+from laila.stores.replicated import quorum_call, quorum_register, quorum_rounds, shared_rounds
 from laila.stores.replicated.configuration import Quorums
 from laila.stores.replicated.quorum_call import HEAVIEST
 from laila.stores.replicated.replica import Listing
@@ -583,7 +584,9 @@ def test_a_replica_is_told_once_that_it_went_back(three: Cluster) -> None:
     old = three.file(A, "plan").read_bytes()
     client = three.client()
     client.save("plan", "two")
-    eventually(lambda: (A, "plan") in client.register._acknowledged, "it acknowledged the second version")
+    eventually(
+        lambda: client.register.calls.acknowledged.get((A, "plan")), "it acknowledged the second version"
+    )
     three.replicas[A].calls.clear()
     told = three.replicas[A].calls
 
@@ -636,6 +639,111 @@ def test_a_load_does_not_return_before_a_majority_has_what_it_returns(three: Clu
     assert loaded == ["two"]
 
 
+def calls(three: Cluster, what: str) -> int:
+    return sum(replica.calls.get(what, 0) for replica in three.replicas.values())
+
+
+@pytest.fixture
+def reader(three: Cluster, monkeypatch: pytest.MonkeyPatch) -> Client:
+    """It has just loaded version 1 of "plan", and asks only A and B. No time limit passes."""
+    for module, limit in (
+        (quorum_register, "REUSED"),
+        (quorum_register, "HEDGE"),
+        (quorum_rounds, "PREFERRED"),
+    ):
+        monkeypatch.setattr(module, limit, 600.0)
+    monkeypatch.setattr(quorum_rounds, "SOON", 600.0)
+    three.plant("plan", 1, A, B, C)
+    client = three.client(timeout=600)
+    three.replicas[C].down(Unreachable("away"))
+    three.replicas[C].remote = True  # type: ignore[misc]  # so it is not asked for the bytes
+    assert client.text("plan") == "plan 1"
+    client.register.newest("plan")
+    eventually(lambda: three.replicas[C].calls.get("stat") == 2, "all calls have begun")
+    for replica in three.replicas.values():
+        replica.calls.clear()
+    three.replicas[C].up()
+    return client
+
+
+def test_a_load_of_the_same_version_asks_a_quorum_and_fetches_nothing(three: Cluster, reader: Client) -> None:
+    first, second = reader.load("plan"), reader.load("plan")
+    assert [replica.calls for replica in three.replicas.values()] == [{"stat": 2}, {"stat": 2}, {}]
+    assert first is not None
+    assert second is not None
+    first.add_text("only in the first")
+    assert [item["text"] for item in second.get_content_list()] == ["plan 1"]
+    assert reader.text("plan") == "plan 1"
+
+
+@pytest.mark.parametrize("quorum", [(A, B), (A, C), (B, C)])
+def test_a_load_sees_a_version_that_another_program_saved_just_now(
+    three: Cluster, reader: Client, quorum: tuple[str, str]
+) -> None:
+    three.plant("plan", 2, *quorum)
+    assert reader.text("plan") == "plan 2"
+
+
+def test_a_version_that_was_loaded_just_now_still_needs_a_quorum(three: Cluster, reader: Client) -> None:
+    three.replicas[A].down(Unreachable("away"))
+    assert reader.text("plan") == "plan 1"
+    three.replicas[B].down(Unreachable("away"))
+    with pytest.raises(QuorumLost):
+        reader.text("plan")
+
+
+def test_the_bytes_are_fetched_again_after_a_while(three: Cluster, reader: Client, monkeypatch) -> None:
+    monkeypatch.setattr(quorum_register, "REUSED", 0.0)
+    assert reader.text("plan") == "plan 1"
+    assert calls(three, "fetch") == 1
+
+
+def test_all_are_asked_when_one_of_the_last_quorum_hangs(three: Cluster, reader: Client, monkeypatch) -> None:
+    monkeypatch.setattr(quorum_rounds, "SOON", 0.01)
+    reader.register.rounds._answered(three.view, [A, B], 0.0)
+    three.replicas[A].hold()
+    assert reader.register.newest("plan").sequence == 1  # type: ignore[union-attr]
+
+
+def test_a_signer_that_is_no_longer_trusted_is_refused_in_the_next_load(
+    three: Cluster, signer: Signer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quorum_register, "REUSED", 600.0)
+    known = {node_id(signer.public_key)}
+    three.plant("plan", 1, A, B, C)
+    three.trust = TrustSet(node_ids=known)
+    client = three.client()
+    assert client.text("plan") == "plan 1"
+    known.clear()
+    with pytest.raises(UntrustedSigner):
+        client.text("plan")
+
+
+def test_a_name_that_cannot_be_stored_fails_no_other_name_of_its_round(three: Cluster, monkeypatch) -> None:
+    monkeypatch.setattr(shared_rounds, "LINGER", 600.0)
+    go = threading.Event()
+
+    def put(method: Any, copy: VersionFile, number: int) -> Any:
+        assert go.wait(60)
+        if copy.name == "bad":
+            raise StorageError("its lock is held", reason="EBUSY")
+        return method(copy, number)
+
+    for replica in three.replicas.values():
+        replica.faults = {"put": put}
+    client = three.client(timeout=600)
+    monkeypatch.setattr(client.register, "under_the_view", lambda work, _: work(three.view))  # no retry
+    puts = client.register.rounds._puts
+    with ThreadPoolExecutor(4) as pool:
+        pool.submit(client.save, "first", "text")
+        eventually(lambda: calls(three, "put") == 3, "the first round runs")
+        saves = {name: pool.submit(client.save, name, name) for name in ("a", "bad", "z")}
+        eventually(lambda: puts._next is not None and len(puts._next.questions) == 3, "the others wait")
+        go.set()
+    assert isinstance(saves["bad"].exception(), QuorumLost)
+    assert [saves[name].exception() or three.client().text(name) for name in "az"] == ["a", "z"]
+
+
 def test_a_replica_that_hangs_holds_few_bytes(three: Cluster) -> None:
     """Its queue is bounded; further calls are refused, and become hints."""
     client = three.client()
@@ -647,7 +755,7 @@ def test_a_replica_that_hangs_holds_few_bytes(three: Cluster) -> None:
     for number in range(40):
         client.save(f"plan-{number % 4}", text + str(number))
     queue = client.register.crowd._queues[C]
-    assert sum(weight for _, weight, _ in list(queue._work)) <= HEAVIEST
+    assert sum(round.weight for round, _ in list(queue._work)) <= HEAVIEST
     assert any(id == C for id, _ in client.owed)
     three.replicas[C].release()
 

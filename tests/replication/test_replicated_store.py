@@ -425,7 +425,7 @@ def test_a_put_does_not_make_a_directory_that_vanished_just_before(
     with ReplicatedStore(places, background=False) as store:
         monkeypatch.setattr(DirectoryLayout, "make_housekeeping", late)
         store.save("plan", artifact("one"))
-        store._register.settle_down("plan", 60)
+        store._register.rounds.settle_down("plan", 60)
     assert not Path(places[0]).exists()
 
 

@@ -19,11 +19,13 @@ from typing import Any
 from . import (
     artifact_group,
     checker_group,
+    command_group,
     controller_group,
     environments,
     lock_group,
     older_build,
     peer_group,
+    pool_group,
     replica_group,
 )
 from .bars import Verdict, judge
@@ -35,7 +37,16 @@ from .table import describe, report
 
 GROUPS: dict[str, Group] = {
     module.GROUP.name: module.GROUP
-    for module in (peer_group, artifact_group, lock_group, replica_group, checker_group, controller_group)
+    for module in (
+        peer_group,
+        artifact_group,
+        lock_group,
+        replica_group,
+        checker_group,
+        controller_group,
+        pool_group,
+        command_group,
+    )
 }
 CONTENDER_NAMES = tuple(dict.fromkeys(name for group in GROUPS.values() for name in group.contenders))
 WORK_NAMES = tuple(work for group in GROUPS.values() for work in group.works)
@@ -132,8 +143,7 @@ def parse() -> argparse.Namespace:
         "--pin",
         choices=("free", "apart", "together"),
         default="free",
-        help="cores of the peers: as the scheduler likes (the default, which the bars are about), one each, "
-        "or both on one",
+        help="cores of the peers: as the scheduler likes (the default), one each, or both on one",
     )
     parser.add_argument("--json", type=Path, default=environments.BUILD / "result.json", metavar="FILE")
     parser.epilog = " ".join(

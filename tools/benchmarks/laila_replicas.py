@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Sequence
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +28,7 @@ class Laila(ReplicaContender):
         super().__init__(place)
         self.policy: Any = None
         self.peers: list[Any] = []
-        self.store: Any = None
+        self.wheres: list[str] = []
 
     def serve(self, number: int) -> Sequence[str]:
         place, own = self.place, self.place.own(number)
@@ -51,14 +52,19 @@ class Laila(ReplicaContender):
         return self.place.own(number) / "replica"
 
     def connect(self) -> None:
-        from laila import ReplicatedStore
         from laila.macros.defaults import DefaultPolicy
 
         self.policy = DefaultPolicy()
         ids = [self._peering(self.place.port(number)) for number in range(SERVERS)]
         self.peers = [self.policy.peers[each] for each in ids]
         self.wheres = [f"laila://{each}/{STORE}" for each in ids]
-        self.store = ReplicatedStore(self.wheres, secret=self.place.secret, policy=self.policy)
+
+    @cached_property
+    def store(self) -> Any:
+        """The store, which its first use makes: until then a work may name the nodes in another way."""
+        from laila import ReplicatedStore
+
+        return ReplicatedStore(self.wheres, secret=self.place.secret, policy=self.policy)
 
     def put(self, name: str, value: bytes) -> None:
         self.store.save(name, artifact_of(value))

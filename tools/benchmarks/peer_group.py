@@ -72,21 +72,23 @@ SEQUENTIAL = ("seq.get", "seq.put")
 BULK = ("bulk.put", "bulk.get")
 
 BARS: tuple[Bar, ...] = (
-    *(Bar(metric, 0.6, "raw-tls") for metric in SEQUENTIAL),
+    Bar("seq.get", 0.85, "raw-tls"),
+    Bar("seq.put", 0.75, "raw-tls"),
     *ahead(SEQUENTIAL, "redis", "rpyc", "zeromq", "pyro5", "grpc"),
     *(Bar(metric, 20, "laila-core") for metric in SEQUENTIAL),
     Bar("pipeline.get", 0.35, "raw-tls"),
     *ahead(("pipeline.get",), "zeromq", "rpyc", "grpc", "pyro5"),
-    Bar("pipeline.get", 1.0, "redis", aim=True),
+    Bar("pipeline.get", 1.0, "redis"),
     Bar("batch.get", 0.35, "raw-tls"),
     Bar("batch.get", 100, "laila-core"),
-    *(Bar(metric, 0.85, "raw-tls") for metric in BULK),
+    Bar("bulk.put", 1.0, "raw-tls"),
+    Bar("bulk.get", 0.85, "raw-tls"),
     *ahead(BULK, "redis", "grpc", "rpyc", "pyro5"),
     *(Bar(f"{metric}.{side}", 1.3, at_most=True) for metric in BULK for side in ("client", "server")),
     Bar("clients.get", 1.0, "raw-tls"),
     *ahead(("clients.get",), "rpyc", "grpc", "pyro5"),
     Bar("idle.server", 45, at_most=True, subject="laila-node"),
-    Bar("import.ratio", 4, at_most=True),
+    Bar("import.ratio", 2.5, at_most=True),
     Bar("import.numpy", 0, at_most=True),
 )
 
@@ -109,10 +111,9 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
                 works = tuple(work for work in batch if CONTENDERS[name].does(work))
                 if works:
                     yield repetition, works, name
-    if "import" in results.works:
         for name in results.contenders:
-            if name in ("laila", "laila-core"):
-                yield 0, ("import",), name
+            if "import" in results.works and name in ("laila", "laila-core"):
+                yield repetition, ("import",), name
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:

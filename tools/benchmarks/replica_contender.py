@@ -19,7 +19,7 @@ SERVERS = 3
 DIFFERING = 3  # names that are repaired
 LOCAL = "bare"  # has no servers
 SHARED_WORKS = ("durable", "crowd")
-OWN_WORKS = ("quorum", "stream", "verify", "repair")  # those that have nothing of the others to stand beside
+OWN_WORKS = ("quorum", "stream", "verify", "repair", "catchup")  # the others have nothing like them
 
 # by the name on the command line; the order is the order of the table
 CONTENDERS: dict[str, Facts] = {

@@ -29,9 +29,9 @@ def find(work: str) -> Callable[[Any, Settings], Numbers]:
     """What does a work."""
     if work not in OWN_WORKS:
         return WORKS[work]
-    from . import replica_quorum  # imports laila, which the others' processes need not
+    from . import replica_catch_up, replica_quorum  # they import laila, which the others' processes need not
 
-    return replica_quorum.WORKS[work]
+    return {**replica_quorum.WORKS, "catchup": replica_catch_up.catchup}[work]
 
 
 def main() -> None:

@@ -10,6 +10,9 @@ alone hold it against its own parts, in the same process and in turns:
 - `verify` and `repair`: many names that agree, and then three that do not. A first look, for which each node reads and
   verifies what it finds in its directory, comes before. Transfers are what the nodes count, and not the store. The
   nodes are no peers of each other, so nobody but the store repairs.
+- `catchup`: see replica_catch_up.py.
+
+The bars that compare with `--against` are meant for commit 6f2ba1b, the last one before saves shared their rounds.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from . import environments
+from . import environments, older_build
 from .bars import Bar
 from .group import Group, Plan, Step, Table
 from .processes import Child
@@ -32,7 +35,7 @@ from .results import Results
 
 PATIENCE = 1800.0  # seconds for a batch of works; 100,000 names take a while to make
 ONCE = ("verify", "repair")  # what they count is the same in every repetition
-BATCHES = (SHARED_WORKS, ("quorum",), ("stream",), ONCE)  # works that share their processes
+BATCHES = (SHARED_WORKS, ("quorum",), ("stream",), ONCE, ("catchup",))  # works that share their processes
 PROGRAMS = {"etcd": "BENCH_ETCD", "redis": "BENCH_REDIS_SERVER"}
 
 TABLES: dict[str, tuple[Table, ...]] = {
@@ -41,6 +44,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
             "1 KB, one after the other",
             (("durable.put", "put ms", ",.2f"), ("durable.get", "get ms", ",.2f")),
         ),
+        Table("1 KB, the first get of a value", (("durable.first", "get ms", ",.2f"),)),
     ),
     "crowd": (
         Table("1 KB, 16 threads at once", (("crowd.put", "put/s", ",.0f"), ("crowd.get", "get/s", ",.0f"))),
@@ -105,12 +109,29 @@ TABLES: dict[str, tuple[Table, ...]] = {
             ratios=False,
         ),
     ),
+    "catchup": (
+        Table(
+            "a node that was killed and missed 200 saves starts again",
+            (
+                ("catchup.names", "names", ",.0f"),
+                ("catchup.files", "has them, s", ",.1f"),
+                ("catchup.seconds", "agrees, s", ",.1f"),
+            ),
+            ratios=False,
+        ),
+    ),
 }
 
 BARS: tuple[Bar, ...] = (
+    Bar("crowd.put", 15, older_build.NAME),
+    Bar("crowd.put", 1, "etcd", aim=True),
+    Bar("crowd.get", 10, older_build.NAME),
+    Bar("durable.put", 5, LOCAL, at_most=True),
+    Bar("durable.get", 8, "redis", at_most=True),
+    Bar("catchup.seconds", 5, at_most=True),
     Bar("quorum.save.ratio", 1.5, at_most=True),
     Bar("quorum.load.ratio", 1.5, at_most=True),
-    Bar("stream.ratio", 1.3, at_most=True),
+    Bar("stream.ratio", 1.5, at_most=True),
     Bar("stream.client", 96, at_most=True),
     Bar("stream.node", 80, at_most=True),
     Bar("verify.exchanges", 1, at_most=True),

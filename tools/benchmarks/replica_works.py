@@ -56,14 +56,21 @@ def in_turns(
 
 
 def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Milliseconds of a put and of a get, one after the other."""
+    """Milliseconds of a put and of a get, one after the other; `first` is the first get after a put."""
     names = [f"durable-{number}" for number in range(NAMES)]
     values = [os.urandom(SIZE) for _ in names]
     for name, value in zip(names, values, strict=True):
         contender.put(name, value)
         check(contender.get(name) == value, "get after put")
-    puts = in_turns({"put": lambda n: contender.put(names[n % NAMES], values[n % NAMES])}, settings.seconds)
-    gets = in_turns({"get": lambda n: contender.get(names[n % NAMES])}, settings.seconds)
+
+    def put(turn: int) -> None:
+        contender.put(names[turn % NAMES], values[turn % NAMES])
+
+    def get(turn: int) -> object:
+        return contender.get(names[turn % NAMES])
+
+    puts = in_turns({"put": put}, settings.seconds)
+    gets = in_turns({"get": get}, settings.seconds) | in_turns({"first": get}, settings.seconds, put)
     return {f"durable.{name}": middle(times) * 1000 for name, times in (puts | gets).items()}
 
 

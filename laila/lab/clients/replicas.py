@@ -120,17 +120,17 @@ class Replicas(ClientBase):
         It replaces a private method of the store, because the public API has no way to stop halfway.
         """
         register, place, keys = self._store._register, text(words, "at"), words["keys"]
-        put, all_put = register._put, threading.Barrier(len(keys))
+        all_put = threading.Barrier(len(keys))
 
-        def put_and_die(view: Any, id: str, replica: Any, copy: Any) -> Any:
-            if place not in [member.where for member in view if member.id == id]:
-                time.sleep(timeout)
-                raise DeadlineExceeded("this writer should have been killed by now")
-            put(view, id, replica, copy)
-            all_put.wait(timeout)
-            os.kill(os.getpid(), signal.SIGKILL)
+        def put_and_die(copy: Any, deadline: float | None = None) -> None:
+            view = register.members.view
+            for id in [member.id for member in view if member.where == place]:
+                register.calls.put(view, [copy], id, register.crowd.replicas[id])
+                all_put.wait(timeout)
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise BadValue(f"{place} is no member of the store; give the place of one")
 
-        register._put = put_and_die  # type: ignore[method-assign]
+        register.write = put_and_die  # type: ignore[method-assign]
         value = json.dumps(words.get("value"))
         for key in keys[1:]:
             threading.Thread(target=self._save, args=(key, value), daemon=True).start()

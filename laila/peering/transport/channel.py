@@ -6,6 +6,10 @@ I/O thread has the role. The reading thread handles all events in order, also th
 sends a request *claims* the channel: the I/O thread does not watch the socket until the wait that usually follows is
 over, or until its patrol finds that no thread waited.
 
+A claim and its end are a system call each. So the claim outlasts the wait when nothing else needs the I/O thread: the
+other side has never sent a request, no body is in flight, and no other thread or task waits for an answer. The patrol
+ends such a claim, and so does the end of the connection, at once.
+
 Every thread may write: frames are queued in the session and flushed under the lock. The rest, when the socket does not
 take everything at once, is flushed by the reading thread, else by the I/O thread.
 
@@ -30,18 +34,16 @@ from ...futures import Future
 from ..wire.frames import Event
 from ..wire.messages import Hello
 from ..wire.session import Session
-from .reactor import READ, WRITE, Patrol, Reactor
+from .reactor import END, READ, WRITE, Patrol, Reactor, Spinner
 from .tls import TlsStream
 
 RECEIVE = 64 * 1024
 """Bytes of one read. More would not stay in the processor's cache until it is decrypted."""
 _HANDSHAKE_RECEIVE = 16 * 1024
-_FLUSH_ROUNDS = 64
 _READ_ROUNDS = 16
 """Number of reads that the I/O thread does for one large body before it serves other links."""
 _BLOCK = 0.2
 """Seconds after which a blocked reading thread checks for changes by other threads."""
-_MOST_SKIPS = 256
 
 
 class _Scratch(threading.local):
@@ -71,7 +73,7 @@ class Channel(ABC):
         self.closed = False
         self._ended = False
         self.last_contact = time.monotonic()
-        self.bytes_in = 0
+        self.bytes_in = self.requests_in = 0
         self._sock = sock
         self._fd = sock.fileno()
         self._context = context
@@ -84,13 +86,16 @@ class Channel(ABC):
         self._driver: int | None = None
         self._blocked = dialed
         self._claimed = False
+        self._shared = False
+        """Whether a call in flight may depend on the I/O thread: its caller waits and does not read the socket."""
+        self._patrolled = False
+        """Whether a patrol will come; always so while the channel is claimed."""
         self._driven = False
         """Whether a thread waited here since the last patrol."""
         self._in_read = False
-        self._spin_limit = spin
-        self._spin_skip = 0
-        self._spin_skips = 1
+        self._spinner = Spinner(spin)
         self._poller = select.poll()
+        self._poller.register(self._fd, select.POLLIN)
         sock.setblocking(False)
         reactor.add(self._fd, self, WRITE if dialed else READ)
 
@@ -109,6 +114,11 @@ class Channel(ABC):
     @abstractmethod
     def interrupted(self, error: BaseException) -> None:
         """A signal interrupted the reading thread."""
+
+    @property
+    @abstractmethod
+    def calling(self) -> bool:
+        """Whether a call of this side has no answer yet."""
 
     @property
     def silent(self) -> bool:
@@ -140,18 +150,24 @@ class Channel(ABC):
 
     def drive(self, future: Future, deadline: float | None) -> None:
         """Read and write until `future` is done or the monotonic deadline has passed."""
-        if self.session.has_output:
+        session = self.session
+        if session.out_bytes or session.sending:
             self.flush()
         if deadline is not None and deadline <= time.monotonic():
-            self._unclaim()  # a caller that does not wait leaves the reading to the I/O thread
+            self._share()  # a caller that does not wait leaves the reading to the I/O thread
             return
-        if self._reactor.inside:
+        thread = threading.get_ident()
+        if thread == self._reactor.thread_id:
             raise RuntimeError("the I/O thread must not wait for an answer")
         leading = False
         try:
-            leading = self._reading.acquire(blocking=False)
+            leading = self._reading.acquire(False)
             if leading:
-                self._set_driver(threading.get_ident())
+                # Without the lock: if a patrol ends the claim just now, both threads watch, which only costs time.
+                self._driver, self._driven = thread, True
+                if self._blocked or not self._claimed:
+                    with self.lock:
+                        self._claim_locked()
                 self._drive(future, deadline)
         except BaseException as error:
             # A signal during a read may have lost bytes, so the link must be replaced.
@@ -164,57 +180,59 @@ class Channel(ABC):
             # RuntimeError.
             try:
                 if leading:
-                    self._set_driver(None)
+                    self._driver, self._driven = None, True
+                    if self._shared or self.requests_in or self._blocked or session.bodies:
+                        with self.lock:
+                            self._shared = self._shared and self.calling
+                            self._unclaim_locked()
             finally:
-                with contextlib.suppress(RuntimeError):
+                try:  # noqa: SIM105  # `suppress` takes three calls
                     self._reading.release()
+                except RuntimeError:
+                    pass
+        if not leading:
+            self._share()
         if not leading or (self.closed and not future.done):
             future.block(deadline)  # the thread that reads, or that closed the link, completes the future
 
-    def _unclaim(self) -> None:
+    def _claim_locked(self) -> None:
+        if not self._patrolled:
+            self._reactor.patrol(self)
+            self._patrolled = True
+        self._claimed = True
+        self._update_mask()
+
+    def _unclaim_locked(self) -> None:
+        """Let the I/O thread watch the socket, unless a thread waits on it."""
+        if self._driver is None and (self._claimed or self._blocked):
+            self._claimed = False
+            self._update_mask()
+
+    def _share(self) -> None:
+        """Let the I/O thread watch the socket now, or when the thread that waits on it has its answer."""
         with self.lock:
-            if self._claimed and self._driver is None and not self.closed:
-                self._claimed = False
-                self._update_mask()
+            self._shared = True
+            self._unclaim_locked()
 
     def _drive(self, future: Future, deadline: float | None) -> None:
         while not (future.done or self.closed):
             if future.driver is None:
                 future.block(deadline)  # another thread has the answer and completes the future
                 return
-            if self._spin_limit and not self._blocked:
-                if self._spin_skip:
-                    self._spin_skip -= 1
-                elif self._spin():
-                    continue
+            if not self._blocked and self._spinner.spin(self._poller.poll) and self._read():
+                continue
             timeout = _BLOCK if deadline is None else min(_BLOCK, deadline - time.monotonic())
             if timeout <= 0:
                 return
-            self._poller.register(self._fd, select.POLLIN | (select.POLLOUT if self._blocked else 0))
-            for _, mask in self._poller.poll(timeout * 1000):
+            poller = self._poller
+            if self._blocked:
+                poller = select.poll()
+                poller.register(self._fd, select.POLLIN | select.POLLOUT)
+            for _, mask in poller.poll(timeout * 1000):
                 if mask & select.POLLOUT:
                     self.flush()
-                if mask & ~select.POLLOUT:
+                if mask != select.POLLOUT:
                     self._read()
-
-    def _spin(self) -> bool:
-        end = time.perf_counter() + self._spin_limit
-        while not self._read():
-            if time.perf_counter() > end:
-                self._spin_skip = self._spin_skips
-                self._spin_skips = min(_MOST_SKIPS, self._spin_skips * 2)
-                return False
-        self._spin_skips = 1
-        return True
-
-    def _set_driver(self, thread: int | None) -> None:
-        with self.lock:
-            self._driver = thread
-            watched = thread is None
-            self._driven = True
-            if watched or not self._claimed or self._blocked:
-                self._claimed = not watched
-                self._update_mask()
 
     def _update_mask(self) -> None:
         if self.closed:
@@ -222,8 +240,10 @@ class Channel(ABC):
         mask = 0 if self._claimed else READ
         if self._blocked and self._driver != threading.get_ident():
             mask |= WRITE
-        with contextlib.suppress(OSError, ValueError):  # the socket was closed in the meantime
-            self._reactor.modify(self._fd, mask)
+        try:  # noqa: SIM105  # as above
+            self._reactor.modify(self._fd, mask or END)
+        except (OSError, ValueError):  # the socket was closed in the meantime
+            pass
 
     # ---- the reactor's word ----
 
@@ -233,11 +253,13 @@ class Channel(ABC):
             if self._connecting and not self._connected():
                 return
             self.flush()
-        if mask & ~WRITE and self._reading.acquire(blocking=False):
+        if mask & END:
+            self._share()
+        if mask & ~WRITE and self._reading.acquire(False):
             try:
-                for _ in range(_READ_ROUNDS):
-                    if not (self._read() and self.session.receiving):
-                        break
+                rounds = 1
+                while self._read() and self.session.receiving and rounds < _READ_ROUNDS:
+                    rounds += 1
             finally:
                 self._reading.release()
 
@@ -249,14 +271,13 @@ class Channel(ABC):
             if self._driven or self._driver is not None:
                 self._driven = False
                 return Patrol.BUSY
-            found = Patrol.DONE
+            found, self._patrolled = Patrol.DONE, False
             if self.session.has_output and not self._blocked:
                 self.flush_locked()
                 found = Patrol.LATE
             if self._claimed:
-                self._claimed = False
-                self._update_mask()
-                found = Patrol.LATE
+                self._claimed, found = False, Patrol.LATE
+            self._update_mask()  # in any case: a signal may have kept a caller from doing it
             return found
 
     def _connected(self) -> bool:
@@ -274,20 +295,20 @@ class Channel(ABC):
 
     # ---- writing ----
 
-    def send_locked(self, *, now: bool) -> None:
+    def send_locked(self, now: bool) -> None:
         """Send a request that the caller has queued, or leave it to the wait that follows. The caller holds
         the lock.
         """
-        if self._reactor.inside:
+        if threading.get_ident() == self._reactor.thread_id:
+            self._shared = True
+            self._unclaim_locked()
             if now:
                 self.flush_locked()
             else:
                 self._reactor.call_soon(self.flush)
             return
         if not self._claimed:
-            self._claimed = True
-            self._update_mask()
-        self._reactor.patrol(self)
+            self._claim_locked()
         if now:
             self.flush_locked()
 
@@ -302,7 +323,7 @@ class Channel(ABC):
         if stream is None or self.closed or self._ended:
             return
         try:
-            if self._send(stream) == self._blocked:
+            if stream.send(self.session) == self._blocked:
                 self._blocked = not self._blocked
                 self._update_mask()
         except (OSError, ValueError) as error:
@@ -314,73 +335,62 @@ class Channel(ABC):
             self._reactor.call_soon(partial(self.interrupted, error))
             raise
 
-    def _send(self, stream: TlsStream) -> bool:
-        """Send what is queued; whether everything was sent."""
-        for _ in range(_FLUSH_ROUNDS):
-            if not stream.send():
-                return False
-            if not stream.established:
-                return True
-            pieces = self.session.output()
-            if not pieces:
-                return True
-            stream.encrypt(pieces)
-        return False
-
     # ---- reading ----
 
     def _read(self) -> bool:
         """Read once and handle the events; False when there was nothing to read. The caller holds the reading role."""
+        view, stream = _scratch.view, self._stream
+        ready = stream is not None and stream.established
         self._in_read = True
-        found = self._read_once()
-        self._in_read = False
-        return found
-
-    def _read_once(self) -> bool:
-        view = _scratch.view
         try:
-            count = self._sock.recv_into(view if self.established else view[:_HANDSHAKE_RECEIVE])
+            count = self._sock.recv_into(view, RECEIVE if ready else _HANDSHAKE_RECEIVE)
         except BlockingIOError:
+            self._in_read = False
             return False
         except OSError as error:
             self.broke(error)
-            return True
-        if not count:
-            self.broke(None)
-            return True
+        else:
+            if count:
+                self._received(view[:count])
+            else:
+                self.broke(None)
+        self._in_read = False
+        return True
+
+    def _received(self, ciphertext: memoryview) -> None:
         self.last_contact = time.monotonic()
-        self.bytes_in += count
+        self.bytes_in += len(ciphertext)
         try:
             with self.lock:
-                events = self._take(view[:count])
+                if self.closed:
+                    return
+                stream = self._stream
+                if stream is None:  # a silent connection needs no memory for TLS
+                    stream = self._stream = TlsStream(self._sock, self._context(), server=True)
+                stream.put(ciphertext)
+                ready = stream.established or self._handshake(stream)
+                events = stream.decrypt_into(self.session) if ready else ()
             for event in events:
                 self.handle(event)
         except (ssl.SSLError, LailaError) as error:
             self.broke(error)
-        if self.session.has_output:
-            self.flush()
-        return True
+        if self.session.out_bytes or self.session.sending:  # as `has_output`, without a call
+            with self.lock:
+                self.flush_locked()
 
-    def _take(self, ciphertext: memoryview) -> list[Event]:
-        if self.closed:
-            return []
-        if self._stream is None:  # until the first byte, so that a silent connection needs no memory for TLS
-            self._stream = TlsStream(self._sock, self._context(), server=True)
-        stream = self._stream
-        stream.put(ciphertext)
-        if not stream.established:
-            try:
-                done = stream.handshake()
-            finally:
-                with contextlib.suppress(OSError):  # the other side is gone, and the next read says so
-                    stream.send()  # this also sends the TLS alert with the reason of a failure
-            if not done:
-                return []
+    def _handshake(self, stream: TlsStream) -> bool:
+        """Continue the handshake; whether it is complete. The caller holds the lock."""
+        try:
+            done = stream.handshake()
+        finally:
+            with contextlib.suppress(OSError):  # the other side is gone, and the next read says so
+                stream.send()  # this also sends the TLS alert with the reason of a failure
+        if done:
             self.proved(stream.certificate())
             self.unhurried = False
             if self.dialed:
                 self.session.send_hello()
-        return stream.decrypt_into(self.session)
+        return done
 
     # ---- the end ----
 

@@ -34,16 +34,16 @@ from ...errors import (
 from ...futures import Future
 from ..keyed_executor import EntryOrder, PendingCall
 from ..wire import frames as wire
-from ..wire.frames import FrameKind, needs_credit
+from ..wire.frames import MAX_INLINE, FrameKind, needs_credit
 from ..wire.messages import Hello, pack_error, unpack_error
 from ..wire.session import Phase
 from .channel import Channel
 from .reactor import Reactor
 from .tls import explain, peer_identity
 
-_COALESCE = 400
-"""While answers are pending, small requests are collected up to this many bytes (about five requests) before they are
-sent. Measured: with less there are more system calls; with more the other side is idle while this one still writes.
+_COALESCE = 700
+"""While answers are pending, small requests are collected up to this many bytes (about twelve requests) before they are
+sent. Measured: with less there are more system calls; with much more the other side is idle while this one writes.
 """
 _LEAST_TICKS = 4
 _LOOKS = 4
@@ -57,6 +57,9 @@ class LinkState(Enum):
     HELLO = "hello"
     OPEN = "open"
     CLOSED = "closed"
+
+
+_OPEN = LinkState.OPEN  # needed for every message, and looking up members of an enum is slow
 
 
 class LinkListener(Protocol):
@@ -101,7 +104,7 @@ class Link(Channel):
         """A short word for the reason of the end, for counters."""
         self.since = time.monotonic()
         self.rtt: float | None = None
-        self.requests_in = self.requests_out = self.errors = 0
+        self.requests_out = self.errors = 0
         self.serving = 0
         """Number of requests of the other side without an answer yet."""
         self.retired_as = ""
@@ -135,12 +138,16 @@ class Link(Channel):
             return self._idle_locked()
 
     def _idle_locked(self) -> bool:
-        return not (self.pending or self.parked or self.serving or self.session.bodies or self.has_output)
+        return not (self.calling or self.serving or self.session.bodies or self.has_output)
+
+    @property
+    def calling(self) -> bool:
+        return bool(self.pending or self._order.last)
 
     @property
     def parked(self) -> bool:
         """Whether calls wait for an earlier one on the same entry, and are not sent yet."""
-        return bool(self._order)
+        return bool(self._order.last)
 
     def unfinished(self, newest: dict[Link, int]) -> tuple[int, int]:
         """The number of calls without an answer, and the bytes of bodies that are still to be sent. Calls after the
@@ -155,6 +162,13 @@ class Link(Channel):
 
     # ---- requests ----
 
+    @property
+    def has_room(self) -> bool:
+        """Whether less than half of the allowed calls are in flight, so that a further one does not wait."""
+        return (
+            self.peer is not None and 2 * (len(self.pending) + self._order.waiting) < self.peer.max_requests
+        )
+
     def submit(
         self,
         envelope: bytes,
@@ -168,35 +182,31 @@ class Link(Channel):
         Raises PeerLost, Busy, LimitExceeded.
         """
         assert self.peer is not None
-        if self._calls >= self.peer.max_requests:
+        if len(self.pending) + self._order.waiting >= self.peer.max_requests:
             self._make_room(self.peer.max_requests, time.monotonic() + timeout)
-        large = needs_credit(envelope, buffers)
-        if large or self._order:
+        large = needs_credit(envelope, buffers) if buffers else len(envelope) > MAX_INLINE
+        if large or self._order.last:
             self._order.submit(ids, call, partial(self._submit, envelope, buffers, timeout), large=large)
         else:
             self._submit(envelope, buffers, timeout, call)
 
     def _submit(self, envelope: bytes, buffers: Sequence[Buffer], timeout: float, call: PendingCall) -> None:
         with self.lock:
-            if self.state is not LinkState.OPEN or self.session.said_goodbye:
+            if self.state is not _OPEN or self.session.said_goodbye:
                 raise PeerLost(f"{self.where()} is not connected; {call.what} was not sent", executed="no")
             alone = not self.pending
             request_id = self.session.request(envelope, buffers)
             self.pending[request_id] = (call, time.monotonic() + timeout)
             self.requests_out += 1
-            self.send_locked(now=alone or self.session.out_bytes >= _COALESCE)
-
-    @property
-    def _calls(self) -> int:
-        """Number of calls without an answer, also those that wait for others: the reading thread sends these, and it
-        cannot wait until the peer takes more.
-        """
-        return len(self.pending) + self._order.waiting
+            self.send_locked(alone or self.session.out_bytes >= _COALESCE)
 
     def _make_room(self, most: int, deadline: float) -> None:
+        """Wait until fewer than `most` calls have no answer. Calls that wait for others count too: the reading thread
+        sends these, and it cannot wait until the peer takes more.
+        """
         if self._reactor.inside:
             raise Busy(f"{self.where()} has {most} requests in flight already; try again later")
-        while self._calls >= most and self.state is LinkState.OPEN:
+        while len(self.pending) + self._order.waiting >= most and self.state is LinkState.OPEN:
             oldest = next(iter(list(self.pending.values())), None)
             if oldest is not None and isinstance(oldest[0], Future):
                 self.drive(oldest[0], deadline)
@@ -220,16 +230,16 @@ class Link(Channel):
             self._budget.give(size)
         with self.lock:
             self.serving -= 1
-            if self.state is not LinkState.OPEN:
+            if self.state is not _OPEN:
                 return
-            if isinstance(answer, BaseException):
-                self.errors += 1
-                self.session.error(request_id, pack_error(answer))
-            else:
+            if isinstance(answer, bytes):
                 try:
                     self.session.reply(request_id, answer, buffers)
                 except LimitExceeded as error:
                     self.session.error(request_id, pack_error(error))
+            else:
+                self.errors += 1
+                self.session.error(request_id, pack_error(answer))
             if flush:
                 self.flush_locked()
 
@@ -468,7 +478,7 @@ class Link(Channel):
                 return True
             if not self.retired_as:
                 self.retired_as, self.retired_at = "duplicate", time.monotonic()
-            if self.pending or self.parked:
+            if self.calling:
                 return False
             self.session.goodbye("duplicate", "the two nodes have another link")
             self.flush_locked()

@@ -1,9 +1,8 @@
 """The I/O thread: watches the sockets that no calling thread reads itself.
 
 Handlers run in this thread and must not block. Other threads pass work to it with `call_soon`. While requests come in
-quick succession the thread polls briefly before it blocks, because a wake-up costs more than a request. Each round of
-polling without a result doubles the number of rounds that follow without polling. With more than three busy sockets it
-does not poll at all, to leave the processor to the callers.
+quick succession the thread polls briefly before it blocks (`Spinner`). With more than three busy sockets it does not
+poll at all, to leave the processor to the callers.
 """
 
 from __future__ import annotations
@@ -21,12 +20,16 @@ from typing import Protocol
 
 READ = select.EPOLLIN | select.EPOLLRDHUP
 WRITE = select.EPOLLOUT
+END = select.EPOLLRDHUP | select.EPOLLONESHOT
+"""Watches only for the end of the connection, and reports it once."""
 _MOST_SKIPS = 256
 _FEW = 3
 _LAST_ROUNDS = 5
 """How often the calls are run at the end: a call may add others, such as the one that closes its link's socket."""
 _CENSUS = 64
 """Number of rounds after which the busy sockets are counted again."""
+_IDLE = 3600.0
+"""Seconds of one wait without a timer."""
 _PATROL = 0.005
 _PATROL_MOST = 0.02
 """Seconds between patrols, at most. Patrols become rarer while callers finish their own work."""
@@ -57,6 +60,39 @@ class Handler(Protocol):
         """Finish the work that a calling thread left."""
 
 
+class Spinner:
+    """Polls for at most `limit` seconds before a thread blocks, because a wake-up costs more than a request.
+
+    Each round of polling without a result doubles the number of waits that follow without polling.
+    """
+
+    def __init__(self, limit: float) -> None:
+        self._limit = limit
+        self._skip = 0
+        self._skips = 1
+
+    def spin(self, poll: Callable[[int], list[tuple[int, int]]]) -> list[tuple[int, int]]:
+        """Return the first events that `poll(0)` finds, or none when the thread should block."""
+        if not self._limit:
+            return []
+        if self._skip:
+            self._skip -= 1
+            return []
+        # Events that are there at once say nothing about polling. Where both sides share a core, the other side has
+        # often run already; when it has not, polling only keeps it from running.
+        if events := poll(0):
+            return events
+        end = time.perf_counter() + self._limit
+        while True:
+            events = poll(0)
+            if time.perf_counter() > end:
+                self._skip, self._skips = self._skips, min(_MOST_SKIPS, self._skips * 2)
+                return events
+            if events:
+                self._skips = (self._skips + 1) // 2
+                return events
+
+
 class Reactor:
     """One thread with an epoll set and timers. `close` ends the thread and waits for it."""
 
@@ -68,9 +104,7 @@ class Reactor:
         self._calls: deque[Callable[[], object]] = deque()
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
         self._order = itertools.count()
-        self._spin = spin
-        self._skips = 1
-        self._skip = 0
+        self._spinner = Spinner(spin)
         self._rounds = 0
         self._turn = 0
         self._busy: set[int] = set()
@@ -80,13 +114,15 @@ class Reactor:
         self._next_patrol = 0.0
         self._pause = _PATROL
         self.stopping = False
+        self.thread_id: int | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
+        self.thread_id = self._thread.ident
 
     @property
     def inside(self) -> bool:
         """Whether the caller is the I/O thread."""
-        return threading.get_ident() == self._thread.ident
+        return threading.get_ident() == self.thread_id
 
     def add(self, descriptor: int, handler: Handler, mask: int) -> None:
         self._handlers[descriptor] = handler
@@ -120,8 +156,7 @@ class Reactor:
         Callers leave small work for later (a frame to send, a socket to watch again), because waking this thread at
         once costs more than the work itself. Mostly they do it themselves before the patrol comes.
         """
-        if handler not in self._patrolled:
-            self.call_soon(lambda: self._patrolled.add(handler))
+        self.call_soon(lambda: self._patrolled.add(handler))
 
     def close(self) -> None:
         """Run the calls that were passed in, end the thread, and close its descriptors."""
@@ -140,8 +175,10 @@ class Reactor:
         busy = False
         while not self.stopping:
             busy = self._handle(self._wait(busy))
-            self._run_calls()
-            self._run_timers()
+            if self._calls:
+                self._run_calls()
+            if self._timers and self._timers[0][0] <= time.monotonic():
+                self._run_timers()
             if self._patrolled:
                 self._run_patrols()
         for _ in range(_LAST_ROUNDS):
@@ -149,26 +186,15 @@ class Reactor:
 
     def _wait(self, busy: bool) -> list[tuple[int, int]]:
         poll = self._poll.poll
-        if (
-            self._calls
-        ):  # queued during the calls before; `call_soon` wakes this thread only for the first one
+        if self._calls:  # queued during the calls before; `call_soon` wakes this thread only for the first
             return poll(0)
-        if busy and self._spin and not self._crowded:
-            if self._skip:
-                self._skip -= 1
-            else:
-                end = time.perf_counter() + self._spin
-                while time.perf_counter() < end:
-                    events = poll(0)
-                    if events:
-                        self._skips = 1
-                        return events
-                self._skip = self._skips
-                self._skips = min(_MOST_SKIPS, self._skips * 2)
-        timeout = max(0.0, self._timers[0][0] - time.monotonic()) if self._timers else -1.0
-        if self._patrolled and not 0.0 <= timeout < self._pause:
-            timeout = self._pause
-        return poll(timeout)
+        if busy and not self._crowded and (events := self._spinner.spin(poll)):
+            return events
+        now = time.monotonic()
+        until = self._timers[0][0] if self._timers else now + _IDLE
+        if self._patrolled and self._next_patrol < until:
+            until = self._next_patrol
+        return poll(until - now if until > now else 0.0)
 
     def _handle(self, events: list[tuple[int, int]]) -> bool:
         """Serve the ready sockets; whether there were any."""
@@ -210,7 +236,7 @@ class Reactor:
             self._guarded(self._calls.popleft())
 
     def _run_timers(self) -> None:
-        now = time.monotonic() if self._timers else 0.0
+        now = time.monotonic()
         while self._timers and self._timers[0][0] <= now:
             self._guarded(heapq.heappop(self._timers)[2])
 

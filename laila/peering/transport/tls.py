@@ -27,7 +27,6 @@ from ...errors import AuthenticationFailed
 from .identity import Identity
 
 if TYPE_CHECKING:
-    from ...codec import Buffer
     from ..wire.frames import Event
     from ..wire.session import Session
 
@@ -37,7 +36,8 @@ BACKDATE = datetime.timedelta(hours=1)
 """The largest difference between the clocks of two nodes."""
 _CA_FROM = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 _CA_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
-_EMPTY = memoryview(b"")
+_SEND_ROUNDS = 64
+"""Number of writes to the socket before the thread turns to other work."""
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "laila peers")])
 
 
@@ -173,7 +173,9 @@ class TlsStream:
         self._inbound = ssl.MemoryBIO()
         self._outbound = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._inbound, self._outbound, server_side=server)
-        self._unsent = _EMPTY
+        self.put = self._inbound.write
+        """Add ciphertext that was read from the socket."""
+        self._unsent: bytes | memoryview = b""
         self.established = False
         self.sent = 0
 
@@ -181,10 +183,6 @@ class TlsStream:
     def has_output(self) -> bool:
         """Whether ciphertext waits for the socket."""
         return bool(self._unsent or self._outbound.pending)
-
-    def put(self, ciphertext: memoryview) -> None:
-        """Add ciphertext that was read from the socket."""
-        self._inbound.write(ciphertext)
 
     def handshake(self) -> bool:
         """Continue the handshake; whether it is complete. Raises ssl.SSLError."""
@@ -204,33 +202,39 @@ class TlsStream:
         while True:
             room = session.want()
             try:
-                count: int = tls.read(room.nbytes, room)  # type: ignore[assignment]  # given a buffer it counts
+                count: int = tls.read(len(room), room)  # type: ignore[assignment]  # given a buffer it counts
             except ssl.SSLWantReadError:
                 return events
             if not count:
                 raise ssl.SSLEOFError("closed")
             events += session.received(count)
-            if not inbound.pending and not tls.pending():
+            # OpenSSL keeps back a part of a record only when the room was too small for it.
+            if not inbound.pending and (count < len(room) or not tls.pending()):
                 return events
 
-    def encrypt(self, pieces: list[Buffer]) -> None:
-        for piece in pieces:
-            self._tls.write(piece)
-
-    def send(self) -> bool:
-        """Write ciphertext to the socket; False when the socket takes no more for now. Raises OSError."""
-        while self._unsent or self._outbound.pending:
-            data = self._unsent or memoryview(self._outbound.read())
+    def send(self, session: Session | None = None) -> bool:
+        """Write what TLS and the session have to send to the socket; False when some of it is left. Raises OSError."""
+        outbound, rounds = self._outbound, 0
+        while True:
+            if self._unsent or outbound.pending:
+                data = self._unsent or outbound.read()
+            elif session is not None and (session.out_bytes or session.sending) and self.established:
+                if (rounds := rounds + 1) > _SEND_ROUNDS:
+                    return False
+                for piece in session.output():
+                    self._tls.write(piece)
+                data = outbound.read()
+            else:
+                return True
             try:
                 count = self._socket.send(data)
             except BlockingIOError:
                 count = 0
             self.sent += count
-            if count < data.nbytes:
-                self._unsent = data[count:]
+            if count < len(data):
+                self._unsent = memoryview(data)[count:]
                 return False
-            self._unsent = _EMPTY
-        return True
+            self._unsent = b""
 
 
 _FAILURES = (

@@ -39,10 +39,16 @@ class Opcode(IntEnum):
     INVOKE = 8
 
 
+# Every request is compared with these, and looking up a member of an enum takes as long as a call.
+MEMORIZE, REMEMBER, FORGET, EXISTS = Opcode.MEMORIZE, Opcode.REMEMBER, Opcode.FORGET, Opcode.EXISTS
+KEYS, POOLS, PEERS, INVOKE = Opcode.KEYS, Opcode.POOLS, Opcode.PEERS, Opcode.INVOKE
 WRITES = frozenset({Opcode.MEMORIZE, Opcode.FORGET, Opcode.INVOKE})
 _TEXTS = frozenset({str})
-_BYTES = frozenset({bytes})
+new_tuple = tuple.__new__
+"""Makes a named tuple from all its fields, without the Python function that its class calls."""
 _OPS = {int(op): op for op in Opcode}
+_packers: list[msgpack.Packer] = []
+"""Packers that are not in use. `pop` and `append` are atomic, so threads never share one."""
 
 
 class Hello(NamedTuple):
@@ -59,18 +65,20 @@ class Hello(NamedTuple):
     max_body: int = 0
 
 
-class Call(NamedTuple):
-    """An unpacked request. `arguments` is checked by `arguments_of`."""
-
-    op: Opcode
-    pool: str | None
-    route: list[str] | None
-    arguments: Any
+Call = tuple[Opcode, str | None, list[str] | None, Any]
+"""An unpacked request: op, pool, route, and the arguments, which `arguments_of` checks."""
 
 
 def pack(value: Any) -> bytes:
     """msgpack of plain values that this module composed itself."""
-    return cast(bytes, msgpack.packb(value))
+    try:
+        packer = _packers.pop()
+    except IndexError:
+        packer = msgpack.Packer()
+    data: bytes = packer.pack(value)
+    if len(data) <= _LONG:  # else the packer would keep a large buffer
+        _packers.append(packer)
+    return data
 
 
 def unpack(data: bytes) -> Any:
@@ -131,7 +139,7 @@ def unpack_goodbye(payload: bytes) -> tuple[str, str]:
 
 def pack_call(op: int, pool: str | None, arguments: Any, route: list[str] | None = None) -> bytes:
     try:
-        return cast(bytes, msgpack.packb((op, pool, route, arguments)))
+        return pack((op, pool, route, arguments))
     except UnicodeEncodeError as error:
         raise BadValue(f"an id or a pool's nickname is no valid Unicode: {error.reason}") from None
 
@@ -141,46 +149,49 @@ def unpack_call(envelope: bytes) -> Call:
     value = unpack(envelope)
     if type(value) is not list or len(value) != 4:
         raise ProtocolError("the other side sent a request that cannot be read")
-    op = _OPS.get(value[0]) if type(value[0]) is int else None
+    code, pool, route, arguments = value
+    op = _OPS.get(code) if type(code) is int else None
     if op is None:
-        raise ProtocolError(f"the other side asked for operation {value[0]!r}, which does not exist")
-    pool, route = value[1], value[2]
+        raise ProtocolError(f"the other side asked for operation {code!r}, which does not exist")
     if pool is not None and type(pool) is not str:
         raise ProtocolError("the other side named a pool by something that is no text")
     match route:
         case None | ["to", str()] | ["to" | "from", str(), str()]:
-            return Call(op, pool, route, value[3])
+            return op, pool, route, arguments
     raise ProtocolError("the other side sent a route that cannot be read")
 
 
-def arguments_of(call: Call, buffers: Sequence[Buffer]) -> Any:
-    """The checked arguments of a request. REMEMBER and EXISTS: ids; MEMORIZE: (id, record) pairs; FORGET: the ids, and
-    whether missing ones are no error; INVOKE: the map for the service. Raises ProtocolError.
+def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
+    """The checked arguments of a request. REMEMBER and EXISTS: ids; MEMORIZE: the ids, and as many records; FORGET: the
+    ids, and whether missing ones are no error; INVOKE: the map for the service. Raises ProtocolError.
     """
-    op, arguments = call.op, call.arguments
-    if op is Opcode.REMEMBER or op is Opcode.EXISTS:
+    if op is REMEMBER or op is EXISTS:
         return _ids(arguments)
-    if op is Opcode.MEMORIZE:
+    if op is MEMORIZE:
         if type(arguments) is not list or len(arguments) != 3:
             raise ProtocolError("the other side sent entries that cannot be read")
         keys = _ids(arguments[0])
         records = join_records(arguments[1], arguments[2], buffers)
         if len(keys) != len(records):
             raise ProtocolError("the other side sent more ids than entries, or fewer")
-        return list(zip(keys, records, strict=True))
-    if op is Opcode.FORGET:
+        return keys, records
+    if op is FORGET:
         if type(arguments) is not list or len(arguments) != 2 or type(arguments[1]) is not bool:
             raise ProtocolError("the other side sent a forget that cannot be read")
         return _ids(arguments[0]), arguments[1]
-    if op is Opcode.INVOKE and (type(arguments) is not dict or not _TEXTS.issuperset(map(type, arguments))):
+    if op is INVOKE and (type(arguments) is not dict or not _TEXTS.issuperset(map(type, arguments))):
         raise ProtocolError("the other side asked a service with something that is no map of named values")
-    return arguments if op is Opcode.INVOKE else None
+    return arguments if op is INVOKE else None
 
 
 def _ids(arguments: Any) -> list[str]:
-    if type(arguments) is not list or not _TEXTS.issuperset(map(type, arguments)):
-        raise ProtocolError("the other side sent ids that are no list of texts")
-    return arguments
+    if type(arguments) is list:
+        for one in arguments:
+            if type(one) is not str:
+                break
+        else:
+            return arguments
+    raise ProtocolError("the other side sent ids that are no list of texts")
 
 
 class ServiceAnswer(NamedTuple):
@@ -192,29 +203,32 @@ class ServiceAnswer(NamedTuple):
 
 def split_records(records: Sequence[Encoded]) -> tuple[list[bytes], list[int] | None, list[Buffer]]:
     """Split records into heads, counts and buffers, as they are sent."""
-    heads = [record.head for record in records]
-    if not any(record.buffers for record in records):
-        return heads, None, []
-    return (
-        heads,
-        [len(record.buffers) for record in records],
-        [buffer for record in records for buffer in record.buffers],
-    )
+    heads: list[bytes] = []
+    buffers: list[Buffer] = []
+    for record in records:
+        heads.append(record.head)
+        buffers += record.buffers
+    return heads, [len(record.buffers) for record in records] if buffers else None, buffers
 
 
 def join_records(heads: Any, counts: Any, buffers: Sequence[Buffer]) -> list[Encoded]:
     """Join heads, counts and buffers to records. Raises ProtocolError when they do not match."""
-    if type(heads) is not list or not _BYTES.issuperset(map(type, heads)):
+    if type(heads) is not list:
         raise ProtocolError("the other side sent entries without heads")
+    records = []
+    for head in heads:
+        if type(head) is not bytes:
+            raise ProtocolError("the other side sent entries without heads")
+        records.append(new_tuple(Encoded, (head, ())))
     if counts is None and not buffers:
-        return [Encoded(head) for head in heads]
+        return records
     if type(counts) is not list or len(counts) != len(heads):
         raise ProtocolError("the other side did not say which entries the buffers belong to")
-    records, start = [], 0
-    for head, count in zip(heads, counts, strict=True):
+    start = 0
+    for index, count in enumerate(counts):
         if type(count) is not int or count < 0:
             raise ProtocolError("the other side sent a negative number of buffers")
-        records.append(Encoded(head, tuple(buffers[start : start + count])))
+        records[index] = Encoded(heads[index], tuple(buffers[start : start + count]))
         start += count
     if start != len(buffers):
         raise ProtocolError("the other side sent buffers that belong to no entry")

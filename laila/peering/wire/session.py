@@ -43,7 +43,7 @@ from .frames import (
     parse_table,
     table,
 )
-from .messages import Hello, pack_error, pack_goodbye, pack_hello, unpack_goodbye, unpack_hello
+from .messages import Hello, new_tuple, pack_error, pack_goodbye, pack_hello, unpack_goodbye, unpack_hello
 
 SCRATCH = 128 * 1024
 _TABLE_FRAME = struct.Struct(">QQ")
@@ -77,7 +77,7 @@ class Session:
 
     def __init__(self, hello: Hello) -> None:
         self.hello = hello
-        self.phase = Phase.HELLO
+        self._enter(Phase.HELLO)
         self.said_goodbye = False
         self.sent_up_to = 0
         """The last request id of this side of which a byte was passed to the transport."""
@@ -93,9 +93,11 @@ class Session:
         self._sink: IncomingBody | None = None
         self._sink_kind = 0
         self._chunk_left = 0
-        self._incoming: dict[tuple[int, int], IncomingBody] = {}
+        self.receiving: dict[tuple[int, int], IncomingBody] = {}
+        """The large bodies that were offered or are being received."""
         self._waiting: dict[tuple[int, int], OutgoingBody] = {}
-        self._active: deque[OutgoingBody] = deque()
+        self.sending: deque[OutgoingBody] = deque()
+        """The large bodies that have their credit."""
 
     # ---- calls in -> bytes out ----
 
@@ -122,11 +124,11 @@ class Session:
     def cancel(self, request_id: int) -> None:
         """Cancel a request of this side: what is not sent yet is dropped, and the answer is discarded."""
         self._drop_outgoing(FrameKind.REQUEST_BODY, request_id)
-        body = self._incoming.get((FrameKind.REPLY_BODY, request_id))
+        body = self.receiving.get((FrameKind.REPLY_BODY, request_id))
         if body is not None:
             body.discard = True
             if not body.accepted:
-                del self._incoming[(FrameKind.REPLY_BODY, request_id)]
+                del self.receiving[(FrameKind.REPLY_BODY, request_id)]
         self._queue(frame(FrameKind.CANCEL, request_id))
 
     def goodbye(self, code: str, text: str = "") -> None:
@@ -137,7 +139,7 @@ class Session:
 
     def accept_body(self, kind: FrameKind, request_id: int) -> list[Event] | None:
         """Allocate memory for an offered body and grant its credit; None if the body was cancelled in the meantime."""
-        body = self._incoming.get((kind, request_id))
+        body = self.receiving.get((kind, request_id))
         if body is None or body.accepted:
             return None
         body.accept()
@@ -150,7 +152,7 @@ class Session:
 
     def refuse_body(self, kind: FrameKind, request_id: int, error: bytes = b"") -> None:
         """Refuse a body: with an ERROR for a request's body, with a CANCEL for a reply's."""
-        if self._incoming.pop((kind, request_id), None) is None:
+        if self.receiving.pop((kind, request_id), None) is None:
             return
         if kind is FrameKind.REQUEST_BODY:
             self.error(request_id, error)
@@ -161,11 +163,11 @@ class Session:
         """The ids of this side's requests whose body, or whose answer's body, moved since the last call; and the size
         of an accepted body of which nothing came during more than `looks` calls in a row, 0 if there is none.
         """
-        moved = {body.request_id for body in self._active if body.left != body.seen}
-        for out in self._active:
+        moved = {body.request_id for body in self.sending if body.left != body.seen}
+        for out in self.sending:
             out.seen = out.left
         stalled = 0
-        for (kind, request_id), body in self._incoming.items():
+        for (kind, request_id), body in self.receiving.items():
             if body.left != body.seen:
                 body.seen, body.idle = body.left, 0
                 if kind == FrameKind.REPLY_BODY:
@@ -178,41 +180,36 @@ class Session:
     @property
     def unsent(self) -> int:
         """Bytes of bodies that are still to be sent."""
-        return sum(body.left for body in (*self._waiting.values(), *self._active))
+        return sum(body.left for body in (*self._waiting.values(), *self.sending))
 
     @property
     def has_output(self) -> bool:
-        return bool(self._out or self._active)
-
-    @property
-    def receiving(self) -> bool:
-        """Whether a large body is being received."""
-        return bool(self._incoming)
+        return bool(self._out or self.sending)
 
     @property
     def bodies(self) -> int:
         """Number of bodies in flight in both directions."""
-        return len(self._incoming) + len(self._waiting) + len(self._active)
+        return len(self.receiving) + len(self._waiting) + len(self.sending)
 
     def drop_bodies(self) -> None:
         """Free the bodies that will never be sent: the connection is closed, and their memory is needed."""
         self._waiting.clear()
-        self._active.clear()
+        self.sending.clear()
 
     def output(self) -> list[Buffer]:
         """The next bytes to send: all small frames together, else a chunk of the next body."""
         if self._out:
-            data = self._out[0] if len(self._out) == 1 else b"".join(self._out)
+            data = b"".join(self._out)
             self._out.clear()
             self.out_bytes = 0
             self.sent_up_to = self.newest
             return [data]
-        if not self._active:
+        if not self.sending:
             return []
-        body = self._active.popleft()
+        body = self.sending.popleft()
         piece = body.take(CHUNK)
         if body.left:
-            self._active.append(body)
+            self.sending.append(body)
         return [HEADER.pack(piece.nbytes, body.kind, 0, 0, body.request_id), piece]
 
     # ---- bytes in -> events out ----
@@ -226,7 +223,8 @@ class Session:
             self._view = memoryview(self._scratch)
         if self._start == self._end:
             self._start = self._end = 0
-        elif self._start and SCRATCH - self._end < MAX_FRAME:
+            return self._view
+        if self._start and SCRATCH - self._end < MAX_FRAME:
             count = self._end - self._start
             self._scratch[:count] = self._scratch[self._start : self._end]
             self._start, self._end = 0, count
@@ -240,48 +238,44 @@ class Session:
         if self._sink is not None:
             self._sink.advance(count)
             self._chunk_got(count, events)
-        else:
-            self._end += count
-            self._parse(events)
-        return events
-
-    def _parse(self, events: list[Event]) -> None:
-        start, end = self._start, self._end
-        allowed, most = self._rules()
+            return events
+        start = self._start
+        end = self._end = self._end + count
         try:
             while end - start >= HEADER_SIZE:
                 length, kind, flags, zero, request_id = HEADER.unpack_from(self._scratch, start)
                 if kind in _BODIES:
                     start = self._start_chunk(kind, request_id, length, start + HEADER_SIZE, end, events)
                     continue
-                if zero or length > most or kind not in allowed:
+                if zero or length > self._most or kind not in self._allowed:
                     self._refuse_header(length, kind, zero)
                 stop = start + HEADER_SIZE + length
                 if stop > end:
                     break
-                payload = bytes(self._view[start + HEADER_SIZE : stop])
+                payload = self._view[start + HEADER_SIZE : stop].tobytes()
                 start = stop
                 if kind == _REQUEST and not flags:
-                    events.append(Request(request_id, payload))
+                    events.append(new_tuple(Request, (request_id, payload, ())))
                 elif kind == _REPLY and not flags:
                     self._check_ours(request_id)
-                    events.append(Reply(request_id, payload))
+                    events.append(new_tuple(Reply, (request_id, payload, ())))
                 else:
                     self._handle(kind, flags, request_id, payload, events)
-                    allowed, most = self._rules()
         finally:
             self._start = start
+        return events
 
-    def _rules(self) -> tuple[set[FrameKind], int]:
-        """The kinds of frames that are allowed now, and the longest payload."""
-        return ALLOWED[self.phase], MAX_HELLO if self.phase is Phase.HELLO else MAX_FRAME
+    def _enter(self, phase: Phase) -> None:
+        """Set the phase, and with it the kinds of frames that are allowed and the longest payload."""
+        self.phase, self._allowed = phase, ALLOWED[phase]
+        self._most = MAX_HELLO if phase is Phase.HELLO else MAX_FRAME
 
     def _refuse_header(self, length: int, kind: int, zero: int) -> None:
         if kind not in set(FrameKind) or zero:
             raise ProtocolError(
                 f"the other side sent a frame of unknown kind {kind}: it does not speak this protocol"
             )
-        most = self._rules()[1]
+        most = self._most
         if length > most:
             raise ProtocolError(
                 f"the other side announced a {FrameKind(kind).name} frame of {length} bytes; at most {most} are allowed"
@@ -291,7 +285,7 @@ class Session:
     def _start_chunk(
         self, kind: int, request_id: int, length: int, start: int, end: int, events: list[Event]
     ) -> int:
-        body = self._incoming.get((kind, request_id))
+        body = self.receiving.get((kind, request_id))
         if body is None or not body.accepted:
             raise ProtocolError("the other side sent a body that was not granted")
         if not 0 < length <= min(MAX_CHUNK, body.left):
@@ -313,7 +307,7 @@ class Session:
                 self._finish(FrameKind(self._sink_kind), body, events)
 
     def _finish(self, kind: FrameKind, body: IncomingBody, events: list[Event]) -> None:
-        del self._incoming[(kind, body.request_id)]
+        del self.receiving[(kind, body.request_id)]
         make, follows = (Request, body.request_id) if kind is FrameKind.REQUEST_BODY else (Reply, 0)
         events.append(BodyReceived(body.size, follows))
         if not body.discard:
@@ -342,16 +336,16 @@ class Session:
             case FrameKind.PONG:
                 events.append(Pong(payload))
             case FrameKind.HELLO:
-                self.phase = Phase.OPEN
+                self._enter(Phase.OPEN)
                 events.append(unpack_hello(payload))
             case FrameKind.GOODBYE:
-                self.phase = Phase.DRAINING if self.phase is Phase.OPEN else Phase.CLOSED
+                self._enter(Phase.DRAINING if self.phase is Phase.OPEN else Phase.CLOSED)
                 events.append(Goodbye(*unpack_goodbye(payload)))
 
     def _on_body(
         self, kind: FrameKind, flags: int, request_id: int, payload: bytes, events: list[Event]
     ) -> None:
-        if (kind, request_id) in self._incoming:
+        if (kind, request_id) in self.receiving:
             raise ProtocolError("the other side used a request id twice")
         if flags == Flag.BODY | Flag.INLINE:
             sizes, envelope, end = parse_table(payload)
@@ -378,17 +372,17 @@ class Session:
             body = IncomingBody(request_id, b"", [table_size], size=table_size + rest, tabled=True)
         else:
             raise ProtocolError(f"the other side sent flags {flags:#x} that have no meaning")
-        if len(self._incoming) >= 2 * self.hello.max_requests:
+        if len(self.receiving) >= 2 * self.hello.max_requests:
             raise ProtocolError(
                 f"the other side offers more than {2 * self.hello.max_requests} bodies at once"
             )
-        self._incoming[(kind, request_id)] = body
+        self.receiving[(kind, request_id)] = body
         events.append(BodyOffered(kind, request_id, body.size))
 
     def _on_error(self, request_id: int, payload: bytes, events: list[Event]) -> None:
         self._check_ours(request_id)
         self._drop_outgoing(FrameKind.REQUEST_BODY, request_id)
-        body = self._incoming.pop((FrameKind.REPLY_BODY, request_id), None)
+        body = self.receiving.pop((FrameKind.REPLY_BODY, request_id), None)
         if body is not None and body.accepted:
             events.append(BodyReceived(body.size))
         events.append(Failure(request_id, payload))
@@ -396,7 +390,7 @@ class Session:
     def _on_cancel(self, request_id: int, events: list[Event]) -> None:
         if self._drop_outgoing(FrameKind.REPLY_BODY, request_id):
             self.error(request_id, _CANCELLED)  # so that the other side frees the memory it had reserved
-        body = self._incoming.pop((FrameKind.REQUEST_BODY, request_id), None)
+        body = self.receiving.pop((FrameKind.REQUEST_BODY, request_id), None)
         if body is not None and body.accepted:
             events.append(BodyReceived(body.size))
 
@@ -425,7 +419,7 @@ class Session:
             self._queue(frame(kind, request_id, b"".join([head, *buffers]), Flag.BODY | Flag.INLINE))
             return
         most = 2 * self.hello.max_requests
-        if kind == _REPLY and len(self._waiting) + len(self._active) >= most:
+        if kind == _REPLY and len(self._waiting) + len(self.sending) >= most:
             raise LimitExceeded(
                 f"{most} large answers or calls wait for you already: take them first",
                 limit="max_requests",
@@ -445,14 +439,14 @@ class Session:
         # A credit and this side's cancel may cross on the way: a credit for a dropped body is ignored.
         body = self._waiting.pop((kind, request_id), None)
         if body is not None and body.left:
-            self._active.append(body)
+            self.sending.append(body)
 
     def _drop_outgoing(self, kind: FrameKind, request_id: int) -> bool:
         if self._waiting.pop((kind, request_id), None) is not None:
             return True
-        for body in self._active:
+        for body in self.sending:
             if body.kind == kind and body.request_id == request_id:
-                self._active.remove(body)
+                self.sending.remove(body)
                 return True
         return False
 

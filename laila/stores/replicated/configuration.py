@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from socket import gethostname
 from typing import Any, Self
 
@@ -70,7 +71,7 @@ class Quorums:
         return count // 2 + 1 if chosen is None else chosen
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Configuration:
     """One membership of a store. `next` is empty except during a change. `number` rises with each membership."""
 
@@ -85,17 +86,17 @@ class Configuration:
         """The groups of members; an operation needs a quorum of each."""
         return (self.members, self.next) if self.next else (self.members,)
 
-    @property
+    @cached_property
     def everybody(self) -> tuple[Member, ...]:
         """All members of all groups, each once."""
         return tuple({member.id: member for group in self.groups for member in group}.values())
 
-    @property
-    def where(self) -> dict[str, str]:
+    @cached_property
+    def where(self) -> Mapping[str, str]:
         """The location of each member, by id."""
         return {member.id: member.where for member in self}
 
-    @property
+    @cached_property
     def acceptors(self) -> tuple[frozenset[str], ...]:
         """The ids of the members in each group."""
         return tuple(frozenset(member.id for member in group) for group in self.groups)
@@ -103,8 +104,7 @@ class Configuration:
     def enough(self, kind: str, ids: Collection[str]) -> bool:
         """Return whether these replicas are a quorum of this kind (`READ` or `WRITE`)."""
         return all(
-            sum(member.id in ids for member in group) >= self.quorums.of(kind, len(group))
-            for group in self.groups
+            len(group.intersection(ids)) >= self.quorums.of(kind, len(group)) for group in self.acceptors
         )
 
     def needed(self, kind: str) -> int:

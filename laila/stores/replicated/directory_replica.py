@@ -8,6 +8,8 @@ The steps of a put (stored_replica.py); after a kill at any point the old versio
 version before the tombstone is removed. Of two files the greater tag counts, so the name never looks empty in
 between. The next scan removes the older file that a kill left: other programs read the live files directly.
 
+- The live versions of one `put_many` take each step together, and share the fsync of the directory (group commit).
+  It comes after their locks are released: a program that finds such a file syncs the directory itself (index.py).
 - Before and after each call, the directory must be the one that was opened. A directory that was mounted again is
   recognised by its stamp.
 """
@@ -18,19 +20,21 @@ import contextlib
 import hashlib
 import os
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
 from ...artifacts import TrustSet
 from ...artifacts.layout import FOOTER
+from ...artifacts.signing import in_threads
 from ...common.durable_files import (
     AtomicWrite,
     closing,
     make_directory,
     replace_durably,
     reported,
+    storage_error,
     sweep,
     sync_directory,
     told,
@@ -40,12 +44,18 @@ from ...errors import ArtifactCorrupt, ArtifactError, Corrupt, StorageError, Uns
 from ..shared.store_directory import Fingerprint, admit
 from .directory_layout import READING, DirectoryLayout, Stripes, contents
 from .index import File, Index, IndexEntry
-from .replica import ReplicaIdentity
+from .replica import PARALLEL, ReplicaIdentity
 from .stored_records import BALLOT, STAMP, VOUCHERS
 from .stored_replica import StoredReplica
 from .version_file import SMALL, IncomingVersion, VersionFile
 from .versions import Suspect, VersionInfo
 
+GROUP = 16
+"""Maximum versions of one group commit. Each has an open file, and a process often may have only 1024."""
+SLOW = 0.01
+"""Seconds of a group's first fsync from which on the others run in parallel, as a network volume allows."""
+_Body = tuple[AtomicWrite, bytes | None]
+"""A file that is on disk, and the certificate of its writer."""
 _CHECKSUM = 32
 """Bytes before the content of a ballot file."""
 _UNREADABLE = ("EIO", "EILSEQ", "EUCLEAN", "EBADMSG", "ELOOP")
@@ -93,6 +103,17 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         self._require()
         self._layout.make_housekeeping()
         return IncomingVersion(name, size, self._layout.incoming)
+
+    def put(self, copy: VersionFile, number: int) -> VersionInfo:
+        return self.put_many([copy], number)[0]
+
+    def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
+        for copy in copies:
+            self._admit(copy)
+        with self._member(number):
+            groups = (copies[at : at + GROUP] for at in range(0, len(copies), GROUP))
+            placed = {copy for group in groups for copy in self._put_together(group)}
+            return [copy.stand if copy in placed else self._put(copy) for copy in copies]
 
     def quarantined(self) -> list[str]:
         self._require()
@@ -187,20 +208,18 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
     def _read(self, record: str) -> bytes | None:
         path, known = getattr(self._layout, record), self._records.get(record)
         try:
-            with reported(f"read {path}"):
-                status = os.lstat(path)
-                if known is not None and known[0].proves(status):
-                    return known[1]
-                fingerprint = Fingerprint.of(status)
-                data = contents(path)
-        except StorageError as error:
-            if (
-                error.reason == "ENOENT" or record == VOUCHERS
-            ):  # without certificates, fewer signers are trusted
-                return None
+            status = os.lstat(path)
+            if known is not None and known[0].proves(status):
+                return known[1]
+            fingerprint = Fingerprint.of(status)
+            data = contents(path)
+        except OSError as cause:
+            error = storage_error(f"read {path}", cause)
+            if error.reason == "ENOENT" or record == VOUCHERS:
+                return None  # without certificates, fewer signers are trusted
             if error.reason in _UNREADABLE:
-                raise Corrupt(str(error)) from error
-            raise
+                raise Corrupt(str(error)) from cause
+            raise error from cause
         if record == BALLOT:
             checksum, data = data[:_CHECKSUM], data[_CHECKSUM:]
             if hashlib.sha256(data).digest() != checksum:
@@ -229,14 +248,17 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             yield from self._index.stat(names)
 
     def _open(self, name: str, slot: IndexEntry, again: bool) -> VersionFile | None:
-        path = next(path for path, file in self._files(name, slot) if file.found == slot.stand)
+        path, file = next((path, file) for path, file in self._files(name, slot) if file.found == slot.stand)
         try:
             with told(f"read {path}"):
                 if again:
                     _forget_cached(path)
                 if os.lstat(path).st_size > SMALL:
                     return VersionFile.of_descriptor(name, os.open(path, READING), self._trust)
-                return VersionFile.of_bytes(name, contents(path), self._trust)
+                copy = VersionFile.of_bytes(name, contents(path), None)
+                known = file.put_here and copy.stand == file.found and not again
+                (copy.require_digest if known else copy.require)(self._trust)
+                return copy
         except FileNotFoundError:
             return None
         except StorageError as error:
@@ -244,16 +266,50 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
                 raise ArtifactCorrupt(str(error), path=path) from error
             raise
 
-    @contextlib.contextmanager
-    def _written(self, copy: VersionFile) -> Iterator[AtomicWrite]:
-        unnamed = copy.descriptor if copy.home == self._layout.incoming else -1
-        with self._writing(f"keep {copy.name!r}"), AtomicWrite(self._layout.incoming, unnamed) as file:
-            if not file.taken:
-                _write(file, copy)
-            file.sync()
-            yield file
+    def _put_together(self, copies: Sequence[VersionFile]) -> Collection[VersionFile]:
+        """Store the copies that only replace an older live file, or nothing. Return those that are on disk now."""
+        newest: dict[str, VersionFile] = {}
+        for copy in copies:
+            if newest.setdefault(copy.name, copy).stand.tag < copy.stand.tag:
+                newest[copy.name] = copy
+        plain = {
+            newest[name]: slot for name, slot in self._looked_at(newest) if _follows(newest[name].stand, slot)
+        }
+        if not plain:
+            return ()
+        with self._writing(f"keep {', '.join(map(repr, newest))}"), contextlib.ExitStack() as stack:
+            files = [self._unsynced(copy, stack) for copy in plain]
+            _sync(files)
+            placed = {}
+            for (copy, slot), file in zip(plain.items(), files, strict=True):
+                with self._stripes.name(copy.name):
+                    if self._still(copy.name, slot):
+                        status = file.publish(self._layout.live_file(copy.name), durably=False)
+                        placed[copy] = IndexEntry.of(
+                            _written_now(status, copy.stand, copy.certificate), None, None
+                        )
+            sync_directory(self._layout.root)
+            for copy, entry in placed.items():
+                self._names.keep(copy.name, entry)
+        return placed
 
-    def _place(self, name: str, slot: IndexEntry, stand: VersionInfo, body: AtomicWrite) -> IndexEntry | None:
+    def _unsynced(self, copy: VersionFile, stack: contextlib.ExitStack) -> AtomicWrite:
+        """Write a copy to `incoming`. The end of `stack` removes the file, unless it was published."""
+        unnamed = copy.descriptor if copy.home == self._layout.incoming else -1
+        file = stack.enter_context(AtomicWrite(self._layout.incoming, unnamed))
+        if not file.taken:
+            _write(file, copy)
+        return file
+
+    @contextlib.contextmanager
+    def _written(self, copy: VersionFile) -> Iterator[_Body]:
+        with self._writing(f"keep {copy.name!r}"), contextlib.ExitStack() as stack:
+            file = self._unsynced(copy, stack)
+            file.sync()
+            yield file, copy.certificate
+
+    def _place(self, name: str, slot: IndexEntry, stand: VersionInfo, body: _Body) -> IndexEntry | None:
+        written, certificate = body
         # The tag has the footer's digest, so a file with a damaged footer may look like an older version.
         damaged = bool(slot.fear and slot.stand) and isinstance(
             self._whole(name, slot, again=True), ArtifactError
@@ -262,11 +318,9 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         def change() -> IndexEntry:
             self._quarantine(name, slot, newest=damaged)
             live, gone = self._layout.live_file(name), self._layout.gone_file(name)
-            status = body.publish(gone if stand.gone else live)
+            status = written.publish(gone if stand.gone else live)
             _remove(live if stand.gone else gone)
-            # It counts as unchanged at once, although it is too young for its fingerprint to prove that. A change by
-            # another program in the same clock tick is found when the bytes are read.
-            file = File(replace(Fingerprint.of(status), unsettled=0.0), stand)
+            file = _written_now(status, stand, certificate)
             return (
                 IndexEntry.of(None, file, slot.fear) if stand.gone else IndexEntry.of(file, None, slot.fear)
             )
@@ -296,6 +350,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
     def _refresh(self) -> None:
         """Also remove the older file of each name that has a live version and a tombstone."""
         super()._refresh()
+        self._index.scanned()
         for name, slot in self._names.slots().items():
             if slot.live and slot.gone and slot.live.found != slot.gone.found and not slot.trouble:
                 older = next(path for path, file in self._files(name, slot) if file.found != slot.stand)
@@ -315,10 +370,14 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         Raises the errors of `_require_own`.
         """
         with self._writing(f"{doing} {name!r}"), self._stripes.name(name, patience):
-            if dict(self._index.stat([name]))[name] != slot:
+            if not self._still(name, slot):
                 return None
             self._require_own(name, slot)
             return change() or dict(self._index.stat([name]))[name]
+
+    def _still(self, name: str, slot: IndexEntry) -> bool:
+        """Return whether the name is in this state now."""
+        return dict(self._index.stat([name]))[name] == slot
 
     def _require_own(self, name: str, slot: IndexEntry) -> None:
         """Raise the error for a file that only this process cannot verify, and so must not touch."""
@@ -350,6 +409,31 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         with reported(f"{doing} in {self._layout.root}"):
             self._layout.make_housekeeping()
             yield
+
+
+def _sync(files: Sequence[AtomicWrite]) -> None:
+    for file in files[1:]:
+        file.start_writing()
+    began = time.monotonic()
+    files[0].sync()
+    threads = PARALLEL if time.monotonic() - began >= SLOW else 1
+    in_threads([file.sync for file in files[1:]], threads, "laila-replica-sync")
+
+
+def _follows(stand: VersionInfo, slot: IndexEntry) -> bool:
+    """Return whether a version is live and newer than the name's, and the name has no other file or mark."""
+    if stand.gone or slot.gone is not None or isinstance(slot.found, Suspect):
+        return False
+    return slot.stand is None or slot.stand.tag < stand.tag
+
+
+def _written_now(status: os.stat_result, stand: VersionInfo, certificate: bytes | None) -> File:
+    """Describe a file that this program has just published.
+
+    It counts as unchanged at once, although it is too young for its fingerprint to prove that. A change by another
+    program in the same clock tick is found when the bytes are read.
+    """
+    return File(Fingerprint(Fingerprint.of(status).facts), stand, None, certificate, put_here=True)
 
 
 def _write(file: AtomicWrite, copy: VersionFile) -> None:

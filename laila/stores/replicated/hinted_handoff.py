@@ -116,11 +116,10 @@ class Hints:
         shutil.rmtree(self.directory / check_name("replica", replica), ignore_errors=True)
 
     def _record_hint(self, replica: str, name: str) -> None:
-        directory = self.directory / replica
-        if (directory / EVERYTHING).exists() or (directory / name).exists():
+        if any(os.access(f"{self.directory}/{replica}/{file}", os.F_OK) for file in (name, EVERYTHING)):
             # If it is taken in between, its delivery begins after now, and brings this version too.
             return
-        count = self._counts.get(replica)
+        directory, count = self.directory / replica, self._counts.get(replica)
         if count is None:
             count = len(self._files(replica))
         covered = []

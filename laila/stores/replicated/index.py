@@ -1,7 +1,8 @@
 """The index of a directory replica: the version of each name, read from the heads of the files that changed.
 
 - A file counts as unchanged while its fingerprint proves that. Otherwise its head is read and its signatures are
-  verified.
+  verified. After a start, the saved index (saved_index.py) has the fingerprints. Whether a writer is trusted is
+  decided anew.
 - A file that another program wrote is made durable before it is reported: its directory is synced first. So no
   decision is based on a version that a power failure removes.
 """
@@ -12,7 +13,7 @@ import contextlib
 import os
 import stat
 from collections.abc import Container, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from typing import Self
@@ -23,11 +24,14 @@ from ...common.durable_files import sync_directory, sync_file
 from ...common.name_rules import is_name
 from ...errors import ArtifactError, LailaError, StorageError, UntrustedSigner
 from ..shared.store_directory import SUFFIX, Fingerprint
+from . import saved_index
 from .directory_layout import DirectoryLayout
 from .known_names import KnownNames, Slot
 from .versions import Suspect, VersionInfo
 
 _ATTEMPTS = 20
+WORTH_SAVING = 200
+"""Minimum names that changed since the index was saved, for saving it again; also a sixteenth of all names."""
 _BATCH = 1000
 """Names that are read before their directories are synced."""
 
@@ -41,6 +45,10 @@ class File:
     fingerprint: Fingerprint
     found: VersionInfo | Suspect
     ours: type[LailaError] | None = None
+    certificate: bytes | None = field(default=None, compare=False)
+    """The certificate of the writer's key, as the file has it."""
+    put_here: bool = field(default=False, compare=False)
+    """Whether this process has put it. Then its digest was verified; that of a head is only what the footer says."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +73,9 @@ class IndexEntry(Slot):
         )
 
 
+_NOTHING = IndexEntry()
+
+
 @dataclass(eq=False, repr=False)
 class Index:
     """The names of one directory. Safe under threads; notices changes by other processes. Raises OSError."""
@@ -73,12 +84,37 @@ class Index:
     _trust: TrustSet
     _known: KnownNames[IndexEntry]
 
+    def __post_init__(self) -> None:
+        self._saved: dict[str, saved_index.Entry] | None = None
+        """By path; from the beginning of the first scan to its end."""
+        self._changes_saved = 0
+
+    def scanned(self) -> None:
+        """End a scan: save the index if many names have changed."""
+        self._saved = {}
+        changes, entries = self._known.changes, self._known.slots()
+        if changes - self._changes_saved < max(WORTH_SAVING, len(entries) // 16):
+            return
+        self._changes_saved = changes
+        files = [(self._layout.live_file(name), entry.live) for name, entry in entries.items()]
+        files += [(self._layout.gone_file(name), entry.gone) for name, entry in entries.items()]
+        saved_index.save(
+            self._layout.root,
+            (
+                (path, (file.fingerprint.facts, file.found, file.certificate))
+                for path, file in files
+                if file is not None and isinstance(file.found, VersionInfo) and not file.fingerprint.unsettled
+            ),
+        )
+
     def changed(self) -> list[str]:
         """Return the names whose files or marks may have changed since their state was kept."""
         fears = self._layout.marked()
         entries = self._known.slots()
         live = _listed(self._layout.root, entries)
         gone = _listed(self._layout.gone, entries)
+        if self._saved is None and len(live) + len(gone) >= WORTH_SAVING:
+            self._saved = saved_index.load(self._layout.root)
         changed = [name for name in {*live, *gone, *fears} if name not in entries]
         changed += [
             name
@@ -95,18 +131,28 @@ class Index:
         """Yield each name with its state now."""
         left = iter(names)
         while some := list(islice(left, _BATCH)):
-            before = {name: self._known.get(name) or IndexEntry() for name in some}
-            now = {name: self._look(name, known) for name, known in before.items()}
-            if any(_other(now[name].live, before[name].live) for name in some):
+            now, live, gone = {}, False, False
+            for name in some:
+                known = self._known.get(name) or _NOTHING
+                entry = now[name] = self._look(name, known)
+                if entry is not known:
+                    live, gone = (
+                        live or _other(entry.live, known.live),
+                        gone or _other(entry.gone, known.gone),
+                    )
+            if live:
                 sync_directory(self._layout.root)
-            if any(_other(now[name].gone, before[name].gone) for name in some):
+            if gone:
                 sync_directory(self._layout.gone)
             yield from now.items()
 
     def _look(self, name: str, known: IndexEntry) -> IndexEntry:
         fear = self._layout.mark_of(name)  # it may be cleared, or set, while the files are read
         live, gone = self._both(name, known)
-        return IndexEntry.of(live, gone, self._layout.mark_of(name) or fear)
+        fear = self._layout.mark_of(name) or fear
+        if live is known.live and gone is known.gone and fear is known.fear and not known.doubt:
+            return known
+        return IndexEntry.of(live, gone, fear)
 
     def _both(self, name: str, known: IndexEntry) -> tuple[File | None, File | None]:
         """Return the live file and the tombstone.
@@ -129,6 +175,8 @@ class Index:
                 if unchanged(known, status):
                     return known
                 fingerprint = Fingerprint.of(status)
+                if saved := self._as_saved(path, fingerprint):
+                    return saved
                 file = File(fingerprint, *self._judged(path, name, status, known))
                 if Fingerprint.of(os.lstat(path)) == fingerprint:
                     return file
@@ -137,29 +185,38 @@ class Index:
                     return None
         return File(fingerprint, Suspect(f"{path} changes all the time"), ours=StorageError)
 
+    def _as_saved(self, path: str, fingerprint: Fingerprint) -> File | None:
+        """Return a file as the saved index has it, if it is unchanged and its writer is still trusted."""
+        facts, stand, certificate = (self._saved or {}).get(path, ((), None, None))
+        if stand is None or facts != fingerprint.facts:
+            return None
+        if not self._trust.trusts(bytes.fromhex(stand.tag.writer), certificate):
+            return None
+        self._changes_saved += 1
+        return File(fingerprint, stand, None, certificate)
+
     def _judged(
         self, path: str, name: str, status: os.stat_result, known: File | None
-    ) -> tuple[VersionInfo | Suspect, type[LailaError] | None]:
-        """Return a file's version or why it is suspect, and the error class if only for this process."""
+    ) -> tuple[VersionInfo | Suspect, type[LailaError] | None, bytes | None]:
+        """Return the fields of a `File`: its version or why it is suspect, `ours`, and `certificate`."""
         if not stat.S_ISREG(status.st_mode):
-            return Suspect(f"{path} is no regular file"), None
+            return Suspect(f"{path} is no regular file"), None, None
         try:
             head = read_head(path)
             stand = VersionInfo.of(head, head.size, unpack_file_header(head.header).modified / 1e6)
             if known is not None and known.found == stand:
-                return known.found, None  # read again only because the file is so new
+                return known.found, None, known.certificate  # read again only because the file is so new
             head.require(self._trust)
         except UntrustedSigner as error:
-            return Suspect(str(error)), UntrustedSigner
+            return Suspect(str(error)), UntrustedSigner, None
         except ArtifactError as error:
-            return Suspect(str(error)), None
+            return Suspect(str(error)), None, None
         if head.version is not None and head.version.name != name:
-            return Suspect(
-                f"{path} is version {head.sequence} of {head.version.name!r}, not one of {name!r}"
-            ), None
+            reason = f"{path} is version {head.sequence} of {head.version.name!r}, not one of {name!r}"
+            return Suspect(reason), None, None
         if head.version is None:  # written in place by a program that does not sync
             sync_file(path)
-        return stand, None
+        return stand, None, None if head.version is None else head.version.certificate
 
 
 def _listed(directory: Path, known: Container[str]) -> dict[str, os.stat_result]:

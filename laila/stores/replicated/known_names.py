@@ -49,6 +49,8 @@ class KnownNames(Generic[S]):
         self._slots: dict[str, S] = {}
         self._seen: dict[str, Tag] = {}
         self._tree = NameTree()
+        self.changes = 0
+        """How often a name that has a version got another state."""
 
     def get(self, name: str) -> S | None:
         return self._slots.get(name)
@@ -70,7 +72,7 @@ class KnownNames(Generic[S]):
         if slot.fear is None and slot.trouble:
             return slot.trouble
         seen = self._seen.get(name)
-        if seen is None or (slot.stand is not None and slot.stand.tag >= seen):
+        if seen is None or (slot.stand is not None and (slot.stand.tag is seen or slot.stand.tag >= seen)):
             return known.doubt if known is not None and known == slot else ""
         now = "nothing is" if slot.stand is None else f"version {slot.stand.tag} is"
         return (
@@ -81,11 +83,15 @@ class KnownNames(Generic[S]):
     def keep(self, name: str, slot: S) -> None:
         """Set the state of a name."""
         with self._mutex:
-            if _newly_marked(slot, self._slots.get(name)):
+            known = self._slots.get(name)
+            if known is slot and name in self._seen:
+                return
+            self.changes += slot != known and slot.stand is not None
+            if _newly_marked(slot, known):
                 self._seen.pop(name, None)
             if slot.stand is not None:
                 self._seen[name] = max(slot.stand.tag, self._seen.get(name, slot.stand.tag))
-            if slot == type(slot)() and not slot.doubt:
+            if slot.stand is None and slot == type(slot)() and not slot.doubt:
                 self._slots.pop(name, None)
             else:
                 self._slots[name] = slot

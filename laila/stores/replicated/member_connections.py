@@ -163,12 +163,16 @@ class MemberConnections:
         known = [one for one in answers.got.values() if one is not None and one.view.store == view.store]
         return max([document, *known], key=lambda one: one.view.number)
 
+    def vetted(self, id: str) -> bool:
+        """Return whether the identity of this member was checked within the last `VETTED` seconds."""
+        known = self._vetted.get(id)
+        return known is not None and time.monotonic() - known[0] < VETTED
+
     def verify_identity(self, view: Configuration, id: str, replica: Replica) -> None:
         """Check that the replica is this member. Raises MixedReplicas, and what the replica raises."""
-        now = time.monotonic()
-        known = self._vetted.get(id)
-        if known is not None and now - known[0] < VETTED:
+        if self.vetted(id):
             return
+        now = time.monotonic()
         stamp = verify_identity(view, id, replica, blank=True)
         if stamp.incarnation.startswith(RESTORED) and self._lives.get(id) != stamp.incarnation:
             self._lives[id] = stamp.incarnation
@@ -314,9 +318,9 @@ def _version_signers(replica: Replica, trust: TrustSet, known: set[str], number:
         tried[writer] += 1
         try:
             copy = replica.fetch(name, number)
+            if copy is not None:
+                copy.require(trust)
+                signers.add(copy.stand.tag.writer)
         except ArtifactError:
             continue
-        if copy is not None:
-            copy.require(trust)
-            signers.add(copy.stand.tag.writer)
     return signers

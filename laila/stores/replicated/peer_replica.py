@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain
 from operator import ge
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -26,6 +27,7 @@ from ...codec import Buffer
 from ...common.durable_files import told
 from ...errors import (
     ArtifactError,
+    BadValue,
     Busy,
     Closed,
     DeadlineExceeded,
@@ -41,10 +43,12 @@ from ...errors import (
     UntrustedSigner,
 )
 from ...peering.memory_api import CallFuture
+from ...peering.peer import Peer
 from ...peering.services import Caller
 from ...peering.wire.messages import Opcode, ServiceAnswer
+from . import manifest
 from .merkle_tree import wrong_parts
-from .replica import Health, Listing, MerkleNode, Replica, ReplicaIdentity
+from .replica import SHARED, Begun, Health, Listing, MerkleNode, Replica, ReplicaIdentity
 from .replica_messages import (
     BUFFERS,
     NAMES,
@@ -60,7 +64,6 @@ from .version_file import CHUNK, IncomingVersion, VersionFile
 from .versions import Found, VersionInfo
 
 if TYPE_CHECKING:
-    from ...peering.peer import Peer
     from ...peering.policy import DefaultPolicy
 
 T = TypeVar("T")
@@ -109,6 +112,21 @@ def _question(do: str) -> Any:
     return lambda self, *values: self._ask(do, *values)
 
 
+def _put_question(copy: VersionFile, number: int) -> tuple[Any, ...]:
+    return copy.read(0, CHUNK), copy.name, number, copy.stand, manifest.sign([copy])
+
+
+def _puts_question(copies: Sequence[VersionFile], number: int) -> tuple[Any, ...]:
+    data = b"".join([copy.read(0, copy.size) for copy in copies])
+    return (
+        data,
+        [copy.name for copy in copies],
+        number,
+        [copy.stand for copy in copies],
+        manifest.sign(copies),
+    )
+
+
 @dataclass(eq=False, repr=False)
 class PeerReplica(Replica):
     """The replica that a node serves as `service`. Safe under threads. Closing it does not close the link.
@@ -130,12 +148,15 @@ class PeerReplica(Replica):
         self._book: tuple[str, list[Pair]] = ("", [])
         self._their_book: str | None = None
         """The digest of the peer's key certificates, by its last stamp; None for a node of a version without them."""
+        self._peer: Peer | OwnNode | None = None
+        self._knows_puts = True
+        """False from a refusal of `puts` until the next stamp: the node may have been upgraded by then."""
 
     # -- identity and membership --
 
     def stamp(self) -> ReplicaIdentity:
         answer = self._ask("stamp")
-        self._their_book = answer["vouchers"]
+        self._their_book, self._knows_puts = answer["vouchers"], True
         stamp: ReplicaIdentity = answer["stamp"]
         return replace(stamp, at_home=answer["home"])
 
@@ -180,29 +201,40 @@ class PeerReplica(Replica):
 
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
         pages = [names[start : start + NAMES] for start in range(0, len(names), NAMES)] or [[]]
-        found: list[Found] = []
-        for page, answer in zip(pages, self._stream("look", ((page, number) for page in pages)), strict=True):
-            if len(answer) != len(page):
-                raise ProtocolError(f"{self.where} reports on {len(answer)} names, instead of {len(page)}")
-            found += answer
-        return found
+        answers = self._stream("look", ((page, number) for page in pages))
+        return [
+            found for page, some in zip(pages, answers, strict=True) for found in self._looked(page, some)
+        ]
+
+    def begin_stat(self, names: Sequence[str], number: int) -> Begun[list[Found]] | None:
+        begun = self._begin("look", names, number) if len(names) <= NAMES else None
+        return begun and begun.then(partial(self._looked, names))
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
         return self._again(lambda: self._fetch(name, number))
 
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
-        stand: VersionInfo
         if copy.size <= CHUNK:
-            stand = self._ask("put", copy.read(0, CHUNK), copy.name, number, copy.stand)
+            stand = self._ask("put", *_put_question(copy, number))
         else:
             check_size(copy.size)
             stand = self._again(lambda: self._send(copy, number))
-        if stand.tag < copy.stand.tag or (stand.tag == copy.stand.tag and not same_file(stand, copy.stand)):
-            raise ProtocolError(
-                f"{self.where} was given version {copy.stand.tag} of {copy.name!r} and acknowledged "
-                f"{stand.tag}; see to that node"
-            )
-        return stand
+        return self._acknowledged([copy], [stand])[0]
+
+    def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
+        if len(copies) > 1 and self._knows_puts:
+            try:
+                return self._acknowledged(copies, self._ask("puts", *_puts_question(copies, number)))
+            except BadValue:  # a node of a version without this question
+                self._knows_puts = False
+        return super().put_many(copies, number)
+
+    def begin_put(self, copies: Sequence[VersionFile], number: int) -> Begun[list[VersionInfo]] | None:
+        if len(copies) > 1:
+            begun = self._begin("puts", *_puts_question(copies, number)) if self._knows_puts else None
+            return begun and begun.then(partial(self._acknowledged, copies))
+        begun = self._begin("put", *_put_question(copies[0], number)) if copies[0].size <= SHARED else None
+        return begun and begun.then(lambda stand: self._acknowledged(copies, [stand]))
 
     # -- repair and verification --
 
@@ -267,8 +299,25 @@ class PeerReplica(Replica):
         with self._dropped(token):
             for _ in self._stream("piece", ((piece, token, at) for at, piece in copy.chunks(CHUNK))):
                 pass
-            stand = self._ask("end", token, number)
+            stand = self._ask("end", token, number, manifest.sign([copy]))
             return stand
+
+    def _looked(self, names: Sequence[str], found: list[Found]) -> list[Found]:
+        if len(found) != len(names):
+            raise ProtocolError(f"{self.where} reports on {len(found)} names, instead of {len(names)}")
+        return found
+
+    def _acknowledged(self, copies: Sequence[VersionFile], stands: list[VersionInfo]) -> list[VersionInfo]:
+        """Return the answers to a put. Raises ProtocolError unless each is the copy's version, or a newer one."""
+        if len(stands) != len(copies):
+            raise ProtocolError(f"{self.where} acknowledged {len(stands)} versions, instead of {len(copies)}")
+        for copy, stand in zip(copies, stands, strict=True):
+            if not same_file(stand, copy.stand) and stand.tag <= copy.stand.tag:
+                raise ProtocolError(
+                    f"{self.where} was given version {copy.stand.tag} of {copy.name!r} and acknowledged "
+                    f"{stand.tag}; see to that node"
+                )
+        return stands
 
     def _verified(self, verify: Callable[[], VersionFile], stand: VersionInfo) -> VersionFile:
         try:
@@ -356,13 +405,24 @@ class PeerReplica(Replica):
         while window:
             yield self._wait(do, window.popleft(), time.monotonic() + self.timeout)
 
-    def _invoke(self, do: str, *values: Any) -> CallFuture:
+    def _begin(self, do: str, *values: Any) -> Begun[Any] | None:
+        """Send a question over the link that was used last, if that takes it at once."""
+        peer = self._peer
+        link = peer.link if isinstance(peer, Peer) and peer.connected else None
+        if link is None or not link.has_room:
+            return None
+        future = self._invoke(do, *values, peer=peer)
+        return Begun(future, partial(self._wait, do, future, 0.0))
+
+    def _invoke(self, do: str, *values: Any, peer: Peer | OwnNode | None = None) -> CallFuture:
         if self._closed:
             raise Closed(f"{self.where} was closed here; open it again")
         question = OPERATIONS[do].question
         words, buffers = encode(question, dict(zip(question, values, strict=False)))
         with self._told():
-            return self.connect().invoke(self.service, {"do": do, **words}, buffers)
+            if peer is None:
+                peer = self._peer = self.connect()
+            return peer.invoke(self.service, {"do": do, **words}, buffers)
 
     def _wait(self, do: str, future: CallFuture, deadline: float) -> Any:
         """Return the value of an answer that has one, else a dict with its values."""

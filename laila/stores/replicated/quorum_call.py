@@ -3,26 +3,40 @@
 The caller continues as soon as the answers suffice. The other calls continue in the background: a late put still
 updates its replica. Threads are started on demand and end after some time without work. When too many calls wait for a
 replica, those whose callers have gone on are cancelled.
+
+A call to a node can also be begun by the calling thread, and ended by the thread that reads its link, which saves two
+changes of thread. If it fails in any way, it is repeated in a thread of the replica, which may wait and handle errors.
 """
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import partial
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from ...common.closable import Closable
-from ...errors import Busy, Closed, MembershipStale, QuorumLost
-from .replica import Replica
+from ...errors import (
+    ArtifactError,
+    Busy,
+    Closed,
+    Denied,
+    LailaError,
+    MembershipStale,
+    PeerLost,
+    QuorumLost,
+    ReplicaError,
+    Unreachable,
+)
+from .replica import PARALLEL, Begun, Replica
 
 T = TypeVar("T")
+U = TypeVar("U")
+Begin = Callable[[str, Replica], Begun[T] | None]
 
-THREADS = 8
-"""Maximum parallel calls to one replica."""
 MOST = 256
 """Maximum calls that wait for one replica after their callers have gone on."""
 HEAVIEST = 64 << 20
@@ -49,7 +63,15 @@ class Responses(Generic[T]):
     @property
     def outdated(self) -> MembershipStale | None:
         """The error of a replica that knows a newer membership."""
-        return next((error for error in self.failed.values() if isinstance(error, MembershipStale)), None)
+        for error in self.failed.values():
+            if isinstance(error, MembershipStale):
+                return error
+        return None
+
+    def at(self: Responses[list[U]], place: int) -> Responses[U]:
+        """Return the answers to one of several questions that were asked together."""
+        got = {id: answers[place] for id, answers in self.got.items()}
+        return Responses(got, dict(self.failed), set(self.silent), self.waited)
 
     def reasons(self, where: Mapping[str, str], late: str = "") -> dict[str, str]:
         """Why the failed and silent replicas do not count, in words, by location. `late`: the words for the silent."""
@@ -108,20 +130,22 @@ class ReplicaGroup(Closable):
         timeout: float,
         enough: Callable[[Responses[T]], bool] = lambda answers: False,
         weight: int = 0,
+        begin: Begin[T] | None = None,
     ) -> Responses[T]:
         """Run `call(id, replica)` for each id, until `enough` is true, all have ended, or `timeout` seconds.
 
-        `weight`: bytes that each call keeps until it has ended.
+        `weight`: bytes that each call keeps until it has ended. `begin(id, replica)` begins the same call without
+        waiting, or returns None.
         """
         with self._lock:
             queues = {} if self._closed else dict(self._queues)
-        round = _Round[T](ids)
+        round = _Round(ids, call, enough, weight)
         for id in list(round.answers.silent):
             if id not in queues:
                 round.end(id, Closed("it is not open here"))
-            elif refusal := queues[id].take(partial(round.run, id, queues[id].replica, call), round, weight):
-                round.end(id, refusal)
-        found = round.wait(enough, timeout)
+            elif begin is None or not queues[id].begin(round, begin):
+                queues[id].take(round)
+        found = round.wait(timeout)
         for id in list(found.silent):
             if refusal := queues[id].relieve(round):
                 found.silent.discard(id)
@@ -133,8 +157,10 @@ class ReplicaGroup(Closable):
         with self._lock:
             self._closed = True
             queues = list(self._queues.values())
-        threads = [thread for queue in queues for thread in queue.close()]
         deadline = time.monotonic() + grace
+        for queue in queues:
+            queue.settle(deadline)
+        threads = [thread for queue in queues for thread in queue.close()]
         for thread in threads:
             if thread is not threading.current_thread():
                 thread.join(max(0.0, deadline - time.monotonic()))
@@ -146,38 +172,68 @@ class ReplicaGroup(Closable):
 class _Round(Generic[T]):
     """One call to several replicas."""
 
-    def __init__(self, ids: Iterable[str]) -> None:
+    def __init__(
+        self,
+        ids: Iterable[str],
+        call: Callable[[str, Replica], T],
+        enough: Callable[[Responses[T]], bool],
+        weight: int,
+    ) -> None:
         self.answers: Responses[T] = Responses(silent=set(ids))
-        self._changed = threading.Condition()
+        self.weight = weight
+        self._call = call
+        self._enough = enough
+        self._mutex = threading.Lock()
+        self._waiting = False
+        self._woken = threading.Lock()
+        """Held, unless the caller has a reason to wake up. A Condition takes several times as long."""
+        self._woken.acquire()
 
-    def run(self, id: str, replica: Replica, call: Callable[[str, Replica], T]) -> None:
+    def run(self, id: str, replica: Replica, before: Exception | None) -> None:
+        """Make the call. `before`: the error of an earlier attempt."""
         try:
-            self.end(id, call(id, replica))
+            self.end(id, self._call(id, replica))
         except Exception as error:
-            self.end(id, error)
+            self.end(id, _worse(before, error))
 
     def end(self, id: str, outcome: T | Exception) -> None:
-        with self._changed:
-            self.answers.silent.discard(id)
+        with self._mutex:
+            answers = self.answers
+            answers.silent.discard(id)
             if isinstance(outcome, Exception):
-                self.answers.failed[id] = _without_frames(outcome)
+                answers.failed[id] = _without_frames(outcome)
             else:
-                self.answers.got[id] = outcome
-            self._changed.notify_all()
+                answers.got[id] = outcome
+            if self._waiting and self._woken.locked() and self._over():
+                self._woken.release()
 
-    def wait(self, enough: Callable[[Responses[T]], bool], timeout: float) -> Responses[T]:
+    def wait(self, timeout: float) -> Responses[T]:
         """Wait until the answers suffice or time is up. Return a snapshot."""
         began = time.monotonic()
-        deadline = began + timeout
-        with self._changed:
-            while self.answers.silent and not enough(self.answers):
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    break
-                self._changed.wait(min(left, TICK))  # the result of `enough` may depend on the time
-            answers = self.answers
-            waited = time.monotonic() - began
-            return Responses(dict(answers.got), dict(answers.failed), set(answers.silent), waited)
+        while True:
+            with self._mutex:
+                waited, answers = time.monotonic() - began, self.answers
+                self._waiting = not self._over() and waited < timeout
+                if not self._waiting:
+                    return Responses(dict(answers.got), dict(answers.failed), set(answers.silent), waited)
+            self._woken.acquire(timeout=min(timeout - waited, TICK))  # `enough` may depend on the time
+
+    def _over(self) -> bool:
+        return not self.answers.silent or self._enough(self.answers)
+
+
+def surely_not(error: Exception) -> bool:
+    """Return whether a put that failed with this error has certainly not taken place."""
+    if isinstance(error, PeerLost):
+        return error.executed == "no"
+    return isinstance(error, ArtifactError | Busy | Denied | ReplicaError | Unreachable)
+
+
+def _worse(before: Exception | None, error: Exception) -> Exception:
+    """Return the error of a call that was repeated: that of the first attempt, if only this one may have run."""
+    if before is None or isinstance(before, MembershipStale) or surely_not(before):
+        return error
+    return before if surely_not(error) and not isinstance(error, MembershipStale) else error
 
 
 def _without_frames(error: Exception) -> Exception:
@@ -198,37 +254,80 @@ class _ReplicaQueue:
 
     def __init__(self, id: str, replica: Replica) -> None:
         self.replica = replica
-        self._name = f"laila-replica-{id[:8]}"
-        self._work: deque[tuple[Callable[[], None], int, object]] = deque()
+        self._id = id
+        self._pid = os.getpid()
+        self._work: deque[tuple[_Round[Any], Exception | None]] = deque()
         self._ready = threading.Condition()
         self._threads: set[threading.Thread] = set()
+        self._begun: set[_Round[Any]] = set()
+        """The rounds whose call is on its way without a thread."""
         self._idle = 0
         self._closed = False
 
-    def take(self, work: Callable[[], None], round: _Round[T], weight: int) -> Exception | None:
-        """Add a call, and start a thread if none is free. Return an error when no thread can run the call."""
+    def begin(self, round: _Round[T], begin: Begin[T]) -> bool:
+        """Begin a call in this thread, unless the replica is behind with others. Return whether it was begun."""
+        if self._closed or self._work or len(self._begun) >= PARALLEL:
+            return False
+        try:
+            begun = begin(self._id, self.replica)
+        except LailaError:  # it was not sent
+            return False
+        if begun is None:
+            return False
+        self._begun.add(round)
+        begun.future.add_done_callback(lambda _: self._answered(round, begun))
+        begun.future.detach()
+        return True
+
+    def _answered(self, round: _Round[T], begun: Begun[T]) -> None:
+        if os.getpid() != self._pid:  # a forked child fails all calls of its parent's links
+            return
+        try:
+            round.end(self._id, begun.result())
+        except Exception as error:
+            self.take(round, _without_frames(error))
+        except (
+            BaseException
+        ):  # Ctrl-C in the thread that reads the link, which may be another than the caller's
+            self.take(round, PeerLost("the thread that read the answer was interrupted", executed="maybe"))
+            raise
+        finally:
+            self._begun.discard(round)
+
+    def settle(self, deadline: float) -> None:
+        """Wait for the calls that were begun without a thread, at most until the monotonic deadline."""
+        while self._begun and time.monotonic() < deadline:
+            time.sleep(0.002)
+
+    def take(self, round: _Round[T], before: Exception | None = None) -> None:
+        """Add a call, or end it with an error when no thread can run it. `before`: as for `_Round.run`."""
         with self._ready:
-            if self._closed:
-                return Closed("it was closed")
-            if self._idle <= len(self._work) and len(self._threads) < THREADS:
-                # Daemons: a call that hangs on a dead disk must not keep the interpreter from ending.
-                thread = threading.Thread(target=self._serve, name=self._name, daemon=True)
-                try:
-                    thread.start()
-                    self._threads.add(thread)
-                except RuntimeError as error:  # the system has no further thread now
-                    if not self._threads:
-                        return Busy(f"no thread can be started to ask it ({error}); try again in a moment")
-            self._work.append((work, weight, round))
-            self._ready.notify()
+            refusal = Closed("it was closed") if self._closed else self._start_thread()
+            if refusal is None:
+                self._work.append((round, before))
+                self._ready.notify()
+                return
+        round.end(self._id, _worse(before, refusal))
+
+    def _start_thread(self) -> Exception | None:
+        """Start a thread if none is free. Return an error when there is none at all."""
+        if self._idle <= len(self._work) and len(self._threads) < PARALLEL:
+            # Daemons: a call that hangs on a dead disk must not keep the interpreter from ending.
+            thread = threading.Thread(target=self._serve, name=f"laila-replica-{self._id[:8]}", daemon=True)
+            try:
+                thread.start()
+                self._threads.add(thread)
+            except RuntimeError as error:  # the system has no further thread now
+                if not self._threads:
+                    return Busy(f"no thread can be started to ask it ({error}); try again in a moment")
         return None
 
     def relieve(self, round: _Round[T]) -> Exception | None:
         """Cancel a call without a waiting caller if the queue keeps too many calls or bytes. Return its error."""
         with self._ready:
-            if len(self._work) <= MOST and sum(weight for _, weight, _ in self._work) <= HEAVIEST:
+            if len(self._work) <= MOST and sum(one.weight for one, _ in self._work) <= HEAVIEST:
                 return None
-            left = deque(one for one in self._work if one[2] is not round)
+            left = deque(one for one in self._work if one[0] is not round)
             if len(left) == len(self._work):
                 return None
             self._work = left
@@ -251,6 +350,6 @@ class _ReplicaQueue:
                 if not self._work:
                     self._threads.discard(threading.current_thread())
                     return
-                work = self._work.popleft()[0]
-            work()
-            del work
+                round, before = self._work.popleft()
+            round.run(self._id, self.replica, before)
+            del round

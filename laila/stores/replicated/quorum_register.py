@@ -13,8 +13,10 @@ When a replica's answer counts
 - Bytes are always verified here. A version that replicas only report counts while all reports are equal. When they
   differ, the bytes of the newest version decide, and a replica that cannot send the bytes it reports does not count.
 - Suspect does not count in a read. A replica that is being rebuilt does not count in a read, but takes versions.
-- A replica that acknowledged a version to this process and has an older one now has lost it. It gets a suspect mark,
-  and answers Suspect from then on.
+- A replica that has lost a version which it acknowledged to this process answers Suspect (member_calls.py).
+
+The threads of a program share their rounds (quorum_rounds.py). A small version that was read within the last `REUSED`
+seconds is not fetched again if a quorum reports just that version: its tag has the digest of its bytes.
 """
 
 from __future__ import annotations
@@ -24,29 +26,24 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
-from typing import Generic, TypeVar
-from weakref import WeakSet
+from operator import itemgetter
+from typing import TypeVar
 
 from ...errors import (
     ArtifactError,
-    Busy,
-    Closed,
     DeadlineExceeded,
-    Denied,
     LailaError,
     MembershipStale,
-    PeerLost,
     QuorumLost,
     ReplicaError,
     RolledBack,
-    Unreachable,
 )
 from .configuration import READ, WRITE, Configuration
+from .member_calls import MemberCalls, NewestTags
 from .member_connections import MemberConnections
 from .quorum_call import Responses, listed, no_quorum
-from .replica import Listing, Replica
+from .quorum_rounds import Quorum, QuorumRounds
+from .replica import SHARED, Begun, Listing, Replica
 from .version_file import VersionFile
 from .versions import Found, Suspect, Tag, VersionInfo
 
@@ -55,13 +52,14 @@ log = logging.getLogger("laila.stores.replicated")
 
 HEDGE = 0.25
 """Seconds that a read with a quorum of answers waits for the bytes before it asks another replica for them."""
-LAST_WORDS = 1.0
-"""Seconds that the others have to answer with their reasons once no quorum is possible."""
 FAR = 16
 """How many versions one replica may be ahead of the others through unfinished writes."""
 PAUSES = (0.05, 0.2)
 """Seconds between attempts to get a quorum."""
-_REMEMBERED = 100_000
+REUSED = 1.0
+"""Seconds after which the bytes of a version are fetched again, so that readers still find damage on the replicas."""
+RECENT = 512
+"""Maximum versions that are kept for that time; each has at most `SHARED` bytes."""
 
 
 class QuorumRegister:
@@ -73,12 +71,12 @@ class QuorumRegister:
         self.members = members
         self.crowd = members.crowd
         self.timeout = members.timeout
-        self._record_hint = record_hint
+        self.calls = MemberCalls(members, record_hint)
+        self.rounds = QuorumRounds(members, self.calls)
         self._mutex = threading.Lock()
-        self._under_way = WeakSet[VersionFile]()
-        """Copies whose puts have not ended: a put refers to its copy."""
-        self._acknowledged: OrderedDict[tuple[str, str], Tag] = OrderedDict()
-        self._seen: OrderedDict[str, Tag] = OrderedDict()
+        self._seen = NewestTags[str]()
+        self._recent: OrderedDict[str, tuple[VersionFile, float]] = OrderedDict()
+        """Verified copies that were read, with the monotonic time."""
         self._speed: dict[str, float] = {}
 
     # -- the register ------------------------------------------------------------------------------------
@@ -114,9 +112,12 @@ class QuorumRegister:
         was never acknowledged is found, too. `among`: read under this view instead of the present one.
         """
         deadline = self._until(None)
-        return self.under_the_view(
-            lambda view: self._read(among or view, name, deadline, spread, holders), deadline
-        )
+
+        def work(view: Configuration) -> VersionFile | None:
+            known = self._read_again(view, name, deadline) if spread else None
+            return known or self._read(among or view, name, deadline, spread, holders)
+
+        return self.under_the_view(work, deadline)
 
     def write(self, copy: VersionFile, deadline: float | None = None) -> None:
         """Put a copy to the replicas until a write quorum has it, or a newer version.
@@ -125,7 +126,7 @@ class QuorumRegister:
         """
         until = self._until(deadline)
         self.under_the_view(lambda view: self._write(view, copy, set(), until), until)
-        self._remember(self._seen, copy.name, copy.stand.tag)
+        self._seen.remember(copy.name, copy.stand.tag)
 
     def names(self, *, settled: bool = True) -> list[str]:
         """Return live names, sorted; with `settled` false, all that any replica lists. Raises QuorumLost."""
@@ -139,28 +140,21 @@ class QuorumRegister:
                 everything.add(name)
         return sorted(everything)
 
-    def settle_down(self, name: str, timeout: float) -> None:
-        """Wait until the running puts of a name by this process have ended, also those whose callers have gone on."""
-        end = time.monotonic() + timeout
-        while time.monotonic() < end:
-            with self._mutex:
-                if all(copy.name != name for copy in self._under_way):
-                    return
-            time.sleep(0.01)
-
     def forget_seen(self, *names: str) -> None:
         """Accept the replicas' versions of these names, or of all, after older ones were restored on purpose."""
-        with self._mutex:
-            for name in names or list(self._seen):
-                self._seen.pop(name, None)
-            for key in [key for key in self._acknowledged if not names or key[1] in names]:
-                del self._acknowledged[key]
+        for name in names:
+            self._seen.forget(name)
+            for id in self.members.view.where:
+                self.calls.acknowledged.forget((id, name))
+        if not names:
+            self._seen.clear()
+            self.calls.acknowledged.clear()
 
     # -- reading -----------------------------------------------------------------------------------------
 
     def _names(self, view: Configuration, deadline: float) -> tuple[set[str], list[str]]:
         """Return the names that a whole read quorum has, and those that only some have or that are suspect."""
-        quorum = _Quorum[Listing](view, READ, self._counts)
+        quorum: Quorum[Listing] = Quorum(view, READ, self.rounds.counts)
 
         def call(id: str, replica: Replica) -> Listing:
             self.members.verify_identity(view, id, replica)
@@ -170,7 +164,7 @@ class QuorumRegister:
                 raise ReplicaError("it is blank or being rebuilt, and its list does not count yet")
             return listing
 
-        answers = self._ask(view, call, quorum, deadline)
+        answers = self.rounds.ask(view, call, quorum, deadline)
         have = self._counting(quorum, answers, "list names")
         lists = [set(answers.got[id].live) for id in have]
         unsure = {name for id in have for name in answers.got[id].unsure}
@@ -182,8 +176,8 @@ class QuorumRegister:
         without `agreed`, only a version far above the others is read.
         """
         floor = self._seen.get(name)
-        quorum = _Quorum[Found](view, READ, self._counts)
-        answers = self._ask(view, partial(self._stat, view, name), quorum, deadline)
+        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        answers = self.rounds.look(quorum, name, deadline)
         counting = self._counting(quorum, answers, f"read {name!r}")
         stands = _versions(answers, counting)
         newest = max(stands.values(), key=lambda stand: stand.tag, default=None)
@@ -199,6 +193,29 @@ class QuorumRegister:
         self._refuse_older(name, floor, newest)
         return newest
 
+    def _read_again(self, view: Configuration, name: str, deadline: float) -> VersionFile | None:
+        """Return the copy that was read a moment ago, if a read and a write quorum report it, and no replica reports
+        anything else.
+        """
+        floor = self._seen.get(name)
+        copy, since = self._recent.get(name, (None, 0.0))
+        if copy is None or time.monotonic() - since >= REUSED or copy.stand.tag != floor:
+            return None
+        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        answers = self.rounds.look(quorum, name, deadline)
+        counting = self._counting(quorum, answers, f"read {name!r}")
+        same = all(isinstance(one, VersionInfo) and one.tag == floor for one in answers.got.values())
+        return copy if same and view.enough(WRITE, counting) else None
+
+    def _keep(self, copy: VersionFile) -> None:
+        """Keep a verified copy for `_read_again`."""
+        now = time.monotonic()
+        with self._mutex:
+            self._recent.pop(copy.name, None)
+            self._recent[copy.name] = copy, now
+            while len(self._recent) > RECENT or now - next(iter(self._recent.values()))[1] > REUSED:
+                self._recent.popitem(last=False)
+
     def _read(
         self,
         view: Configuration,
@@ -208,7 +225,7 @@ class QuorumRegister:
         holders: Collection[str] = (),
     ) -> VersionFile | None:
         floor = self._seen.get(name)
-        quorum = _Quorum[Found](view, READ, self._counts)
+        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
         liars: dict[str, str] = {}
         while True:
             received: dict[str, VersionFile] = {}
@@ -224,6 +241,8 @@ class QuorumRegister:
                 continue  # some reports were wrong: the others may still be a quorum
             if spread:
                 self._write_back(view, name, copy, answers.got, deadline)
+                if copy is not None and copy.size <= SHARED:
+                    self._keep(copy)
             return copy
 
     def _ask_for(
@@ -240,7 +259,7 @@ class QuorumRegister:
         holders = [id for id in ids if id in holders]
         first = self._quickest(holders or ids)
         patience = deadline if holders else time.monotonic() + HEDGE
-        quorum = _Quorum[Found](view, READ, self._counts)
+        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
 
         def fetch(replica: Replica) -> Found:
             started = time.monotonic()
@@ -259,7 +278,12 @@ class QuorumRegister:
             return copy.stand
 
         def call(id: str, replica: Replica) -> Found:
-            return self._stat(view, name, id, replica, fetch if id == first else None)
+            ask = (lambda: [fetch(replica)]) if id == first else None
+            return self.calls.stat(view, [name], id, replica, ask)[0]
+
+        def begin(id: str, replica: Replica) -> Begun[Found] | None:
+            begun = None if id == first else self.calls.begin_stat(view, [name], id, replica)
+            return None if begun is None else begun.then(itemgetter(0))
 
         def enough(answers: Responses[Found]) -> bool:
             if (
@@ -270,7 +294,7 @@ class QuorumRegister:
                 return False
             return quorum(answers)
 
-        return self._ask(view, call, enough, deadline, ids)
+        return self.rounds.ask(view, call, enough, deadline, ids, begin=begin)
 
     def _show(
         self,
@@ -323,7 +347,7 @@ class QuorumRegister:
             have = {id for id, one in found.items() if isinstance(one, VersionInfo) and one.tag >= tag}
             if not view.enough(WRITE, have):
                 self._write(view, copy, have, deadline, reading=True)
-            self._remember(self._seen, name, tag)
+            self._seen.remember(name, tag)
             lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
         # Only these marks may be cleared: a later loss has its own.
         marks = {id: one.mark for id, one in found.items() if isinstance(one, Suspect) and one.mark}
@@ -340,22 +364,10 @@ class QuorumRegister:
         `reading`: a read completes an unfinished write. It fails when it cannot: the version might disappear again.
         """
         name, tag = copy.name, copy.stand.tag
-        quorum = _Quorum[Tag](view, WRITE, have=frozenset(have))
-        with self._mutex:
-            self._under_way.add(copy)
-
-        def call(id: str, replica: Replica) -> Tag:
-            return self._put(view, id, replica, copy)
-
-        answers = self._ask(view, call, quorum, deadline, view.where.keys() - have, copy.size)
-        for id, error in answers.failed.items():
-            if isinstance(error, Busy | Closed):  # it was not even asked
-                self._record_hint(id, name)
-        stored = quorum.of(answers)
+        stored, unknown, answers = self.rounds.put(view, copy, have, deadline)
         if view.enough(WRITE, stored):
             return
         where = view.where
-        unknown = {id for id, error in answers.failed.items() if not _surely_not(error)} | answers.silent
         kept, maybe = sorted(where[id] for id in stored), sorted(where[id] for id in unknown)
         needed = view.needed(WRITE)
         reasons = answers.reasons(where)
@@ -373,21 +385,6 @@ class QuorumRegister:
             )
         raise QuorumLost(message, needed=needed, stored=kept, maybe=maybe, reasons=reasons)
 
-    def _put(self, view: Configuration, id: str, replica: Replica, copy: VersionFile) -> Tag:
-        name, tag = copy.name, copy.stand.tag
-        try:
-            self.members.verify_identity(view, id, replica)
-            there = replica.put(copy, view.number).tag
-            if there < tag:
-                raise ArtifactError(f"it acknowledged version {tag} of {name!r} and says that it has {there}")
-        except MembershipStale:
-            raise
-        except Exception:
-            self._record_hint(id, name)
-            raise
-        self._remember(self._acknowledged, (id, name), there)
-        return there
-
     def _heal(
         self,
         view: Configuration,
@@ -404,7 +401,7 @@ class QuorumRegister:
             try:
                 newest = copy if id in lacking else self._read(view, name, self._until(None), spread=False)
                 if newest is not None:
-                    self._put(view, id, replica, newest)
+                    self.calls.put(view, [newest], id, replica)
                 if id in marks:
                     replica.clear_suspect(name, None if newest is None else newest.stand.tag, marks[id])
             except LailaError as error:  # a later read or repair does it
@@ -437,31 +434,7 @@ class QuorumRegister:
                 if self.members.view.number <= view.number or time.monotonic() >= until:
                     raise
 
-    def _ask(
-        self,
-        view: Configuration,
-        call: Callable[[str, Replica], T],
-        enough: Callable[[Responses[T]], bool],
-        deadline: float,
-        ids: Iterable[str] | None = None,
-        weight: int = 0,
-    ) -> Responses[T]:
-        """Call the replicas. Raises MembershipStale as soon as one replica does."""
-        answers = self.crowd.ask(
-            view.where if ids is None else ids,
-            call,
-            max(0.0, deadline - time.monotonic()),
-            lambda answers: answers.outdated is not None or enough(answers),
-            weight,
-        )
-        if answers.outdated is not None:
-            raise answers.outdated
-        return answers
-
-    def _counts(self, id: str, found: object) -> bool:
-        return not isinstance(found, Suspect) and not self.members.rebuilding(id)
-
-    def _counting(self, quorum: _Quorum[T], answers: Responses[T], doing: str) -> frozenset[str]:
+    def _counting(self, quorum: Quorum[T], answers: Responses[T], doing: str) -> frozenset[str]:
         """Return the replicas that count. Raises QuorumLost unless they are a read quorum."""
         view, have = quorum.view, quorum.of(answers)
         if view.enough(READ, have):
@@ -479,36 +452,9 @@ class QuorumRegister:
     def _until(self, deadline: float | None) -> float:
         return time.monotonic() + self.timeout if deadline is None else deadline
 
-    def _stat(
-        self,
-        view: Configuration,
-        name: str,
-        id: str,
-        replica: Replica,
-        fetch: Callable[[Replica], Found] | None = None,
-    ) -> Found:
-        """Return a replica's answer, after an identity check; `fetch` asks it in another way.
-
-        If it acknowledged a newer version before this call, the answer is Suspect, and the replica gets a mark.
-        """
-        self.members.verify_identity(view, id, replica)
-        tag = self._acknowledged.get((id, name))
-        found = replica.stat([name], view.number)[0] if fetch is None else fetch(replica)
-        if tag is None or (isinstance(found, VersionInfo) and found.tag >= tag):
-            return found
-        if isinstance(found, Suspect):
-            with self._mutex:  # the mark replaces this record
-                if self._acknowledged.get((id, name)) == tag:
-                    del self._acknowledged[id, name]
-            return found
-        now = "nothing" if found is None else f"version {found.tag}"
-        reason = f"it acknowledged version {tag} of {name!r} and has {now} now: an older state was put back"
-        replica.mark_suspect(name, reason)
-        return Suspect(reason)
-
     def _refuse_older(self, name: str, floor: Tag | None, newest: VersionInfo | None) -> None:
         """Raise RolledBack for an older version than `floor`, which this process had seen before this call."""
-        if floor is None or (newest is not None and newest.tag >= floor) or name not in self._seen:
+        if floor is None or (newest is not None and newest.tag >= floor) or self._seen.get(name) is None:
             return  # not in `_seen`: `forget_seen` was called meanwhile
         found = "nothing" if newest is None else f"version {newest.tag}"
         raise RolledBack(
@@ -516,13 +462,6 @@ class QuorumRegister:
             "were put back on several replicas; restore the newest one, or call forget_seen() if that was meant",
             path=name,
         )
-
-    def _remember(self, newest: OrderedDict[T, Tag], key: T, tag: Tag) -> None:
-        """Keep the greater tag of a key, and bound the table: the oldest key is dropped."""
-        with self._mutex:
-            newest[key] = max(tag, newest.pop(key, tag))
-            if len(newest) > _REMEMBERED:
-                newest.popitem(last=False)
 
     def _quickest(self, ids: Iterable[str], received: Collection[str] = ()) -> str:
         """Choose a replica for the bytes: one that sent them, then one on this machine, then the fastest."""
@@ -537,37 +476,3 @@ class QuorumRegister:
 
 def _versions(answers: Responses[Found], ids: Collection[str]) -> dict[str, VersionInfo]:
     return {id: one for id, one in answers.got.items() if id in ids and isinstance(one, VersionInfo)}
-
-
-@dataclass(eq=False, repr=False)
-class _Quorum(Generic[T]):
-    """When a call has enough answers: a quorum of this kind counts, or none is possible any more, and the silent
-    replicas had LAST_WORDS seconds to answer with their reasons. `have` count without an answer.
-    """
-
-    view: Configuration
-    kind: str
-    counts: Callable[[str, T], bool] = lambda id, answer: True
-    have: frozenset[str] = frozenset()
-    _hopeless_since: float = 0.0
-
-    def of(self, answers: Responses[T]) -> frozenset[str]:
-        """Return the replicas that count."""
-        return self.have.union(id for id, answer in answers.got.items() if self.counts(id, answer))
-
-    def __call__(self, answers: Responses[T]) -> bool:
-        have = self.of(answers)
-        if self.view.enough(self.kind, have):
-            return True
-        if self.view.enough(self.kind, have | answers.silent):
-            return False
-        now = time.monotonic()
-        self._hopeless_since = self._hopeless_since or now
-        return now - self._hopeless_since >= LAST_WORDS
-
-
-def _surely_not(error: Exception) -> bool:
-    """Return whether a put that failed with this error has certainly not taken place."""
-    if isinstance(error, PeerLost):
-        return error.executed == "no"
-    return isinstance(error, ArtifactError | Busy | Denied | ReplicaError | Unreachable)

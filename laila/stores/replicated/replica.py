@@ -20,13 +20,25 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar, cast
 
+from ...artifacts.signing import in_threads
 from ...artifacts.trust import Pair
-from .version_file import IncomingVersion, VersionFile
+from ...futures import Future
+from .version_file import CHUNK, IncomingVersion, VersionFile
 from .versions import Found, Tag, VersionInfo
 
+T = TypeVar("T")
+U = TypeVar("U")
+
+TOGETHER = 64
+"""Maximum copies in one `put_many`."""
+SHARED = CHUNK // TOGETHER
+"""Maximum bytes of a copy that is put together with others."""
+PARALLEL = 8
+"""Maximum parallel calls of one program to one replica, and parallel puts in one `put_many`."""
 RESTORED = "restored-"
 """The beginning of an incarnation that says: older versions were put back on purpose (`ReplicatedStore.restored`)."""
 
@@ -81,6 +93,21 @@ class Health:
     valid: bool
     """Every byte was read, and the signature is trusted."""
     error: str = ""
+
+
+@dataclass(slots=True)
+class Begun(Generic[T]):
+    """A call that is on its way to a node. When `future` is done, `result` returns the answer or raises, at once.
+
+    The caller waits for the future, or detaches it.
+    """
+
+    future: Future
+    result: Callable[[], T]
+
+    def then(self, step: Callable[[T], U]) -> Begun[U]:
+        """Return the same call, whose answer goes through `step`."""
+        return Begun(self.future, lambda: step(self.result()))
 
 
 def next_healths(
@@ -164,6 +191,7 @@ class Replica(ABC):
     def fetch(self, name: str, number: int) -> VersionFile | None:
         """Return its newest version, or tombstone; None when it never had one. Close it.
 
+        Its digest at least was verified: a reader calls `require`.
         Raises ArtifactError when the version is damaged; it is moved to quarantine then.
         """
 
@@ -177,6 +205,21 @@ class Replica(ABC):
 
         Raises ArtifactError for an invalid version.
         """
+
+    def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
+        """As `put`, for one copy, or up to `TOGETHER` of `SHARED` bytes. After an error, any may have been stored."""
+        found: dict[VersionFile, VersionInfo] = {}
+        jobs = [lambda copy=copy: found.setdefault(copy, self.put(copy, number)) for copy in copies]
+        in_threads(jobs, PARALLEL, "laila-replica-put")
+        return [found[copy] for copy in copies]
+
+    def begin_stat(self, names: Sequence[str], number: int) -> Begun[list[Found]] | None:
+        """Begin `stat`, if that is possible without any waiting; else return None."""
+        return None
+
+    def begin_put(self, copies: Sequence[VersionFile], number: int) -> Begun[list[VersionInfo]] | None:
+        """Begin `put_many`, if that is possible without any waiting; else return None."""
+        return None
 
     # -- repair and verification --
 
@@ -216,3 +259,19 @@ class Replica(ABC):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.where!r}{' closed' if self._closed else ''}>"
+
+    def lent(self) -> Replica:
+        """Return this replica for a second user, whose `close` does nothing."""
+        return cast(Replica, _Lent(self))
+
+
+@Replica.register
+class _Lent:
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._replica, name)
+
+    def close(self) -> None:
+        """The owner closes it."""

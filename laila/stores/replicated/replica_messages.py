@@ -16,7 +16,7 @@ from ...codec import Buffer
 from ...common.name_rules import check_name
 from ...errors import LailaError, LimitExceeded
 from .field_types import FLAG, HASH, NUMBER, FieldType, exact, list_of, perhaps, row, text
-from .replica import Health, MerkleNode, ReplicaIdentity
+from .replica import TOGETHER, Health, MerkleNode, ReplicaIdentity
 from .versions import VERSION, Found, Suspect, Tag, VersionInfo
 
 NAMES = 4096
@@ -48,6 +48,7 @@ PREFIX = exact(str, "text of up to 64 hex digits", re.compile(r"[0-9a-f]{0,64}",
 DATA = exact(bytes, f"bytes, at most {DOCUMENT}", lambda value: len(value) <= DOCUMENT)
 DIGEST = exact(bytes, "digest", lambda value: len(value) == 16)
 DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
+SIGNATURE = perhaps(exact(bytes, "signature", lambda value: len(value) == 64))
 CERTIFICATES = FieldType(lambda value: unpacked(DATA.decode(value)), packed)
 NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
 IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
@@ -116,7 +117,20 @@ OPERATIONS = {
     "read": Operation("_read", {"loan": TEXT, "at": NUMBER, "count": NUMBER}, {BUFFERS: ONE_BUFFER}),
     "return": Operation("_return", {"loan": TEXT, "number": NUMBER}, {}),
     "put": Operation(
-        "_put", {BUFFERS: ONE_BUFFER, "name": NAME, "number": NUMBER, "stand": VERSION}, {"stand": VERSION}
+        "_put",
+        {BUFFERS: ONE_BUFFER, "name": NAME, "number": NUMBER, "stand": VERSION, "manifest": SIGNATURE},
+        {"stand": VERSION},
+    ),
+    "puts": Operation(
+        "_puts",
+        {
+            BUFFERS: ONE_BUFFER,
+            "names": list_of(NAME, TOGETHER),
+            "number": NUMBER,
+            "stands": list_of(VERSION, TOGETHER),
+            "manifest": SIGNATURE,
+        },
+        {"stands": list_of(VERSION, TOGETHER)},
     ),
     "begin": Operation(
         "_begin",
@@ -124,7 +138,7 @@ OPERATIONS = {
         {"upload": perhaps(TEXT), "stand": perhaps(VERSION)},
     ),
     "piece": Operation("_piece", {BUFFERS: ONE_BUFFER, "upload": TEXT, "at": NUMBER}, {}),
-    "end": Operation("_end", {"upload": TEXT, "number": NUMBER}, {"stand": VERSION}),
+    "end": Operation("_end", {"upload": TEXT, "number": NUMBER, "manifest": SIGNATURE}, {"stand": VERSION}),
     "drop": Operation("_drop", {"token": TEXT}, {}),
     # lists, verification and repair
     "branches": Operation(

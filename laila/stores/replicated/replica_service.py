@@ -2,7 +2,7 @@
 
 Rules
 - Every value from a peer is checked. An invalid question is refused with a reason and has no effect.
-- Every version is verified here before it is put into the replica.
+- Every version is verified here before it is put into the replica: by its manifest (manifest.py), else in full.
 - Answers are bounded: long lists are sent in pages, large copies in pieces. Scrubs run in short turns, so that they
   do not keep threads from other calls.
 - An open transfer or scrub belongs to the peer that started it, and has a random token. Their number and bytes are
@@ -20,6 +20,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Any
 
 from ...artifacts import TrustSet
@@ -29,6 +30,7 @@ from ...common.durable_files import told
 from ...errors import ArtifactCorrupt, BadValue, Busy, Closed, LimitExceeded, StorageError
 from ...peering.services import Caller
 from ...peering.wire.messages import ServiceAnswer
+from . import manifest
 from .replica import Health, MerkleNode, Replica, next_healths
 from .replica_messages import (
     BUFFERS,
@@ -152,16 +154,32 @@ class ReplicaService:
             self.replica.stat([copy.name], number)
         self.under_way.drop(who, loan)
 
-    def _put(self, who: Who, data: Buffer, name: str, number: int, stand: VersionInfo) -> VersionInfo:
-        size = memoryview(data).nbytes
-        if size > CHUNK:
-            raise LimitExceeded(
-                f"{size} bytes in one put; above {CHUNK} they come in pieces, after `begin`",
-                limit="CHUNK",
-                allowed=CHUNK,
-                got=size,
+    def _put(
+        self, who: Who, data: Buffer, name: str, number: int, stand: VersionInfo, signature: bytes | None
+    ) -> VersionInfo:
+        size = _size_of_put(data)
+        return self._given([VersionFile.of_bytes(name, data, None)], [stand], signature, number, size)[0]
+
+    def _puts(
+        self,
+        who: Who,
+        data: Buffer,
+        names: list[str],
+        number: int,
+        stands: list[VersionInfo],
+        signature: bytes | None,
+    ) -> list[VersionInfo]:
+        size, view = _size_of_put(data), memoryview(data).cast("B")
+        ends = list(accumulate(stand.size for stand in stands))
+        if len(names) != len(stands) or ends[-1:] != [size]:
+            raise BadValue(
+                f"{len(names)} names, {len(stands)} versions and {size} bytes do not belong together"
             )
-        return self._given(VersionFile.of_bytes(name, data, self.trust), stand, number, came=size)
+        copies = [
+            VersionFile.of_bytes(name, view[end - stand.size : end], None)
+            for name, stand, end in zip(names, stands, ends, strict=True)
+        ]
+        return self._given(copies, stands, signature, number, size)
 
     def _begin(self, who: Who, name: str, number: int, stand: VersionInfo) -> dict[str, Any]:
         check_size(stand.size)
@@ -178,25 +196,36 @@ class ReplicaService:
             arriving.write(at, piece)
         self._note(bytes_in=size)
 
-    def _end(self, who: Who, token: str, number: int) -> VersionInfo:
+    def _end(self, who: Who, token: str, number: int, signature: bytes | None) -> VersionInfo:
         with self.under_way.use(who, UPLOADS, token, alone=True) as (arriving, stand):
             self.under_way.drop(who, token)
-            return self._given(arriving.seal(self.trust), stand, number, came=0)
+            return self._given([arriving.seal(None)], [stand], signature, number)[0]
 
     def _drop(self, who: Who, token: str) -> None:
         self.under_way.drop(who, token)
 
-    def _given(self, copy: VersionFile, announced: VersionInfo, number: int, *, came: int) -> VersionInfo:
-        if not same_file(copy.stand, announced):
-            raise ArtifactCorrupt(
-                f"version {announced.tag} of {copy.name!r} was announced, and {copy.stand.tag} came",
-                path=copy.name,
-            )
-        there = self.replica.put(copy, number)
-        self._note(puts=1, bytes_in=came)
-        if there.tag == announced.tag:
-            self.taken(copy.name)
-        return there
+    def _given(
+        self,
+        copies: Sequence[VersionFile],
+        announced: Sequence[VersionInfo],
+        signature: bytes | None,
+        number: int,
+        came: int = 0,
+    ) -> list[VersionInfo]:
+        """Verify copies and store them. `signature`: of their manifest. `came`: their bytes, unless counted before."""
+        manifest.verify(copies, signature, self.trust)
+        for copy, stand in zip(copies, announced, strict=True):
+            if not same_file(copy.stand, stand):
+                raise ArtifactCorrupt(
+                    f"version {stand.tag} of {copy.name!r} was announced, and {copy.stand.tag} came",
+                    path=copy.name,
+                )
+        found = self.replica.put_many(copies, number)
+        self._note(puts=len(copies), bytes_in=came)
+        for copy, there in zip(copies, found, strict=True):
+            if there.tag == copy.stand.tag:
+                self.taken(copy.name)
+        return found
 
     # ---- repair and verification ----
 
@@ -285,6 +314,18 @@ def _page(names: Sequence[str], after: str) -> tuple[Sequence[str], bool]:
     """Return the names after `after`, as many as fit into one answer, and whether there are more."""
     start = bisect.bisect_right(names, after)
     return names[start : start + LISTED], start + LISTED < len(names)
+
+
+def _size_of_put(data: Buffer) -> int:
+    size = memoryview(data).nbytes
+    if size > CHUNK:
+        raise LimitExceeded(
+            f"{size} bytes in one put; above {CHUNK} they come in pieces, after `begin`",
+            limit="CHUNK",
+            allowed=CHUNK,
+            got=size,
+        )
+    return size
 
 
 def _require_piece(count: int) -> None:

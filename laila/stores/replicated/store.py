@@ -203,7 +203,7 @@ class ReplicatedStore(Closable):
         """
         self._check(name)
         number = self.view.number
-        self._register.settle_down(name, SETTLED)
+        self._register.rounds.settle_down(name, SETTLED)
         answers = self._members.ask(lambda id, replica: replica.check(name, number))
         return compare(answers, {member.id: self._label(member) for member in self.view})
 

@@ -136,8 +136,10 @@ class StoredRecords(Replica):
 
     def _record(self, record: str) -> bytes | None:
         """Return the content of a record. Raises StorageError when it is damaged."""
-        with self._readable(record):
+        try:
             return self._read(record)
+        except Corrupt as error:
+            raise self._damaged(record, error) from error
 
     def _undamaged(self, record: str, read: Callable[[], bytes | None]) -> bytes | None:
         """Return the content of a record. A damaged membership counts as missing: the next one replaces it."""
@@ -158,10 +160,11 @@ class StoredRecords(Replica):
         try:
             yield
         except Corrupt as error:
-            advice = "let the replica learn it again" if record == MEMBERSHIP else "replace this replica"
-            raise StorageError(
-                f"the {record} of {self.where} is damaged ({error}); {advice}", reason=_DAMAGED
-            ) from error
+            raise self._damaged(record, error) from error
+
+    def _damaged(self, record: str, error: Corrupt) -> StorageError:
+        advice = "let the replica learn it again" if record == MEMBERSHIP else "replace this replica"
+        return StorageError(f"the {record} of {self.where} is damaged ({error}); {advice}", reason=_DAMAGED)
 
     def _identity(self) -> ReplicaIdentity:
         """Return the stamp. After older versions were restored on purpose, forget the newer ones that were seen."""

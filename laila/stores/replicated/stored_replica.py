@@ -61,8 +61,7 @@ class StoredReplica(StoredRecords, Generic[S]):
         return copy
 
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
-        check_name("artifact", copy.name)
-        copy.require(self._trust)
+        self._admit(copy)
         with self._member(number):
             return self._put(copy)
 
@@ -120,6 +119,12 @@ class StoredReplica(StoredRecords, Generic[S]):
                 return
 
     # -- parts --
+
+    def _admit(self, copy: VersionFile) -> None:
+        """Raise BadName or ArtifactError for a copy that must not be stored."""
+        check_name("artifact", copy.name)
+        if copy.intact_for is not self._trust:
+            copy.require(self._trust)
 
     def _unsure(self) -> Suspect | None:
         """Why the versions here do not count; None when they count."""

@@ -6,18 +6,22 @@ own speed. So sending to many replicas takes no more memory than sending to one.
 
 from __future__ import annotations
 
+import hashlib
 import os
 import tempfile
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from ...artifacts import Artifact, Signer, TrustSet
 from ...artifacts.input_buffer import READ_UP_TO
+from ...artifacts.layout import FOOTER, pack_footer
+from ...artifacts.verification import raise_for, untrusted
 from ...codec import Buffer
 from ...common.closable import Closable
+from ...common.durable_files import start_writing
 from ...common.name_rules import check_name
 from ...errors import ArtifactCorrupt, RolledBack, Unsigned, UntrustedSigner
 from .versions import VersionInfo
@@ -41,31 +45,45 @@ class VersionFile(Closable):
     descriptor: int = -1
     """The descriptor of its file; -1 when it is in memory."""
     _verified_by: TrustSet | None = None
-    _verified: Artifact | None = None  # the artifact from the verification, for the first caller
+    _parsed: Artifact | None = None
+    """Its artifact. That of a file is given to the first caller, because it may take much memory."""
     home: Path | None = None
     """The directory of its file, if that has no name yet and may be given one there."""
+    certificate: bytes | None = None
+    """The certificate of its writer's key, as the file has it."""
+    intact_for: TrustSet | None = None
+    """The trust set with which it passed `require_digest`."""
+    signer: Signer | None = None
+    """The signer that wrote it in this process, if it may sign a manifest for it."""
+    manifest: tuple[bytes, bytes] | None = None
+    """The last manifest that began with this copy, and its signature."""
 
     def __post_init__(self) -> None:
         self._mutex = threading.Lock()
         self._data = None if self._data is None else memoryview(self._data).cast("B").toreadonly()
 
     @classmethod
-    def of_bytes(cls, name: str, data: Buffer, trust: TrustSet) -> Self:
-        """Make a copy. Raises ArtifactError unless the bytes are a trusted version of `name`."""
+    def of_bytes(cls, name: str, data: Buffer, trust: TrustSet | None) -> Self:
+        """Make a copy. Raises ArtifactError unless the bytes are a version of `name`; with `trust`, a verified one."""
         view = memoryview(data).cast("B").toreadonly()
         artifact = Artifact.from_bytes(view, trust=trust, path=name)
-        return cls(name, stand_of(artifact, len(view), name), view, _verified_by=trust, _verified=artifact)
+        return cls._of(name, artifact, len(view), _data=view, _verified_by=trust, _parsed=artifact)
 
     @classmethod
-    def of_descriptor(cls, name: str, descriptor: int, trust: TrustSet) -> Self:
+    def of_descriptor(cls, name: str, descriptor: int, trust: TrustSet | None) -> Self:
         """As `of_bytes`, from an open file. The copy owns the descriptor, and closes it also when this raises."""
         try:
             artifact = _load(descriptor, trust)
-            stand = stand_of(artifact, os.fstat(descriptor).st_size, name)
+            size = os.fstat(descriptor).st_size
+            return cls._of(name, artifact, size, descriptor=descriptor, _verified_by=trust, _parsed=artifact)
         except BaseException:
             os.close(descriptor)
             raise
-        return cls(name, stand, descriptor=descriptor, _verified_by=trust, _verified=artifact)
+
+    @classmethod
+    def _of(cls, name: str, artifact: Artifact, size: int, **more: Any) -> Self:
+        stand, version = stand_of(artifact, size, name), artifact.version
+        return cls(name, stand, certificate=None if version is None else version.certificate, **more)
 
     @classmethod
     def encode(cls, name: str, artifact: Artifact, signer: Signer, trust: TrustSet) -> Self:
@@ -80,12 +98,13 @@ class VersionFile(Closable):
                 path=name,
                 signer=signer.public_key.hex(),
             )
+        sure = signer if artifact.sound else None
         if artifact.weight <= SMALL:
             data = artifact.to_bytes(key=signer)
-            return cls(name, stand_of(artifact, len(data), name), data, _verified_by=trust)
+            return cls._of(name, artifact, len(data), _data=data, _verified_by=trust, signer=sure)
         descriptor = _spool(artifact, signer)
-        stand = stand_of(artifact, os.fstat(descriptor).st_size, name)
-        return cls(name, stand, descriptor=descriptor, _verified_by=trust)
+        size = os.fstat(descriptor).st_size
+        return cls._of(name, artifact, size, descriptor=descriptor, _verified_by=trust, signer=sure)
 
     @property
     def size(self) -> int:
@@ -117,16 +136,38 @@ class VersionFile(Closable):
     def require(self, trust: TrustSet) -> None:
         """Verify every byte, unless it was verified with this trust set before. Raises ArtifactError."""
         if self._verified_by is not trust:
-            self._verified = self.artifact(trust)
+            self._parsed = self.artifact(trust)
             self._verified_by = trust
+
+    def require_digest(self, trust: TrustSet) -> None:
+        """Verify that the bytes have the digest of the tag, and that the writer is trusted. Raises ArtifactError.
+
+        That is enough to store or send a copy whose digest is known to be its writer's (manifest.py), not to read it.
+        """
+        tag, covered = self.stand.tag, self.size - FOOTER
+        hash = hashlib.sha256()
+        for at in range(0, covered, CHUNK):
+            hash.update(self.read(at, min(CHUNK, covered - at)))
+        if hash.hexdigest() != tag.digest or self.read(covered, FOOTER) != pack_footer(
+            self.size, hash.digest()
+        ):
+            raise ArtifactCorrupt(
+                f"the bytes of {self.name!r} are not those of version {tag}", path=self.name
+            )
+        key = bytes.fromhex(tag.writer)
+        raise_for(untrusted(trust, key, (self._parsed or self.artifact()).version), self.name, key)
+        self.intact_for = trust
 
     def artifact(self, trust: TrustSet | None = None) -> Artifact:
         """Return the artifact, verified if `trust` is given. It outlives the copy. Raises ArtifactError."""
-        with self._mutex:
-            verified, self._verified = self._verified, None
-        if verified is not None and trust is not None and self._verified_by is trust:
-            return verified
         data = self._data
+        with self._mutex:
+            parsed, self._parsed = self._parsed, None if data is None else self._parsed
+        if parsed is not None:
+            artifact = parsed.as_loaded()
+            if trust is not None:
+                artifact.require(trust)
+            return artifact
         artifact = _load(self.descriptor) if data is None else Artifact.from_bytes(data, path=self.name)
         if trust is not None and trust is not self._verified_by:
             artifact.require(trust)
@@ -183,10 +224,12 @@ class IncomingVersion:
                 done = 0
                 while done < len(view):
                     done += os.pwrite(self._descriptor, view[done:], at + done)
+                if self._home is not None:  # it will be synced
+                    start_writing(self._descriptor, at, done)
             self._came += len(view)
 
-    def seal(self, trust: TrustSet) -> VersionFile:
-        """Return the complete copy, verified. Raises ArtifactError."""
+    def seal(self, trust: TrustSet | None) -> VersionFile:
+        """Return the complete copy; with `trust`, verified. Raises ArtifactError."""
         if self._came != self.size:
             raise ArtifactCorrupt(
                 f"{self._came} of {self.size} bytes of {self.name!r} came; ask for it again", path=self.name

@@ -26,8 +26,12 @@ def commits_to_memory(module):
 
 @broken.when_imported("laila.pools.filesystem")
 def writes_to_memory(module):
+    module.sync_directory = module.syncfs.sync = nothing
+
+
+@broken.when_imported("laila.pools.unfinished_files")
+def leaves_files_in_memory(module):
     module.os = types.SimpleNamespace(**{**vars(os), "fsync": nothing})
-    module.sync_directory = nothing
 
 
 @broken.when_imported("laila.stores.replicated.directory_replica")
@@ -35,12 +39,13 @@ def puts_into_memory(module):
     class Hasty(module.AtomicWrite):
         sync = nothing
 
-        def publish(self, target):
+        def publish(self, target, durably=True):
             self.path.rename(target)
             self._published = True
             return os.fstat(self._descriptor)
 
     module.AtomicWrite = Hasty
+    module.sync_directory = nothing
 
 
 @broken.when_imported("laila.stores.replicated.index")

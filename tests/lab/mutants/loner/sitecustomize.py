@@ -10,13 +10,13 @@ def one_is_enough(module):
     module.Configuration.enough = lambda self, kind, ids: len(ids) >= 1
 
 
-@broken.when_imported("laila.stores.replicated.quorum_register")
+@broken.when_imported("laila.stores.replicated.quorum_rounds")
 def one_is_asked(module):
-    honest = module.QuorumRegister._ask
+    honest = module.QuorumRounds.ask
 
-    def _ask(self, view, call, enough, deadline, ids=None, *more, **named):
+    def ask(self, view, call, enough, deadline, ids=None, *more, **named):
         everybody = [member.id for member in view] if ids is None else list(ids)
         one = [random.choice(everybody)]  # noqa: S311  no secret
         return honest(self, view, call, enough, deadline, one, *more, **named)
 
-    module.QuorumRegister._ask = _ask
+    module.QuorumRounds.ask = ask

@@ -1,0 +1,71 @@
+"""Makes many files durable by one call: syncfs(2) writes all unwritten data of a file system.
+
+It replaces a number of fsyncs only where it gives the same promise and is faster:
+
+- On ext4 and XFS. FUSE does not pass the call on to its server, and other file systems were not tried.
+- From Linux 5.17 on. Before 5.8 it reported no failed write, and before 5.17 no failed commit of the journal.
+- While the machine has little unwritten data, because the call also waits for the data of other programs.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import os
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+FILE_SYSTEMS = frozenset({"ext4", "xfs"})
+FEWEST = 4
+"""Fewer fsyncs are not replaced: one sync of the file system took as long as two to three of them."""
+_KERNEL = (5, 17)
+_MEMINFO = Path("/proc/meminfo")
+_KIB_PER_FSYNC = 256  # a disk writes about so much in the time of one fsync
+_MOST_KIB = 256 << 10
+
+
+def is_safe(fstype: str) -> bool:
+    """Whether `sync` is as durable as fsync on this kind of file system."""
+    release = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+    return fstype in FILE_SYSTEMS and release >= _KERNEL
+
+
+def is_faster(fsyncs: int) -> bool:
+    """Whether `sync` can be called, and probably takes less time now than so many fsyncs."""
+    if fsyncs < FEWEST or _function() is None:
+        return False
+    try:
+        unwritten = re.findall(rb"^(?:Dirty|Writeback): +(\d+) kB", _MEMINFO.read_bytes(), re.MULTILINE)
+    except OSError:
+        return False
+    return len(unwritten) == 2 and sum(map(int, unwritten)) <= min(fsyncs * _KIB_PER_FSYNC, _MOST_KIB)
+
+
+def sync(directory: int) -> None:
+    """Make all files and names durable on the file system of this open directory. Call it only after `is_faster`.
+
+    Raises OSError if any write to the file system has failed since the directory was opened; so open it first.
+    """
+    function = _function()
+    assert function is not None
+    if number := function(directory):
+        raise OSError(number, os.strerror(number))
+    # Without a journal, ext4 writes its inode tables after syncfs has flushed the disk's cache. This flushes it again.
+    os.fsync(directory)
+
+
+@functools.cache
+def _function() -> Callable[[int], int] | None:
+    """syncfs of the C library, as a function that returns 0 or the errno. None if it is missing or forbidden."""
+    try:
+        import ctypes  # Python has no os.syncfs
+
+        native = ctypes.CDLL(None, use_errno=True).syncfs
+    except (ImportError, OSError, AttributeError):
+        return None
+
+    def call(descriptor: int) -> int:
+        return ctypes.get_errno() if native(descriptor) else 0
+
+    return call if call(-1) == errno.EBADF else None  # a seccomp filter gives another errno

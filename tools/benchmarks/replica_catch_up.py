@@ -1,0 +1,70 @@
+"""A node of a store with many names is killed, misses saves, and comes back: the seconds until it agrees again.
+
+The nodes are peers of each other and do all the work: the program that saved has closed its store by then. The time
+runs from the start of the node's process. It ends when the node has every missed file and reports the same digest of
+all names as the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+
+from laila.errors import LailaError
+
+from .laila_replicas import STORE, Laila
+from .processes import Child
+from .replica_contender import SERVERS
+from .replica_quorum import Alone, fill, name_of
+from .replica_works import SIZE, Settings
+from .works import Numbers, check
+
+MISSED = 200
+PATIENCE = 120.0
+VICTIM = SERVERS - 1
+
+
+def catchup(contender: Laila, settings: Settings) -> Numbers:
+    """Seconds until the node has the missed files, and until it agrees with the others."""
+    place = contender.place
+    contender.wheres = [f"laila://127.0.0.1:{place.port(number)}/{STORE}" for number in range(SERVERS)]
+    alone = Alone(contender)
+    fill(contender, alone, settings.names)
+    os.kill(settings.pids[VICTIM], signal.SIGKILL)
+    count = min(MISSED, settings.names)
+    missed = [name_of(number * settings.names // count) for number in range(count)]
+    for name in missed:
+        contender.put(name, os.urandom(SIZE))
+    contender.store.close()
+    wanted = {name: (contender.directory(0) / f"{name}.maif").read_bytes() for name in missed}
+    digest = alone.replicas[0].branches([""])[0].digest
+
+    def has_the_files() -> bool:
+        while (
+            missed and (contender.directory(VICTIM) / f"{missed[-1]}.maif").read_bytes() == wanted[missed[-1]]
+        ):
+            missed.pop()
+        return not missed
+
+    def agrees() -> bool:
+        with contextlib.suppress(LailaError):  # this program is not connected again yet
+            contender.policy.communication.add_tcpip_peer("127.0.0.1", place.port(VICTIM), place.secret)
+            return alone.replicas[VICTIM].branches([""])[0].digest == digest
+        return False
+
+    command = [sys.executable, "-m", "benchmarks.replica_server", "laila", str(VICTIM), place.words()]
+    begin = time.perf_counter()
+    with Child(command, {}, str(place.folder)):
+        files, agreed = (seconds_until(one, begin) for one in (has_the_files, agrees))
+    return {"catchup.names": settings.names, "catchup.files": files, "catchup.seconds": agreed}
+
+
+def seconds_until(condition: Callable[[], bool], begin: float) -> float:
+    while not condition():
+        check(time.perf_counter() - begin < PATIENCE, "the node caught up")
+        time.sleep(0.02)
+    return time.perf_counter() - begin
