@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import threading
+from types import SimpleNamespace
 
 import pytest
 
 from laila.errors import Busy, PeerLost, StorageError, Unreachable
 from laila.futures import Future
+from laila.stores.replicated import quorum_call
 from laila.stores.replicated.quorum_call import ReplicaGroup, surely_not
 from laila.stores.replicated.replica import PARALLEL, Begun
 from tests.replication.memory_replica import MemoryReplica
@@ -103,6 +105,17 @@ def test_a_call_is_repeated_after_an_interrupt_but_not_in_a_forked_child(
         with pytest.raises(KeyboardInterrupt):
             future.reject(KeyboardInterrupt())
         assert called.wait(60)
+
+
+def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(monkeypatch: pytest.MonkeyPatch) -> None:
+    future = Future()
+    with ReplicaGroup({"a": MemoryReplica("a")}) as crowd:
+        crowd.ask("a", lambda *_: None, 0, begin=lambda *_: begun(future))
+        with monkeypatch.context() as child:
+            child.setattr(crowd._queues["a"], "_pid", 0)
+            child.setattr(quorum_call, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=None))
+            crowd._queues["a"].settle(60.0)
+        future.resolve("late")
 
 
 def test_few_calls_are_begun_for_a_replica_that_hangs_and_closing_waits_for_them() -> None:

@@ -22,6 +22,7 @@ from laila.errors import (
     BadConfig,
     BadValue,
     MembershipStale,
+    PeerLost,
     QuorumLost,
     RolledBack,
     StorageError,
@@ -99,6 +100,22 @@ def test_without_a_majority_nothing_is_claimed(three: Cluster) -> None:
             three.replicas[C].where: "node C does not answer",
         }
         assert "node C does not answer" in str(lost.value)
+
+
+def test_a_write_names_the_replicas_that_an_earlier_attempt_reached(
+    three: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tried = set[object]()
+
+    def put(replica: object, *_: object) -> None:
+        again = replica in tried
+        tried.add(replica)
+        raise Unreachable("away") if again else PeerLost("the link ended", executed="maybe")
+
+    monkeypatch.setattr(type(three.replicas[A]), "put", put)
+    with pytest.raises(QuorumLost) as lost:
+        three.client().save("plan", "one")
+    assert lost.value.maybe == sorted(replica.where for replica in three.replicas.values())
 
 
 def test_a_write_that_reached_too_few_is_unknown_and_says_where_it_may_be(three: Cluster) -> None:

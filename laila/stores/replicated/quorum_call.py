@@ -286,9 +286,8 @@ class _ReplicaQueue:
             round.end(self._id, begun.result())
         except Exception as error:
             self.take(round, _without_frames(error))
-        except (
-            BaseException
-        ):  # Ctrl-C in the thread that reads the link, which may be another than the caller's
+        except BaseException:
+            # Ctrl-C in the thread that reads the link, which may be another than the caller's.
             self.take(round, PeerLost("the thread that read the answer was interrupted", executed="maybe"))
             raise
         finally:
@@ -296,7 +295,7 @@ class _ReplicaQueue:
 
     def settle(self, deadline: float) -> None:
         """Wait for the calls that were begun without a thread, at most until the monotonic deadline."""
-        while self._begun and time.monotonic() < deadline:
+        while self._begun and os.getpid() == self._pid and time.monotonic() < deadline:
             time.sleep(0.002)
 
     def take(self, round: _Round[T], before: Exception | None = None) -> None:
@@ -327,7 +326,8 @@ class _ReplicaQueue:
         with self._ready:
             if len(self._work) <= MOST and sum(one.weight for one, _ in self._work) <= HEAVIEST:
                 return None
-            left = deque(one for one in self._work if one[0] is not round)
+            # A repeated call stays: its first attempt may have run, and Busy would deny that.
+            left = deque(one for one in self._work if one[0] is not round or one[1] is not None)
             if len(left) == len(self._work):
                 return None
             self._work = left

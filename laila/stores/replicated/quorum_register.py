@@ -125,7 +125,8 @@ class QuorumRegister:
         Raises QuorumLost: then it is unknown whether later reads will return it.
         """
         until = self._until(deadline)
-        self.under_the_view(lambda view: self._write(view, copy, set(), until), until)
+        reached = set[str]()
+        self.under_the_view(lambda view: self._write(view, copy, set(), until, reached), until)
         self._seen.remember(copy.name, copy.stand.tag)
 
     def names(self, *, settled: bool = True) -> list[str]:
@@ -346,7 +347,7 @@ class QuorumRegister:
             tag = copy.stand.tag
             have = {id for id, one in found.items() if isinstance(one, VersionInfo) and one.tag >= tag}
             if not view.enough(WRITE, have):
-                self._write(view, copy, have, deadline, reading=True)
+                self._write(view, copy, have, deadline, set(), reading=True)
             self._seen.remember(name, tag)
             lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
         # Only these marks may be cleared: a later loss has its own.
@@ -357,10 +358,17 @@ class QuorumRegister:
     # -- writing -----------------------------------------------------------------------------------------
 
     def _write(
-        self, view: Configuration, copy: VersionFile, have: set[str], deadline: float, reading: bool = False
+        self,
+        view: Configuration,
+        copy: VersionFile,
+        have: set[str],
+        deadline: float,
+        reached: set[str],
+        reading: bool = False,
     ) -> None:
         """Put the copy to all replicas except those in `have`. Return when a write quorum has it.
 
+        `reached`: the replicas that may have it from earlier attempts; those of this attempt are added.
         `reading`: a read completes an unfinished write. It fails when it cannot: the version might disappear again.
         """
         name, tag = copy.name, copy.stand.tag
@@ -368,7 +376,9 @@ class QuorumRegister:
         if view.enough(WRITE, stored):
             return
         where = view.where
-        kept, maybe = sorted(where[id] for id in stored), sorted(where[id] for id in unknown)
+        reached.update(stored, unknown)
+        kept = sorted(where[id] for id in stored)
+        maybe = sorted(where[id] for id in where if id in reached and id not in stored)
         needed = view.needed(WRITE)
         reasons = answers.reasons(where)
         if reading:
