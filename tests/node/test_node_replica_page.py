@@ -97,9 +97,10 @@ def test_the_page_maps_the_replicas(trio: Trio, browser: Browser, tmp_path: Path
 
     third.kill()
     until(lambda: "quorum: 2 of 3 answer" in browser.text("#replicas"), "one that is missed", SLOW)
-    row = browser.text("#replicas tbody tr:nth-child(3)")
-    assert "does not answer" in row
-    assert "not connected" in row
+    third_row = "#replicas tbody tr:nth-child(3)"
+    # A question that the kill interrupted gives another reason, until the next question.
+    until(lambda: "not connected" in browser.text(third_row), "the reason", SLOW)
+    assert "does not answer" in browser.text(third_row)
     assert colour(browser, "#replicas tbody tr:nth-child(3) .dot") != good
     light, ground = browser.screenshot(tmp_path / "light.png"), colour(browser, "body")
     browser.dark(True)
