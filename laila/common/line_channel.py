@@ -303,15 +303,19 @@ class JsonLineClient:
     def exchange(self, request: Mapping[str, Any], timeout: float) -> dict[str, Any]:
         """Send a request and return its answer. Raises TimeoutError, PeerLost, ProtocolError."""
         number, future = next(self._numbers), Future[dict[str, Any]]()
+        unsent = None
         with self._lock:
             if self._why_gone is not None:
                 raise self._why_gone.with_traceback(None)  # else the traceback grows with each call
             try:
                 self._channel.send(json.dumps({"id": number, **request}, separators=(",", ":")).encode())
             except LabError as error:
-                self._why_gone = PeerLost(str(error))
-                raise self._why_gone from error
-            self._waiting[number] = future
+                self._why_gone = unsent = PeerLost(str(error))
+            else:
+                self._waiting[number] = future
+        if unsent is not None:
+            self._reader.join(2.0)  # the caller shows the program's last complaint, which may be unread yet
+            raise unsent
         try:
             return future.result(timeout)
         except TimeoutError:

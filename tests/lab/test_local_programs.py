@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,8 +13,8 @@ import pytest
 from lab_support import until
 
 from laila.common import line_channel
-from laila.common.line_channel import LineChannel, LocalProgram
-from laila.errors import LabError
+from laila.common.line_channel import JsonLineClient, LineChannel, LocalProgram
+from laila.errors import LabError, PeerLost
 from laila.lab.client_connection import RemoteClient
 
 pytestmark = pytest.mark.real
@@ -107,3 +108,26 @@ def test_stderr_comes_before_later_output_also_when_the_poll_missed_it(
     finally:
         program.end_input()
         program.close()
+
+
+def test_the_complaint_of_a_program_that_ended_before_the_request_is_read() -> None:
+    class Ended(LocalProgram):
+        sent = threading.Event()
+
+        def send(self, data: bytes) -> None:
+            self.process.wait()
+            self.sent.set()
+            raise BrokenPipeError
+
+        def receive(self) -> tuple[int, bytes]:
+            self.sent.wait(60)
+            time.sleep(0.01)
+            return super().receive()
+
+    channel = LineChannel(Ended(["/bin/sh", "-c", "echo no such file >&2"], {}))
+    client = JsonLineClient(channel, "east")
+    with pytest.raises(PeerLost, match="is gone"):
+        client.exchange({}, 60)
+    said = channel.stderr()
+    client.close()
+    assert said == "no such file\n"
