@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import os
 import traceback
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -56,33 +56,40 @@ def begin(topology: Topology, choice: Choice, mode: str) -> Driver:
     """Register a new run, before any part of it exists, and return its driver."""
     controller = ProcessId.of(os.getpid())
     run = run_registry.Run(run_registry.new_run_id(), choice.name, topology.to_dict(), mode, controller)
-    run.save()
     try:
+        run.save()
         return drivers.make(run, topology)
     except BaseException:
         run.forget()
         raise
 
 
+@contextmanager
+def _registered(topology: Topology, choice: Choice, mode: str) -> Iterator[tuple[Driver, ExitStack]]:
+    """Begin a run that signals interrupt. Yield its driver, and a stack that removes its record at the end.
+
+    Clear that stack before a part of the run is made: from then on, the removal of the parts removes the record.
+    """
+    with interruptible(), ExitStack() as unused, closing(begin(topology, choice, mode)) as driver:
+        unused.callback(driver.run.forget)
+        yield driver, unused
+
+
 def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Path]:
     """Run the steps and judge. Nothing keeps running afterwards, unless `keep` is set."""
     plan = order.plan
-    driver = begin(plan.topology, order.choice, "check")
-    try:
+    with _registered(plan.topology, order.choice, "check") as (driver, unused):
         if plan.trial is not None:
             trials.well_written(driver, plan.trial)
         folder = run_folder.make(order.out, driver.run.run_id)
-    except BaseException:
-        driver.close()
-        driver.run.forget()
-        raise
-    with closing(driver), History(folder / HISTORY) as history:
-        context = CheckContext(driver, history, progress, seed=order.seed, thresholds=order.thresholds)
-        work = _Work(order, context, folder)
-        with interruptible():
-            work.run()
-        steps = sorted(work.results, key=lambda result: result.key == "remove")
-        return write_result(folder, context, steps, work.environment, order.choice.reason, work.left), folder
+        with History(folder / HISTORY) as history:
+            context = CheckContext(driver, history, progress, seed=order.seed, thresholds=order.thresholds)
+            work = _Work(order, context, folder)
+            work.run(unused)
+            steps = sorted(work.results, key=lambda result: result.key == "remove")
+            return write_result(
+                folder, context, steps, work.environment, order.choice.reason, work.left
+            ), folder
 
 
 def up(topology: Topology, choice: Choice, progress: ProgressDisplay) -> run_registry.Run:
@@ -90,11 +97,12 @@ def up(topology: Topology, choice: Choice, progress: ProgressDisplay) -> run_reg
     after a failure, which removes all.
     """
     order = CheckOptions(CheckPlan(topology, starting_steps(topology)), choice, 0, "", keep=True)
-    driver = begin(topology, choice, "up")
-    with closing(driver), History(driver.run.path / HISTORY) as history:
+    with (
+        _registered(topology, choice, "up") as (driver, unused),
+        History(driver.run.path / HISTORY) as history,
+    ):
         work = _Work(order, CheckContext(driver, history, progress, seed=0))
-        with interruptible():
-            work.run()
+        work.run(unused)
     for result in work.results:
         if result.state != "ok":
             why = "; ".join((result.detail, *result.evidence))
@@ -164,12 +172,13 @@ class _Work:
         self.left: Sequence[str] = ()
         self.environment: dict[str, Any] = {"seed": order.seed, "command": order.command}
 
-    def run(self) -> None:
+    def run(self, unused: ExitStack) -> None:
         prepare = Step("prepare", "make network, volumes, secrets", self._prepare)
         remove = Step("remove", "remove what was made", self._remove)
         self.progress.plan({step.key: step.title for step in (prepare, *self.plan.steps, remove)})
         try:
             try:
+                unused.pop_all()
                 self._steps(prepare)
             finally:
                 with undisturbed():

@@ -10,6 +10,7 @@ import os
 import random
 import signal
 import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -183,6 +184,23 @@ def groups(ids: list[str]) -> list[str]:
     """Control groups of these runs, of whatever hierarchy. Others may go away meanwhile, and a glob would raise."""
     found = (path for path, _, _ in os.walk("/sys/fs/cgroup"))
     return [f"control group {path}" for path in found if any(one in Path(path).name for one in ids)]
+
+
+@pytest.mark.parametrize(
+    ("how", "action", "before"), [(signal.SIGTERM, "check", "drivers.make"), (signal.SIGINT, "up", "_Work")]
+)
+def test_a_signal_before_the_first_step_leaves_no_record(
+    tmp_path: Path, how: signal.Signals, action: str, before: str
+) -> None:
+    words = ["lab", action, "replicated", "--driver", "process"]
+    program = (
+        "import signal; from laila.cli.main import main; from laila.lab import runner\n"
+        f"runner.{before} = lambda *_: signal.raise_signal({how.value})\n"
+        f"raise SystemExit(main({words}))"
+    )
+    environment = {**os.environ, "LAILA_LAB_HOME": str(tmp_path / "home")}
+    done = subprocess.run([sys.executable, "-c", program], env=environment, cwd=tmp_path, timeout=GRACE)
+    assert (done.returncode, list((tmp_path / "home").iterdir())) == (2, [])
 
 
 @pytest.mark.skipif(
