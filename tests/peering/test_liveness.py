@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
+import statistics
 import threading
 import time
 from pathlib import Path
@@ -185,12 +187,14 @@ def test_calls_flat_in_memory() -> None:
         work(3000)
         gc.collect()
         tracemalloc.start()
-        before = tracemalloc.get_traced_memory()[0]
-        work(10_000)
-        gc.collect()
-        after = tracemalloc.get_traced_memory()[0]
+        held = [0]
+        for _ in range(5):
+            work(2000)
+            gc.collect()
+            held.append(tracemalloc.get_traced_memory()[0])
         tracemalloc.stop()
-        assert after - before < 60_000
+        # A leak grows in every part. All threads are traced, and one of them may hold a buffer just then.
+        assert statistics.median(after - before for before, after in itertools.pairwise(held)) < 12_000
 
 
 def test_a_forked_child_leaves_its_parents_links_alone() -> None:
