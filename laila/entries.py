@@ -7,7 +7,7 @@ do not change the entry. A record is the codec's encoding of `[kind, nickname, e
 from __future__ import annotations
 
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, final
 
 from . import codec
 from .codec import Encoded
@@ -32,10 +32,11 @@ class EntryState(Enum):
 
 
 _KINDS = {kind.value: kind for kind in Kind}
+_CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 
 
-class Entry:
-    """A payload, its id, and for a variable how often it has evolved. Immutable; made by `constant` and `variable`."""
+class _Fields:
+    """An entry while it is made. Setting its fields takes a fifth of the time of `object.__setattr__` on an entry."""
 
     __slots__ = ("_data", "evolution", "global_id", "kind", "nickname", "record")
 
@@ -46,6 +47,13 @@ class Entry:
     record: Encoded
     """The encoded entry, as pools keep it."""
     _data: Any
+
+
+@final
+class Entry(_Fields):
+    """A payload, its id, and for a variable how often it has evolved. Immutable; made by `constant` and `variable`."""
+
+    __slots__ = ()
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         raise TypeError("entries are made by laila.constant(data), laila.variable(data) and remember")
@@ -81,15 +89,15 @@ class Entry:
     def _build(
         cls, global_id: str, kind: Kind, nickname: str | None, evolution: int, record: Encoded, data: Any
     ) -> Entry:
-        entry = object.__new__(cls)
-        put = object.__setattr__
-        put(entry, "global_id", global_id)
-        put(entry, "kind", kind)
-        put(entry, "nickname", nickname)
-        put(entry, "evolution", evolution)
-        put(entry, "record", record)
-        put(entry, "_data", data if type(data) in _SCALARS else _MISSING)
-        return entry
+        entry = _Fields()
+        entry.global_id = global_id
+        entry.kind = kind
+        entry.nickname = nickname
+        entry.evolution = evolution
+        entry.record = record
+        entry._data = data if type(data) in _SCALARS else _MISSING
+        entry.__class__ = cls
+        return entry  # type: ignore[return-value]  # it is an entry now
 
     @classmethod
     def from_record(cls, global_id: str, record: Encoded) -> Entry:
@@ -147,7 +155,7 @@ def constant(
     write to its memory through a view that was made before.
     Raises: UnsupportedType for a value that the codec does not know, LimitExceeded for one that is too large.
     """
-    return Entry._make(Kind.CONSTANT, data, nickname, 0, global_id, copy)
+    return Entry._make(_CONSTANT, data, nickname, 0, global_id, copy)
 
 
 def variable(data: Any, *, nickname: str | None = None, global_id: str | None = None) -> Entry:

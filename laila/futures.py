@@ -133,7 +133,11 @@ class Future:
             self._event.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
 
     def add_done_callback(self, callback: Callable[[Future], object]) -> None:
-        """Call `callback(future)` at the end, at once if it has ended; it must be quick and must not raise."""
+        """Call `callback(future)` at the end, at once if it has ended.
+
+        It must be quick and must not raise. It must not wait for a call over a link: it may run in the thread that
+        reads the answers.
+        """
         if self._callbacks is None:
             self._callbacks = []
         self._callbacks.append(callback)
@@ -177,18 +181,19 @@ class Future:
 
     # ---- for the code that answers ----
 
-    def resolve(self, value: Any) -> None:
+    def resolve(self, value: Any, callbacks: bool = True) -> None:
+        """Complete the future. Without `callbacks`, the code that answers runs them later."""
         self._value = value
         self.done = True
         self.driver = None
         if self._event is not None:
             self._event.set()
-        if self._callbacks is not None:
+        if self._callbacks is not None and callbacks:
             self._run_callbacks()
 
-    def reject(self, error: BaseException) -> None:
+    def reject(self, error: BaseException, callbacks: bool = True) -> None:
         self._error = error
-        Future.resolve(self, None)
+        Future.resolve(self, None, callbacks)
 
     def _run_callbacks(self) -> None:
         # pop is atomic, so each callback runs once even when the end and add_done_callback meet.

@@ -17,6 +17,7 @@ from tools.benchmarks import (
     command_group,
     command_works,
     controller_group,
+    environments,
     lock_group,
     older_build,
     peer_group,
@@ -142,9 +143,17 @@ def test_values_are_put_and_got_by_one_and_by_a_crowd(tmp_path: Path) -> None:
         numbers = durable(contender, settings) | crowd(contender, settings)
     finally:
         contender.close()
-    assert sorted(numbers) == ["crowd.get", "crowd.put", "durable.first", "durable.get", "durable.put"]
+    assert sorted(numbers) == [
+        "crowd.get",
+        "crowd.new",
+        "crowd.put",
+        "durable.first",
+        "durable.get",
+        "durable.put",
+    ]
     assert min(numbers.values()) > 0
-    assert {path.name.partition("-")[0] for path in (tmp_path / "server-0").iterdir()} == {"crowd", "durable"}
+    written = {path.name.partition("-")[0] for path in (tmp_path / "server-0").iterdir()}
+    assert written == {"crowd", "durable", "new"}
 
 
 @pytest.mark.real
@@ -197,7 +206,7 @@ def test_histories_that_are_measured_are_right_and_are_judged_by_both(tmp_path: 
 def test_the_controller_is_measured_by_a_trial_that_passes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(controller_group.environments, "python", lambda environment: sys.executable)
+    monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
     numbers = controller_group.do(plan(tmp_path), ("few",), "laila")
     assert sorted(numbers) == ["few.computing", "few.rate"]
     assert min(numbers.values()) > 0
@@ -214,8 +223,8 @@ def test_an_older_build_does_the_same_work_with_its_own_code(
     git = ["git", "-C", str(repository), "-c", "user.name=test", "-c", "user.email=test@example.org"]
     for words in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "-m", "old"]):
         subprocess.run([*git, *words], check=True, capture_output=True)
-    monkeypatch.setattr(controller_group.environments, "BUILD", tmp_path / "build")
-    monkeypatch.setattr(controller_group.environments, "python", lambda environment: sys.executable)
+    monkeypatch.setattr(environments, "BUILD", tmp_path / "build")
+    monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
     older = older_build.export("HEAD", repository)
     group, results, lines = (
         older_build.beside(controller_group.GROUP, older),
@@ -255,7 +264,7 @@ def test_every_bar_is_measured_in_every_repetition_and_the_builds_take_turns(
 @pytest.mark.parametrize("work", pool_group.WORKS)
 @pytest.mark.thorough(but=["from-peer"])
 def test_a_pool_is_filled_and_read(work: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool_group.environments, "python", lambda environment: sys.executable)
+    monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
     monkeypatch.setitem(pool_group.WORKS, work, (20, ""))
     assert pool_group.do(plan(tmp_path), (work,), "laila")[f"{work}.rate"] > 0
     assert len(list(tmp_path.glob("pool-*/??/*.rec"))) == 20

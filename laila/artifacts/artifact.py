@@ -64,6 +64,8 @@ class Artifact(Versioned):
         self._next: Version | None = None
         self._findings: list[Finding] | None = None
         self._unusual: list[Finding] = []
+        self._written_sound = False
+        """Whether this object made its document in memory while it was `sound`."""
         self._lock = threading.RLock()
 
     @classmethod
@@ -157,9 +159,8 @@ class Artifact(Versioned):
     @property
     def version(self) -> Version | None:  # type: ignore[override]  # Versioned only reads it
         """The newest version in its lineage. Raises ArtifactCorrupt when the lineage cannot be read."""
-        if self._document is None:
-            return None
-        return self._parsed("its lineage", self._document.newest)
+        document = self._document
+        return None if document is None else self._parsed("its lineage", document.newest)
 
     @property
     def history(self) -> tuple[Version, ...]:
@@ -196,7 +197,7 @@ class Artifact(Versioned):
         """
         old = self._document
         return (
-            (old is None or (self._findings == [] and not old.source.mapped))
+            (old is None or ((self._written_sound or self._findings == []) and not old.source.mapped))
             and all(draft.source is None for draft in self._drafts)
             and provenance.plain(self.agent_id)
         )
@@ -387,13 +388,15 @@ class Artifact(Versioned):
         *,
         durable: bool = True,
         before_publish: Callable[[], None] | None = None,
+        read_up_to: int = READ_UP_TO,
     ) -> Saved:
         """Write it to `path`, atomically: readers and crashes see the old file or the new one.
 
         `key` signs; None is the identity of this node or user. `sign=False` writes hashes only: they detect accidental
         damage, but not a deliberate change, the author is unknown, and `verify` returns False (UnsignedWarning is
         issued). `durable=False` omits fsync: after a power cut the file may be missing or incomplete, which `verify`
-        detects. `before_publish` is called right before the rename; if it raises, the old file stays.
+        detects. `before_publish` is called right before the rename; if it raises, the old file stays. A file
+        over `read_up_to` bytes is mapped afterwards, as by `load`, and not read back into memory.
         Raises: StorageError (the old version is intact), ArtifactCorrupt when the loaded file fails verification,
         BadValue.
         """
@@ -401,7 +404,7 @@ class Artifact(Versioned):
         if not target.name or "\0" in str(target):
             raise BadValue(f"{os.fspath(path)!r} names no file; give the path of the .maif file to write")
         signer = self._signer(sign, key)
-        with self._lock, FileOutput(target) as sheet:
+        with self._lock, FileOutput(target, read_up_to) as sheet:
             added, asked = len(self._drafts), self._next
             writing = self._writing(signer)
             if writing is None:
@@ -425,8 +428,9 @@ class Artifact(Versioned):
             if writing is None:
                 assert self._document is not None
                 return self._document.source.read(0, self._document.source.size)
-            data = writing.to_bytes()
+            sound, data = self.sound and signer is not None, writing.to_bytes()
             self._become(read(InputBuffer(data, self.path or "")), added, asked)
+            self._written_sound = sound
             return data
 
     def _signer(self, sign: bool, key: Key | None) -> Signer | None:
@@ -484,7 +488,8 @@ class Artifact(Versioned):
                 f"{before.name!r}, which this artifact is; to go on under another name, copy() it"
             )
         voucher = "" if signer is None or signer.voucher is None else signer.voucher.hex()
-        return replace(version, at=time.time(), voucher=voucher)
+        facts = version.name, version.sequence, version.parent, version.fence
+        return Version(*facts, time.time(), voucher, gone=version.gone)
 
     def _become(self, written: ParsedFile, added: int, asked: Version | None) -> None:
         """Continue from the file that was just written. It is not trusted: it is verified when it is used.
@@ -495,7 +500,7 @@ class Artifact(Versioned):
         self._document = written
         self._drafts = self._drafts[added:]
         self._next = None if self._next is asked else self._next
-        self._findings = None
+        self._findings, self._written_sound = None, False
 
 
 def _now() -> int:

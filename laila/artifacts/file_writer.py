@@ -54,8 +54,9 @@ class FileOutput:
     a mapped file ends the process instead of raising an error.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, read_up_to: int = READ_UP_TO) -> None:
         self.path = path
+        self._read_up_to = read_up_to
         self._temporary = path.with_name(f".{path.name}.{secrets.token_hex(6)}{TEMPORARY}")
         self._descriptor = -1
         self._published = False
@@ -117,7 +118,7 @@ class FileOutput:
         """
         with reported(f"read {self._temporary} back"):
             size = os.fstat(self._descriptor).st_size
-            if self.signs_in_place and size > READ_UP_TO:
+            if self.signs_in_place and size > self._read_up_to:
                 return InputBuffer(
                     private_map(self._descriptor, size), str(self.path), os.dup(self._descriptor)
                 )
@@ -353,11 +354,13 @@ class FileWriter:
         field = NO_SIGNATURE if self.signer is None else layout.signature_field(self.signer.sign(header))
         return header + field + bytes(4)
 
-    def _trimming(self, written: InputBuffer | None = None) -> ExitStack:
+    def _trimming(self, written: InputBuffer | None = None) -> contextlib.AbstractContextManager[object]:
         """Release the pages of mapped sources that were read, until the context ends."""
-        stack = ExitStack()
         old = None if self.old is None else self.old.source
-        sources = [written, old, *(block.source for block in self.blocks)]
+        sources = [written, old, *[block.source for block in self.blocks]]
+        if not any(sources):
+            return contextlib.nullcontext()
+        stack = ExitStack()
         for source in {id(source): source for source in sources}.values():
             if source is not None and source.mapped:
                 stack.enter_context(source.trimming())

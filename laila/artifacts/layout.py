@@ -15,7 +15,8 @@ import functools
 import re
 import struct
 from dataclasses import dataclass
-from typing import NamedTuple
+from json.encoder import encode_basestring_ascii as _quoted
+from typing import Any, NamedTuple
 
 from ..common.name_rules import check_name
 from ..errors import BadValue
@@ -226,9 +227,12 @@ class Version:
 
     def encode(self) -> bytes:
         """The block's data: only integers and texts, so that programs in every language compute the same hash."""
-        forgotten = {"gone": 1} if self.gone else {}
-        fields = {key: getattr(self, key) for key in _FIELDS}
-        return canonical({**fields, "at": int(self.at * 1e6), "scheme": SCHEME, **forgotten})
+        gone = '"gone": 1, ' if self.gone else ""
+        return (
+            f'{{"at": {int(self.at * 1e6)}, "fence": {self.fence}, {gone}"name": {_quoted(self.name)}, '
+            f'"parent": "{self.parent}", "scheme": {SCHEME}, "sequence": {self.sequence}, '
+            f'"voucher": {_quoted(self.voucher)}}}'
+        ).encode("ascii")
 
 
 class Versioned:
@@ -264,11 +268,12 @@ def decode_version(data: bytes, root: str = "") -> Version:
     value = load_json(data)
     if type(value) is not dict or value.get("scheme") != SCHEME:
         raise ValueError(f"it is no lineage of scheme {SCHEME}")
-    if any(type(value.get(key)) is not kind for key, kind in _FIELDS.items()):
+    fields: list[Any] = list(map(value.get, _FIELDS))
+    name, sequence, parent, fence, at, voucher = fields
+    if list(map(type, fields)) != list(_FIELDS.values()):
         raise ValueError("a field is missing or of the wrong type")
     if value.get("gone", 1) != 1:
         raise ValueError("its field 'gone' is not 1")
-    if not 0 <= value["at"] < _MOST or not _VOUCHER.fullmatch(value["voucher"]):
+    if not 0 <= at < _MOST or not _VOUCHER.fullmatch(voucher):
         raise ValueError("its time or its certificate is not valid")
-    fields = {key: value[key] for key in _FIELDS} | {"at": value["at"] / 1e6}
-    return Version(**fields, root=root, gone="gone" in value)
+    return Version(name, sequence, parent, fence, at / 1e6, voucher, root, "gone" in value)

@@ -9,6 +9,7 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from json.encoder import encode_basestring_ascii as _quoted
 from typing import Any
 
 from .canonical import MerkleTree, canonical, load_json
@@ -81,82 +82,95 @@ def last_entry(raw: bytes) -> dict[str, Any]:
 
 
 class Chain:
-    """Appends entries to a provenance. `sign` signs entry hashes; None leaves them unsigned."""
+    """Appends entries to a provenance. `sign` signs entry hashes; None leaves them unsigned.
+
+    It writes the JSON itself: encoding each entry twice, to hash and to store it, took as long as two signatures.
+    """
 
     def __init__(self, agent_id: str, sign: Sign | None, raw: bytes = b"[]") -> None:
         self._agent_id = agent_id
+        self._agent, self._did = _quoted(agent_id), _quoted(did_of(agent_id))
         self._sign = sign
         self._before = raw[:-1]
-        self._entries: list[dict[str, Any]] = []
+        self._entries: list[tuple[str, str, str]] = []
+        """The hash of each new entry, and its text before and after the signature."""
         if raw == b"[]":
-            self._previous, self._position = "", 0
+            self._previous, self._position = '""', 0
         else:
             last = last_entry(raw)
             if last["action"] != "finalize":
                 raise ValueError("its last entry is not finalize")
-            self._previous, self._position = last["entry_hash"], last["chain_position"] + 1
+            self._previous, self._position = _quoted(last["entry_hash"]), last["chain_position"] + 1
 
     def finish(self) -> bytes:
         """Sign the new entries and return the whole chain as JSON text."""
-        _sign_all(self._entries, self._sign)
+        signatures = _signatures([entry[0] for entry in self._entries], self._sign)
         texts = [
-            json.dumps({name: entry[name] for name in _FIELDS}).encode("ascii") for entry in self._entries
+            front + signature + rest
+            for (_, front, rest), signature in zip(self._entries, signatures, strict=True)
         ]
         joint = b", " if len(self._before) > 1 and texts else b""
-        return self._before + joint + b", ".join(texts) + b"]"
+        return self._before + joint + ", ".join(texts).encode("ascii") + b"]"
 
     def genesis(self, created: int, file_id: bytes, creator_id: bytes) -> None:
         """Append the first entry. `created` is the file's, in microseconds of the epoch."""
-        metadata = {
-            "file_id": file_id.hex(),
-            "creator_id": creator_id.hex(),
-            "format_version": FORMAT_VERSION,
-            "key_algorithm": "Ed25519",
-        }
-        self._append(created, "genesis", genesis_hash(self._agent_id, created), metadata)
+        file, creator = f'"file_id": "{file_id.hex()}"', f'"creator_id": "{creator_id.hex()}"'
+        rest = f'"format_version": "{FORMAT_VERSION}", "key_algorithm": "Ed25519"'
+        hash = genesis_hash(self._agent_id, created)
+        self._append(created, "genesis", hash, f"{creator}, {file}, {rest}", f"{file}, {creator}, {rest}")
 
     def added(self, at: int, word: str, content_hash: bytes, block_id: bytes, size: int) -> None:
         """Append the entry of a block; `size` is that of its data alone."""
-        metadata = {"block_id": block_id.hex(), "size": size}
-        self._append(at, f"add_{word}_block", content_hash.hex(), metadata)
+        self._append(
+            at, f"add_{word}_block", content_hash.hex(), f'"block_id": "{block_id.hex()}", "size": {size}'
+        )
 
     def finalized(self, at: int, root: bytes, blocks: int) -> None:
         """Append the entry that ends a version."""
-        self._append(at, "finalize", root.hex(), {"block_count": blocks})
+        self._append(at, "finalize", root.hex(), f'"block_count": {blocks}')
 
-    def _append(self, at: int, action: str, block_hash: str, metadata: dict[str, Any]) -> None:
-        entry: dict[str, Any] = {
-            "timestamp": at,
-            "agent_id": self._agent_id,
-            "agent_did": did_of(self._agent_id),
-            "action": action,
-            "block_hash": block_hash,
-            "previous_entry_hash": self._previous,
-            "chain_position": self._position,
-            "metadata": metadata,
-        }
-        self._previous = entry["entry_hash"] = entry_hash(entry)
-        self._position += 1
-        self._entries.append(entry)
+    def _append(self, at: int, action: str, block_hash: str, metadata: str, stored: str = "") -> None:
+        """`metadata`: the members of that object as canonical JSON; `stored`: in the file, if their order differs."""
+        agent, did, previous, position = self._agent, self._did, self._previous, self._position
+        covered = (
+            f'{{"action": "{action}", "agent_did": {did}, "agent_id": {agent}, "block_hash": "{block_hash}", '
+            f'"chain_position": {position}, "metadata": {{{metadata}}}, "previous_entry_hash": {previous}, '
+            f'"timestamp": {at}}}'
+        )
+        hash = hashlib.sha256(covered.encode("ascii")).hexdigest()
+        front = (
+            f'{{"timestamp": {at}, "agent_id": {agent}, "agent_did": {did}, "action": "{action}", '
+            f'"block_hash": "{block_hash}", "entry_hash": "{hash}", "previous_entry_hash": {previous}, "signature": "'
+        )
+        rest = f'", "chain_position": {position}, "metadata": {{{stored or metadata}}}}}'
+        self._entries.append((hash, front, rest))
+        self._previous, self._position = f'"{hash}"', position + 1
 
 
-def _sign_all(entries: list[dict[str, Any]], sign: Sign | None) -> None:
-    def work(part: Sequence[dict[str, Any]]) -> None:
-        for entry in part:
-            entry["signature"] = sign(entry["entry_hash"].encode()).hex() if sign is not None else ""
+def _signatures(hashes: Sequence[str], sign: Sign | None) -> list[str]:
+    """The signature of each entry hash, in hex; empty without `sign`."""
+    signatures = [""] * len(hashes)
+    if sign is None:
+        return signatures
 
-    weight = SIGNATURE * len(entries)
+    def work(places: Sequence[int]) -> None:
+        for place in places:
+            signatures[place] = sign(hashes[place].encode()).hex()
+
+    places, weight = range(len(hashes)), SIGNATURE * len(hashes)
     if weight < WORTH_IT:
-        work(entries)
+        work(places)
     else:
-        in_parallel([partial(work, part) for part in shares(entries)], weight=weight)
+        in_parallel([partial(work, part) for part in shares(places)], weight=weight)
+    return signatures
 
 
 def resigned(raw: bytes, sign: Sign | None) -> bytes:
     """The same entries, signed by another key or unsigned. Their hashes do not cover signatures, so they stay."""
     entries = parse(raw)
-    _sign_all(entries, sign)
-    return json.dumps(entries).encode("ascii")
+    signatures = _signatures([entry["entry_hash"] for entry in entries], sign)
+    signed = [entry | {"signature": signature} for entry, signature in zip(entries, signatures, strict=True)]
+    return json.dumps(signed).encode("ascii")
 
 
 def genesis_hash(agent_id: str, created: int) -> str:

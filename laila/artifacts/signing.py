@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
+from ..common.home import expanded
 from ..errors import BadName, BadValue
 from ..peering.transport.identity import Identity
 from .layout import DID_PREFIX, MAX_AGENT_ID
@@ -34,7 +35,7 @@ class Signer:
     `voucher`: the key's certificate from the cluster's authority.
     """
 
-    __slots__ = ("_key", "agent_id", "public_key", "voucher")
+    __slots__ = ("_key", "agent_id", "public_key", "sign_once", "voucher")
 
     def __init__(
         self,
@@ -53,6 +54,8 @@ class Signer:
         self.public_key = key.public_key().public_bytes_raw()
         self.agent_id = None if agent_id is None else check_agent_id(agent_id)
         self.voucher = voucher
+        self.sign_once: Callable[[bytes], bytes] = functools.lru_cache(maxsize=8)(key.sign)
+        """As `sign`, for a short message that is signed again and again."""
 
     @classmethod
     def of(
@@ -87,6 +90,14 @@ def ascii_agent_id(text: str) -> str:
     return "".join(filter(str.isprintable, plain))[:MAX_AGENT_ID] or "unnamed"
 
 
+def agent_id_of(name: str) -> str:
+    """The agent id of an artifact that a store makes: its name, or a shortened name with a hash if it does not fit."""
+    if name.isascii() and len(name) <= MAX_AGENT_ID:
+        return name
+    word = "".join(letter if letter.isascii() and letter.isprintable() else "-" for letter in name)
+    return f"{word[: MAX_AGENT_ID - 17]}-{sha256(name.encode()).hexdigest()[:16]}"
+
+
 def certify(secret: str, public_key: bytes) -> bytes:
     """The certificate of a public key, 64 bytes, by the authority whose key is derived from `secret`."""
     from ..peering.transport.tls import authority_key  # loads TLS, which few signers need
@@ -98,8 +109,10 @@ def default_identity() -> Identity:
     """The identity of this node, or of this user. Raises: StorageError, BadConfig."""
     if state := os.environ.get("LAILA_STATE_DIR"):
         return _identity_at(Path(state))
-    home = os.environ.get("XDG_STATE_HOME")
-    return _identity_at((Path(home) if home else Path.home() / ".local" / "state") / "laila")
+    home = os.environ.get("XDG_STATE_HOME") or expanded(
+        "~/.local/state", "set LAILA_STATE_DIR to a directory"
+    )
+    return _identity_at(Path(home) / "laila")
 
 
 _identity_at = functools.lru_cache(maxsize=8)(Identity.load_or_create)

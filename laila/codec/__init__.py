@@ -72,7 +72,7 @@ def encode(value: Any) -> Encoded:
         raise out_of_memory() from error
     if len(head) > msgpack_head.MAX_BYTES:
         check_bytes(len(head))
-    return Encoded(head)
+    return tuple.__new__(Encoded, (head, ()))  # without the Python function that the class calls
 
 
 def _is_plain(value: Any) -> bool:

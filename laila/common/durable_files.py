@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
+from laila.common.home import expanded
 from laila.errors import BadConfig, LailaError, StorageError
 
 if TYPE_CHECKING:
@@ -209,11 +210,21 @@ class AtomicWrite:
         while len(view):
             view = view[os.write(self._descriptor, view) :]
 
+    def write_at(self, at: int, data: bytes) -> None:
+        """Write at this offset. `write` goes on where it was."""
+        while data:
+            count = os.pwrite(self._descriptor, data, at)
+            at, data = at + count, data[count:]
+
     def start_writing(self) -> None:
         start_writing(self._descriptor)
 
     def sync(self) -> None:
         os.fsync(self._descriptor)
+
+    def sync_data(self) -> None:
+        """As `sync`, without the file's times. Linux only."""
+        os.fdatasync(self._descriptor)
 
     def publish(self, target: str | os.PathLike[str], *, durably: bool = True) -> os.stat_result:
         """Rename the file to `target`. Return its status there. Without `durably`, the caller syncs the directory."""
@@ -320,12 +331,13 @@ def cache_home() -> Path:
     """The cache directory of this user or node: LAILA_STATE_DIR/cache when that is set, else XDG's cache directory.
 
     So nodes on one machine that have their own state directories also have their own caches.
+    Raises BadConfig for a user without a home.
     """
     if state := os.environ.get("LAILA_STATE_DIR"):
         return Path(state).absolute() / "cache"
     home = Path(os.environ.get("XDG_CACHE_HOME", ""))
     if not home.is_absolute():  # the XDG specification says to ignore a relative path
-        home = Path("~/.cache").expanduser()
+        home = expanded("~/.cache", "set LAILA_STATE_DIR or XDG_CACHE_HOME to a directory")
     return home / "laila"
 
 

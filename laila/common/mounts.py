@@ -22,7 +22,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ..errors import LailaError, StorageError
+from ..errors import BadConfig, LailaError, StorageError
 from .durable_files import cache_home, closing, private_directory, replace_durably, reported
 
 ONE_KERNEL = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "f2fs"})
@@ -208,8 +208,10 @@ def require_mounted(root: Path, home: Path | None = None) -> None:
     `home`: the directory that was given to `remember`; by default the user's cache directory.
     """
     mount = mount_of(root)
-    record = _record(root, home)
-    remembered, _, what = _read(record).partition("\n")
+    record = None
+    with contextlib.suppress(BadConfig):  # a user without a home has no records
+        record = _record(root, home)
+    remembered, _, what = (_read(record) if record else "").partition("\n")
     if remembered and _below(mount, remembered):
         raise StorageError(
             f"{root} is empty, and {what} was mounted at {remembered} when a store was last used there: mount it, then "

@@ -15,7 +15,8 @@ MAX_BYTES = 120
 """Bytes of a name. The rest of the 255 bytes of a file name is for suffixes, and for file systems that encrypt or
 escape names.
 """
-_PLAIN = re.compile(r"[A-Za-z0-9_@+=,~][A-Za-z0-9_@+=,~.\-]*", re.ASCII)
+_PLAIN = re.compile(rf"[\w@+=,~][\w@+=,~.\-]{{0,{MAX_BYTES - 1}}}(?<!\.)", re.ASCII)
+"""Most valid names."""
 _REFUSED = re.compile(r"[/\\\0-\x1f\x7f:*?\"<>|]")
 
 
@@ -25,6 +26,8 @@ def check_name(kind: str, name: object) -> str:
     Raises BadName: not text, empty, over 120 bytes, begins with `.` or `-`, ends with `.` or white space, holds a
     slash, a control character or one of `\\ : * ? " < > |`, or is not in Unicode's composed form (NFC).
     """
+    if type(name) is str and _PLAIN.fullmatch(name):
+        return name
     if not isinstance(name, str):
         raise BadName(f"the name of {_an(kind)} is text, not {type(name).__name__}")
     problem = _problem(name)
@@ -39,6 +42,8 @@ def is_name(text: str) -> bool:
 
 
 def _problem(name: str) -> str:
+    if _PLAIN.fullmatch(name):
+        return ""
     if not name:
         return "it is empty"
     try:
@@ -47,8 +52,6 @@ def _problem(name: str) -> str:
         return "it holds half a character"
     if size > MAX_BYTES:
         return f"it has {size} bytes; at most {MAX_BYTES} fit everywhere"
-    if _PLAIN.fullmatch(name) and not name.endswith("."):
-        return ""
     if name[0] in ".-" or name[-1] == "." or name != name.strip():
         return "it begins with '.' or '-', or begins or ends with white space or '.'"
     if found := _REFUSED.search(name):

@@ -7,7 +7,8 @@ from __future__ import annotations
 import gc
 
 _USUAL = gc.get_threshold()
-_RARELY = 50_000
+_RARELY = 100_000
+"""New objects between two collections. The imports of `laila replicas` make 52,000."""
 
 
 def begin() -> None:

@@ -47,10 +47,10 @@ class Stats:
         """Bytes of closed links; live links have their own counters."""
         self.bytes_out = 0
 
-    def served(self, op: str, seconds: float, error: BaseException | None) -> None:
-        """Count a peer's request that was answered."""
-        self.latency[op][bisect_left(BOUNDS, seconds)] += 1
-        self.seconds[op] += seconds
-        self.requests[op, "ok" if error is None else "error"] += 1
+    def served(self, op: str, seconds: float, error: BaseException | None, count: int = 1) -> None:
+        """Count a peer's request that was answered, or several that were answered together."""
+        self.latency[op][bisect_left(BOUNDS, seconds)] += count
+        self.seconds[op] += seconds * count
+        self.requests[op, "ok" if error is None else "error"] += count
         if error is not None:
-            self.errors[type(error).__name__] += 1
+            self.errors[type(error).__name__] += count

@@ -8,7 +8,8 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from laila.errors import BadConfig, LabError
+from laila.cli.status import get
+from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import drivers, run_registry, topology_file
 from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.faults import fault_journal, healing
@@ -16,6 +17,10 @@ from laila.lab.faults.base import at_once
 from laila.lab.process_id import ProcessId
 from laila.lab.signals import undisturbed
 from laila.lab.topology import replicated
+from laila.node.settings import ListenAddress
+
+PAGE_PATIENCE = 0.5
+"""Seconds for the answer of a node's page."""
 
 
 def find(run_id: str | None) -> run_registry.Run:
@@ -58,18 +63,24 @@ def view(driver: Driver) -> list[dict[str, Any]]:
                     f"http://{driver.reach(name, address.status_port)}/" if address.status_port else ""
                 )
         found.append(node)
-    running = [node["name"] for node in found if node["state"] == NodeState.RUNNING.value]
-    peers = at_once(running, lambda name: _peers(driver, name))
+    pages = {node["name"]: node["page"] for node in found if node["state"] == NodeState.RUNNING.value}
+    peers = at_once(pages, lambda name: _peers(driver, name, pages[name]))
     return [node | {"peers": peers.get(node["name"], ())} for node in found]
 
 
-def _peers(driver: Driver, name: str) -> tuple[str, ...]:
+def _peers(driver: Driver, name: str, page: str) -> tuple[str, ...]:
+    """Ask the node's page. If this machine does not reach it, start a command beside the node, which takes longer."""
     if driver.topology.foreign:
         return ()
-    asked = driver.exec(name, ["laila", "peers", "--json"], timeout=15)
-    if asked.code:
-        return ()
-    items = json.loads(asked.stdout).get("peers", [])
+    try:
+        address = ListenAddress.parse(page.removeprefix("http://").rstrip("/"), example="")
+        return _linked(get(address, "/status.json", timeout=PAGE_PATIENCE).json()["peers"])
+    except (LailaError, KeyError, TypeError, AttributeError):  # no node answers there
+        asked = driver.exec(name, ["laila", "peers", "--json"], timeout=15)
+        return () if asked.code else _linked(json.loads(asked.stdout).get("peers", []))
+
+
+def _linked(items: list[dict[str, Any]]) -> tuple[str, ...]:
     return tuple(sorted(str(item.get("peer_name")) for item in items if item.get("state") == "up"))
 
 
@@ -90,6 +101,7 @@ def collect(*, everything: bool = False) -> list[Collected]:
     In labs that stay, faults are healed whose controller is dead. Runs without a record are found by the labels of the
     engine's and the cluster's objects. Runs that another machine started there are left alone.
     """
+    run_registry.sweep()
     done: list[Collected] = []
     for run in run_registry.runs():
         gone = run.abandoned or (everything and not (run.state == "working" and run.controller.alive))

@@ -8,21 +8,26 @@ The process driver keeps its nodes' files beside it. Home is LAILA_LAB_HOME, els
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import fcntl
 import json
 import os
 import secrets
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.common.durable_files import add_name, replace_durably
+from laila.common.durable_files import TEMPORARY, add_name, closing, replace_durably
+from laila.common.home import expanded
 from laila.common.tables import build
 from laila.errors import BadConfig, LabError
 from laila.lab.process_id import ProcessId
+
+_RUN_IDS = f"{'[0-9]' * 8}-{'[0-9]' * 6}-{'[0-9a-f]' * 8}"
 
 
 def home() -> Path:
@@ -31,7 +36,9 @@ def home() -> Path:
         path = Path(chosen)
     else:
         state = os.environ.get("XDG_STATE_HOME")
-        path = (Path(state) if state else Path.home() / ".local" / "state") / "laila" / "lab"
+        path = (
+            Path(state or expanded("~/.local/state", "set LAILA_LAB_HOME to a directory")) / "laila" / "lab"
+        )
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
@@ -82,9 +89,10 @@ class Run:
 
     def save(self) -> None:
         """Write the record atomically: a reader sees the old text or the new one."""
-        self.path.mkdir(mode=0o700, exist_ok=True)
         text = json.dumps(dataclasses.asdict(self), indent=1)
-        replace_durably(self.path / "run.json", text.encode(), 0o600)
+        with _home_locked(fcntl.LOCK_SH):  # `sweep` must not see the directory without a record
+            self.path.mkdir(mode=0o700, exist_ok=True)
+            replace_durably(self.path / "run.json", text.encode(), 0o600)
 
     def forget(self) -> None:
         """Remove the record, and every file that the run kept beside it."""
@@ -111,6 +119,30 @@ def runs() -> list[Run]:
         except LabError:
             continue
     return found
+
+
+def sweep() -> None:
+    """Remove the directories of runs that were killed before their first record was whole. They had started nothing.
+
+    While a process saves a record, nothing is removed.
+    """
+    with _home_locked(fcntl.LOCK_EX | fcntl.LOCK_NB) as locked:
+        for path in home().glob(_RUN_IDS) if locked else ():
+            with contextlib.suppress(OSError):  # a run that ends just now
+                if all(file.match(f"run.json.*{TEMPORARY}") for file in path.iterdir()):
+                    shutil.rmtree(path)
+
+
+@contextlib.contextmanager
+def _home_locked(operation: int) -> Iterator[bool]:
+    """Lock the registry's directory (flock) for the block. False if it is taken, or the file system refuses."""
+    with closing(os.open(home(), os.O_RDONLY | os.O_DIRECTORY)) as directory:
+        try:
+            fcntl.flock(directory, operation)
+            locked = True
+        except OSError:
+            locked = False
+        yield locked
 
 
 def _read(path: Path) -> Run:

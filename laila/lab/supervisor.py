@@ -701,8 +701,11 @@ def reap() -> dict[int, int]:
 
 def main(way: str, *words: str) -> int:
     if way == "serve" and not POD:
-        root = Path.home() / Path(words[0] or "~").expanduser() / FOLDER / os.environ[RUN]
-        serve(Host(root))
+        try:
+            folder = Path("~", Path(words[0]).expanduser()).expanduser()
+        except RuntimeError:
+            sys.exit("the user has no home directory; set `home` of this host to an absolute path")
+        serve(Host(folder / FOLDER / os.environ[RUN]))
         return 0
     nodes = Supervisor(Path(os.environ[PLACE]) if POD else Path(__file__).resolve().parent)
     if way == "serve":

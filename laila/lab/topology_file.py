@@ -12,7 +12,6 @@ from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
 from laila.lab.drivers import compose_file
 from laila.lab.topology import MAX_NODES, SHIPPED, Topology
-from laila.node.config import MAX_FILE_BYTES, parse_toml
 
 
 def load(name_or_file: str, nodes: int | None = None) -> Topology:
@@ -21,6 +20,8 @@ def load(name_or_file: str, nodes: int | None = None) -> Topology:
         return SHIPPED[name_or_file](3 if nodes is None else nodes)
     path = Path(name_or_file)
     if path.suffix == ".toml" and path.is_file():
+        from laila.node.config import MAX_FILE_BYTES  # commands for labs that stay read no TOML
+
         if nodes is not None:
             raise BadConfig(f"--nodes goes with a shipped topology; {path} lists its own nodes")
         return from_toml(read_text(path, "give a topology in TOML", MAX_FILE_BYTES), source=str(path))
@@ -38,6 +39,8 @@ def from_toml(text: str, *, source: str = "topology") -> Topology:
     `[[nodes]]` is optional too: the nodes are the services that run laila, or `compose_file.default_nodes` if none
     does. Raises BadConfig that names the table and key.
     """
+    from laila.node.config import parse_toml
+
     return from_dict(parse_toml(text, source), source=source)
 
 

@@ -20,6 +20,7 @@ from types import ModuleType
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
+from laila.common.home import expanded
 from laila.errors import BadConfig, LockUnavailable
 
 from ..common.host_port import format_address
@@ -69,10 +70,9 @@ class KubernetesAddress:
     def file(self) -> str:
         """The kubeconfig to read: as given, else from KUBECONFIG, else none in a pod, else `~/.kube/config`."""
         given = self.kubeconfig or os.environ.get("KUBECONFIG", "")
-        if given:
+        if given or ("KUBERNETES_SERVICE_HOST" in os.environ and not self.context):
             return given
-        home = Path.home() / ".kube" / "config"
-        return "" if "KUBERNETES_SERVICE_HOST" in os.environ and not self.context else str(home)
+        return str(expanded("~/.kube/config", "set KUBECONFIG"))
 
 
 class KubernetesGateway:

@@ -145,9 +145,10 @@ class Daemon:
         from laila.stores.replicated.replica_service import ReplicaService  # few nodes need it
 
         trust = trust_of(policy.identity, self._secrets)
+        cache = None if self.config.state_dir is None else self.config.state_dir / "cache"
         for replica in self.config.replicas:
             with _blamed(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
-                opened = open_replica(replica, trust, policy)
+                opened = open_replica(replica, trust, policy, cache)
                 service = ReplicaService(opened, trust, alive=policy.communication.is_connected)
                 served = ServedReplica(replica.name, service)
                 undo.callback(served.close)

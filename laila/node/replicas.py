@@ -45,8 +45,6 @@ STATES = (OK, BEHIND, REBUILDING, BLANK, UNREACHABLE, FOREIGN)
 """The states of a replica."""
 COUNTING = (OK, BEHIND)
 """The states of replicas that count in a quorum."""
-_ANY = 1 << 62
-"""A membership number that is never too old, because a node counts its versions under any membership."""
 
 SERVICE = "replica/"
 _POOL = "pool:"
@@ -126,16 +124,18 @@ def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> 
             )
 
 
-def open_replica(config: ReplicaConfig, trust: TrustSet, policy: DefaultPolicy) -> Replica:
-    """Open the replica. Raises StorageError or another LailaError."""
+def open_replica(
+    config: ReplicaConfig, trust: TrustSet, policy: DefaultPolicy, state: Path | None = None
+) -> Replica:
+    """Open the replica. `state`: the directory for its saved index. Raises StorageError or another LailaError."""
     if config.pool is not None:
         from laila.stores.replicated.pool_replica import PoolReplica
 
         return PoolReplica(policy.memory.pool(config.pool), trust, where=config.where, store=config.name)
-    from laila.stores.replicated.directory_replica import DirectoryReplica
+    from laila.stores.replicated.logged_replica import LoggedReplica
 
     assert config.path is not None  # `_replica` sets either a pool or a path
-    return DirectoryReplica(config.path.absolute(), trust, where=config.where)
+    return LoggedReplica(config.path.absolute(), trust, where=config.where, state=state, logs=True)
 
 
 def trust_of(identity: Identity, secrets: Sequence[str]) -> TrustSet:
@@ -321,7 +321,9 @@ def replica_counts(replica: Replica) -> dict[str, Any]:
 
     Raises: LailaError when the replica does not answer.
     """
-    names = replica.names(_ANY)
+    from laila.stores.replicated.replica import ANY
+
+    names = replica.names(ANY)
     return {
         "names": len(names.live),
         "quarantined": len(replica.quarantined()),

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from laila.common.home import expanded
 from laila.common.host_port import format_address, split_address
 from laila.common.limits import Limits
 from laila.errors import BadConfig
@@ -157,7 +158,7 @@ def path(value: Any, base: Path) -> Path:
     text = text_of(value, "a path")
     if not text or "\0" in text:
         raise BadConfig("it is no path; write the path of a file or directory")
-    return base / Path(text).expanduser()
+    return base / expanded(text)
 
 
 def paths(value: Any, base: Path) -> tuple[Path, ...]:

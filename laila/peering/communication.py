@@ -1,7 +1,7 @@
 """A node's listeners, dialers and links; `laila.communication` is that of the active policy.
 
 Link events arrive in the thread that reads the link. `PeerTable` updates the list of peers; requests go to the
-`RequestHandler`, or are relayed to another peer.
+`RequestHandler`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from ..errors import (
     LailaError,
     PeerLost,
     SelfPeer,
-    UnknownPeer,
 )
 from ..futures import Future
 from ..pools.pool_registry import PoolRegistry
@@ -36,14 +35,14 @@ from .dialer import Dialer
 from .keyed_executor import KeyedExecutor
 from .memory_api import CallFuture
 from .peer import Events, LinkInfo, Peer, PeerTable
-from .request_handler import AnswerBudget, PeerReply, RequestHandler
+from .request_handler import AnswerBudget, RequestHandler
 from .services import AccessRules, Services
 from .transport.identity import Identity
-from .transport.link import Link, LinkState
+from .transport.link import Link
+from .transport.multiplexer import LinkState, finish_calls
 from .transport.reactor import Reactor
 from .transport.tcp import ContextCache, DefaultTCPIPProtocol, Listener, check_address
-from .wire import frames as wire
-from .wire.messages import PEERS, Call, Hello, pack, pack_call, unpack_call
+from .wire.messages import Hello
 
 _HANDED_OVER = 5.0
 """Seconds without progress after which a program that ends no longer waits for the answers to its calls."""
@@ -76,7 +75,18 @@ class Communication:
         self._memory = memory
         self._lanes = lanes
         answers = AnswerBudget(limits)
-        self._server = RequestHandler(memory, self.access, limits, self.stats, lanes, self.services, answers)
+        self._server = RequestHandler(
+            name,
+            memory,
+            self.access,
+            limits,
+            self.stats,
+            lanes,
+            self.services,
+            answers,
+            self.peers,
+            self.links,
+        )
         self._budget = ReceiveBudget(limits.body_budget)
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
@@ -160,6 +170,8 @@ class Communication:
         """
         check_address(host, port)
         context = ContextCache(self.identity, check_secret(secret), tuple(also_accept), server=False)
+        # Making a context takes 2 ms, so dialers with the same secrets share one.
+        context = next((one.context for one in self.dialers if one.context == context), context)
         dialer = Dialer(self, host, port, context, first=first)
         self._dialers.append(dialer)
         return dialer
@@ -186,7 +198,7 @@ class Communication:
         `grace=None`, links are closed when this program's own calls have ended, or made no progress for 5 seconds.
         """
         if grace is None:
-            self._finish_calls(_HANDED_OVER)
+            finish_calls(self._links, _HANDED_OVER)
         self._closed = True
         if self._reactor is None:
             return
@@ -218,24 +230,6 @@ class Communication:
         for listener in self._listeners.values():
             listener.close()
         self._listeners.clear()
-
-    def _finish_calls(self, seconds: float) -> None:
-        """Wait for the answers to this program's calls, so that a program loses no write when it ends: as long as
-        answers come or bodies are sent, and at most `seconds` without either. Later calls of other threads do not
-        count.
-        """
-        newest: dict[Link, int] = {}
-        before: list[tuple[int, int]] = []
-        end = 0.0
-        while True:
-            now = [link.unfinished(newest) for link in list(self._links)]
-            if not any(calls for calls, _ in now):
-                return
-            if now != before:
-                before, end = now, time.monotonic() + seconds
-            elif time.monotonic() > end:
-                return
-            time.sleep(0.002)
 
     def abandon(self) -> None:
         """Release all links in a forked child: it has no I/O thread, and the links belong to the parent."""
@@ -286,6 +280,7 @@ class Communication:
             dialed=isinstance(source, Dialer),
             hello=self._hello(),
             owner=self,
+            server=self._server,
             reactor=reactor,
             limits=self.limits,
             budget=self._budget,
@@ -378,37 +373,7 @@ class Communication:
     def _is_kept(self, peer_id: str) -> bool:
         return any(dialer.peer_id == peer_id for dialer in self._dialers)
 
-    def requested(self, link: Link, request: wire.Request) -> None:
-        call = unpack_call(request.envelope)
-        op, _, route, _ = call
-        if route is not None and route[0] == "to":
-            self._relay(link, request, route[1], call)
-        elif op is PEERS:
-            link.reply(request.request_id, pack([info.as_dict() for info in self.links()]))
-        else:
-            self._server.serve(link, request.request_id, call, request.buffers)
-
     # ---- inside ----
-
-    def _relay(self, link: Link, request: wire.Request, target: str, call: Call) -> None:
-        """Send a request on to a peer with its buffers unchanged, and send the answer back."""
-        assert link.peer is not None
-        relay = PeerReply(link, request.request_id)
-        op, pool, _, arguments = call
-        try:
-            peer = self.peers.named(target)
-            onward = peer.link_for_calls
-            if onward is None:
-                raise PeerLost(
-                    f"{peer.name or target} is not connected to {self.name or 'the relay'}", executed="no"
-                )
-            if onward is link:
-                raise UnknownPeer(f"{target!r} is the caller itself; name another node")
-            envelope = pack_call(op, pool, arguments, ["from", link.peer_id, link.peer.name])
-            # Without ids: the asking node keeps the order of its own calls.
-            onward.submit(envelope, request.buffers, relay, self.limits.request_timeout)
-        except LailaError as error:
-            link.reply(request.request_id, error)
 
     def _has_room(self) -> bool:
         """Whether another connection may be accepted: not when too many connections have not proved the secret yet.

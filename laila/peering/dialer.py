@@ -16,7 +16,8 @@ from ..common.limits import Limits
 from ..errors import Closed, LailaError, SelfPeer, Unreachable
 from ..futures import Future
 from .peer import Events
-from .transport.link import Link, LinkState
+from .transport.link import Link
+from .transport.multiplexer import LinkState
 from .transport.reactor import Reactor
 from .transport.tcp import ContextCache, is_literal, resolve, start_connect
 
@@ -75,7 +76,7 @@ class Dialer:
         self.attempts = 0
         self.link: Link | None = None
         self._communication = communication
-        self._context = context
+        self.context = context
         self._first = first
         self._drops = 0
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
@@ -133,7 +134,7 @@ class Dialer:
             except OSError as problem:
                 error = Unreachable(f"{self.address} cannot be reached: {problem.strerror or problem}")
                 continue
-            self.link = self._communication.add_link(sock, self.address, self._context, self)
+            self.link = self._communication.add_link(sock, self.address, self.context, self)
             return
         self._failed(error)
 

@@ -14,6 +14,7 @@ is answered when its group is on disk. A put that the group could not store is r
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
@@ -164,7 +165,7 @@ class KeyedExecutor:
         queue = self._groups.get(put.pool)
         if queue is None and self._running <= self._count:
             return False
-        if len(put.items) != 1 or put.items[0][1].nbytes > MAX_GROUPED_BYTES:
+        if put.record.nbytes > MAX_GROUPED_BYTES:
             return False
         if queue is not None:
             queue.append((task, put))
@@ -185,7 +186,7 @@ class KeyedExecutor:
                 return
             stored, failure = set(), None
             try:
-                stored = pool.put_group([put.items[0] for _, put in group])
+                stored = pool.put_group([(put.key, put.record) for _, put in group])
             except Exception as error:  # the waiting callers get the error
                 failure = error
             with self._idle:
@@ -193,15 +194,33 @@ class KeyedExecutor:
                     del self._groups[pool]
                 # The next group waits behind the other calls, so that a stream of puts does not keep a worker.
                 last = not queue or self._taken(partial(self._commit, pool, queue))
-            with ExitStack() as answers:  # gives every answer, also after a callback raised
-                for task, put in reversed(group):
-                    ended = failure is not None or put.items[0][0] in stored
-                    if ended:
-                        task.call = partial(put.ended, failure)
-                    if (ended and not put.has_callbacks()) or not self._taken(partial(self._run, task)):
-                        answers.callback(self._run, task)
+            self._answer(group, stored, failure)
             if last:
                 return
+
+    def _answer(self, group: list[tuple[_Task, Put]], stored: set[str], failure: Exception | None) -> None:
+        """Answer the calls of a group. Their callbacks run after that, because one may wait for another call."""
+        ready: list[_Task] = []
+        calling_back: list[_Task] = []
+        for task, put in group:
+            ended = failure is not None or put.key in stored
+            if not ended:
+                ready.append(task)
+                continue
+            callbacks = None
+            try:
+                callbacks = put.ended(failure)
+            except Exception as error:  # the other calls still get their answers
+                sys.excepthook(type(error), error, error.__traceback__)
+            if callbacks is None:
+                ready += self._finished(task)
+            else:
+                task.call = callbacks  # later calls on the entry wait for them
+                calling_back.append(task)
+        left = [task for task in ready + calling_back if not self._taken(partial(self._run, task))]
+        with ExitStack() as here:  # runs every task, also after a callback raised
+            for task in reversed(left):
+                here.callback(self._run, task)
 
     def _taken(self, call: Callable[[], object]) -> bool:
         """Give a call to the workers. False when the program is ending, or when there is no worker."""

@@ -33,6 +33,7 @@ from .wire.messages import (
     Opcode,
     ServiceAnswer,
     join_records,
+    new_tuple,
     unpack,
 )
 
@@ -113,13 +114,13 @@ class CallFuture(Future):
         if self._error is not None and not self._looked:
             _tell(self.what, self._error)
 
-    def reject(self, error: BaseException) -> None:
+    def reject(self, error: BaseException, callbacks: bool = True) -> None:
         global _watching
         _unread.add(weakref.ref(self, _unread.discard))
         if _watching != os.getpid():
             _watching = os.getpid()
             at_exit(tell_unread)
-        super().reject(error)
+        super().reject(error, callbacks)
 
     @property
     def what(self) -> str:
@@ -136,15 +137,26 @@ class CallFuture(Future):
         else:
             (self.keep or CallFuture.resolve)(self, value)
 
-    def has_callbacks(self) -> bool:
-        return bool(self._callbacks)
-
-    def stored(self, error: Exception | None) -> None:
-        """Complete a memorize after its group commit."""
-        if error is None:
-            self.resolve(len(self.ids))
+    def answered_in_batch(self, value: Any) -> None:
+        """Complete the future with its value in a peer's reply to a batch: a head, or for a memorize 1."""
+        if self.op is REMEMBER and type(value) is bytes and len(self.ids) == 1:
+            records = [new_tuple(Encoded, (value, ()))]
+            if self.keep is None:
+                self.resolve(records)
+            else:
+                self.keep(self, records)
+        elif len(self.ids) == 1 and self.op is MEMORIZE and type(value) is int and value == 1:
+            self.resolve(1)
         else:
-            self.reject(error)
+            self.reject(ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid"))
+
+    def stored(self, error: Exception | None) -> Callable[[], None] | None:
+        """Complete a memorize after its group commit. Return the function that runs its callbacks, if it has any."""
+        if error is None:
+            self.resolve(1, False)
+        else:
+            self.reject(error, False)
+        return self._run_callbacks if self._callbacks else None
 
     def failed(self, error: LailaError) -> None:
         self.reject(error)
@@ -196,13 +208,13 @@ class CallFuture(Future):
 
 
 class Put(NamedTuple):
-    """A call of memorize that may join a group commit. Then `ended` answers it, with the error or None."""
+    """A call that memorizes one entry and may join a group commit."""
 
     pool: Pool
-    items: Sequence[tuple[str, Encoded]]
-    ended: Callable[[Exception | None], object]
-    has_callbacks: Callable[[], bool] = bool
-    """Whether `ended` runs code of the caller, which may wait for another call of the group."""
+    key: str
+    record: Encoded
+    ended: Callable[[Exception | None], Callable[[], None] | None]
+    """Answers the call with the error or None. It runs no code of the caller, but may return a function that does."""
 
 
 class MemoryApi(ABC):
@@ -242,7 +254,10 @@ class MemoryApi(ABC):
         `persist=True` also keeps them in this process' default pool.
         Raises (from the future): EntryNotFound, UnknownPool, AccessDenied, Corrupt, PeerLost, DeadlineExceeded.
         """
-        ids, plural = _ids(args, entry_ids, nickname, "remember")
+        if len(args) == 1 and type(key := args[0]) is str and key and entry_ids is None and nickname is None:
+            ids, plural = [key], False  # the most frequent case
+        else:
+            ids, plural = _ids(args, entry_ids, nickname, "remember")
         return self._start(CallFuture(REMEMBER, ids, plural, persist), pool_nickname, ids)
 
     def forget(
@@ -366,8 +381,6 @@ def _one_or_many(args: tuple[Any, ...], keyword: Any, usage: str) -> tuple[list[
 def _ids(
     args: tuple[Any, ...], entry_ids: Any, nickname: str | Iterable[str] | None, verb: str
 ) -> tuple[list[str], bool]:
-    if len(args) == 1 and type(args[0]) is str and args[0] and entry_ids is None and nickname is None:
-        return [args[0]], False  # the most frequent case
     usage = f"{verb} takes an id, entry_ids=… or nickname=…"
     if nickname is not None:
         if args or entry_ids is not None:

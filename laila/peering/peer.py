@@ -23,7 +23,9 @@ from ..errors import (
     VersionMismatch,
 )
 from .memory_api import CallFuture, MemoryApi
-from .transport.link import Link, LinkState
+from .transport.identity import Identity
+from .transport.link import Link
+from .transport.multiplexer import LinkState
 from .wire.messages import (
     MEMORIZE,
     VERSION_FIRST,
@@ -39,6 +41,7 @@ from .wire.messages import (
 class PeerOwner(Protocol):
     """The members of the local node that a proxy uses."""
 
+    identity: Identity
     limits: Limits
 
     def keep(self, future: CallFuture, records: list[Encoded]) -> None:
@@ -116,13 +119,16 @@ class RemoteMemory(MemoryApi):
     def _call(
         self, future: CallFuture, pool: str | None, arguments: Any, buffers: Sequence[Buffer] = ()
     ) -> None:
+        if future.persist:
+            future.keep = self.communication.keep
+        link, route = self._route()
+        future.driver = link
+        if route is None and len(future.ids) == 1 and link.collect(future, pool, arguments):
+            return
         if future.op is MEMORIZE:
             heads, counts, buffers = split_records(arguments[1])
             arguments = (future.ids, heads, counts)
-        if future.persist:
-            future.keep = self.communication.keep
         timeout = self.communication.limits.request_timeout
-        link, route = self._route()
         while True:
             future.driver = link
             try:

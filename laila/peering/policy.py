@@ -173,9 +173,8 @@ class DefaultPolicy(MemoryApi, Closable):
         store = self.memory.pool(pool)
         if may_block(store) or future.persist:
             keys = [("", store.global_id, key) for key in future.ids]
-            grouped = store.commits_groups and future.op is Opcode.MEMORIZE
-            items = list(zip(*arguments, strict=True)) if grouped else []
-            put = Put(store, items, future.stored, future.has_callbacks) if grouped else None
+            grouped = store.commits_groups and future.op is Opcode.MEMORIZE and len(keys) == 1
+            put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None
             self.lanes().submit(lambda: self._run(future, store, pool, arguments), keys, put)
         else:
             self._run(future, store, pool, arguments)

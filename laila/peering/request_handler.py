@@ -1,4 +1,4 @@
-"""Answers the requests of peers. It works on encoded records only and never decodes a payload.
+"""Answers or relays the requests of peers. It works on encoded records only and never decodes a payload.
 
 Requests on pools that may wait go to worker threads; the others are answered at once in the thread that read them.
 Requests use this node's own memory, not the active policy of the process.
@@ -16,21 +16,25 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from ..codec import Buffer
+from ..codec import Buffer, Encoded
 from ..common.buffers import MAP_FROM, counted
 from ..common.limits import Limits
 from ..common.stats import Stats
-from ..errors import Busy, LimitExceeded, ProtocolError
+from ..errors import Busy, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
 from ..pools.base import Pool
 from ..pools.pool_registry import ALPHA, PoolRegistry
 from .keyed_executor import KeyedExecutor, Postponed, may_wait
 from .memory_api import Put, may_block, perform
+from .peer import LinkInfo, PeerTable
 from .services import AccessRules, Caller, Handler, Services
-from .transport.link import Link
+from .transport.multiplexer import Multiplexer
+from .wire import frames as wire
+from .wire.frames import MAX_INLINE
 from .wire.messages import (
     FORGET,
     INVOKE,
     MEMORIZE,
+    PEERS,
     POOLS,
     REMEMBER,
     WRITES,
@@ -38,8 +42,11 @@ from .wire.messages import (
     Opcode,
     ServiceAnswer,
     arguments_of,
+    new_tuple,
     pack,
+    pack_call,
     split_records,
+    unpack_call,
 )
 
 Out = tuple[bytes, Sequence[Buffer]]
@@ -51,6 +58,7 @@ _NAMES = {op: op.name.lower() for op in Opcode}
 class RequestHandler:
     """Answers calls with one node's memory and services."""
 
+    name: str
     memory: PoolRegistry
     access: AccessRules
     limits: Limits
@@ -58,8 +66,71 @@ class RequestHandler:
     lanes: Callable[[], KeyedExecutor]
     services: Services
     answers: AnswerBudget
+    peers: PeerTable
+    links: Callable[[], list[LinkInfo]]
 
-    def serve(self, link: Link, request_id: int, call: Call, buffers: Sequence[Buffer]) -> None:
+    def requested(self, link: Multiplexer, request: wire.Request) -> None:
+        """Answer a request, or relay it. Raises ProtocolError when it cannot be read."""
+        call = unpack_call(request.envelope)
+        op, _, route, _ = call
+        if route is not None and route[0] == "to":
+            self._relay(link, request, route[1], call)
+        elif op is PEERS:
+            link.reply(request.request_id, pack([info.as_dict() for info in self.links()]))
+        else:
+            self._serve(link, request.request_id, call, request.buffers)
+
+    def answer_at_once(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
+        """Answer the items of a batch from a pool that does not wait, as far as the answers are small and no errors.
+
+        The caller passes the other items to `requested`. So an item that failed here runs again, and gets its error.
+        """
+        started = time.perf_counter()
+        values: list[Any] = []
+        try:
+            pool = self.memory.pool(name or ALPHA)
+            if self.access.rules:
+                self.access.check(_caller(link, None), name or ALPHA, write=op in WRITES)
+            if may_block(pool):
+                return values
+            if op is REMEMBER:
+                room = MAX_INLINE
+                for key in items:
+                    record = pool.get(key)
+                    if record is None or record[1] or (room := room - len(record[0])) < 0:
+                        break
+                    values.append(record[0])  # the head; an index is faster than a name
+            else:
+                for key, head in items:
+                    pool.put(key, new_tuple(Encoded, (head, ())))
+                    values.append(1)
+        except Exception:  # noqa: S110  # see the docstring
+            pass
+        if values:
+            self.stats.served(_NAMES[op], time.perf_counter() - started, None, len(values))
+        return values
+
+    def _relay(self, link: Multiplexer, request: wire.Request, target: str, call: Call) -> None:
+        """Send a request on to a peer with its buffers unchanged, and send the answer back."""
+        assert link.peer is not None
+        relay = PeerReply(link, request.request_id)
+        op, pool, _, arguments = call
+        try:
+            peer = self.peers.named(target)
+            onward = peer.link_for_calls
+            if onward is None:
+                raise PeerLost(
+                    f"{peer.name or target} is not connected to {self.name or 'the relay'}", executed="no"
+                )
+            if onward is link:
+                raise UnknownPeer(f"{target!r} is the caller itself; name another node")
+            envelope = pack_call(op, pool, arguments, ["from", link.peer_id, link.peer.name])
+            # Without ids: the asking node keeps the order of its own calls.
+            onward.submit(envelope, request.buffers, relay, self.limits.request_timeout)
+        except LailaError as error:
+            link.reply(request.request_id, error)
+
+    def _serve(self, link: Multiplexer, request_id: int, call: Call, buffers: Sequence[Buffer]) -> None:
         """Answer a call, now or from a worker thread. Raises ProtocolError for an unreadable call of a service."""
         started = time.perf_counter()
         op, name, route, arguments = call
@@ -98,7 +169,7 @@ class RequestHandler:
 
     def _run(
         self,
-        link: Link,
+        link: Multiplexer,
         request_id: int,
         op: Opcode,
         work: Callable[[], Out],
@@ -174,10 +245,10 @@ def _put(
 ) -> Put | None:
     """A call of memorize as a part of a group commit; None if it cannot be read. `run` sends the result of a work."""
     try:
-        items = list(zip(*arguments_of(MEMORIZE, arguments, buffers), strict=True))
+        (key,), (record,) = arguments_of(MEMORIZE, arguments, buffers)
     except ProtocolError:  # the worker answers with it
         return None
-    return Put(pool, items, lambda error: run(partial(_stored, error)))
+    return Put(pool, key, record, lambda error: run(partial(_stored, error)))
 
 
 def _stored(error: Exception | None) -> Out:
@@ -186,7 +257,7 @@ def _stored(error: Exception | None) -> Out:
     return pack(1), ()
 
 
-def _caller(link: Link, route: list[str] | None) -> Caller:
+def _caller(link: Multiplexer, route: list[str] | None) -> Caller:
     assert link.peer is not None
     return Caller(link.peer_id, link.peer.name, None if route is None else (route[1], route[2]))
 
@@ -269,7 +340,7 @@ class AnswerBudget:
 class PeerReply:
     """Sends the answer of the node that a call was relayed to back to the peer that asked."""
 
-    link: Link
+    link: Multiplexer
     request_id: int
     what = "a relayed call"
 

@@ -236,8 +236,9 @@ UNNEEDED = {
     "ls": "laila.artifacts laila.stores laila.lab",
     "artifact verify none": "ssl laila.stores.replicated laila.lab",
     "agents --store none": "ssl laila.stores.replicated laila.lab",
-    "replicas status": "laila.stores.agents laila.lab",
-    "lab status": "cryptography laila.lab.checkers laila.lab.drivers.docker",
+    "replicas status": "laila.stores.agents laila.stores.shared.store laila.lab "
+    "laila.stores.replicated.directory_replica laila.stores.replicated.pool_layout",
+    "lab status": "cryptography msgpack laila.lab.checkers laila.lab.drivers.docker",
     "lab judge none --as cas": "ssl cryptography laila.lab.faults",
 }
 

@@ -5,14 +5,16 @@ so until `laila lab gc`.
 from __future__ import annotations
 
 import json
+import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from fault_conformance import kill_agents_of
-from lab_support import command, lab, until
+from lab_support import lab, until
 
 from laila.lab import run_registry
 from laila.lab.drivers.base import Driver
@@ -29,6 +31,14 @@ except ConnectionRefusedError:
 else:
     print("reached")
 """
+UNFINISHED = """
+import time
+from laila.cli.main import program
+from laila.lab.faults.fault_journal import JournalEntry
+JournalEntry.hand_over = lambda entry: time.sleep(600)
+program()
+"""
+"""`laila`, whose `fault inject` waits before its last step. Else it ends as soon as the fault is proven."""
 
 
 def silent(driver: Driver, name: str, other: str, port: int = 7400) -> bool:
@@ -42,7 +52,11 @@ def silent(driver: Driver, name: str, other: str, port: int = 7400) -> bool:
 def breaking(*words: str) -> Iterator[subprocess.Popen[str]]:
     """`laila lab …`, which will not live to its end."""
     with subprocess.Popen(
-        command(*words), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
+        [sys.executable, "-c", UNFINISHED, "lab", *words],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
     ) as controller:
         try:
             yield controller
@@ -69,7 +83,9 @@ def kill_when(
         assert time.monotonic() < deadline, "it broke nothing"
         if len(fault_journal.open_entries(run)) >= faults:
             controller.send_signal(signal.SIGSTOP)
-            if broken():
+            # The signal takes effect later, and until then it may heal.
+            os.waitid(os.P_PID, controller.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            if len(fault_journal.open_entries(run)) >= faults and broken():
                 break
             controller.send_signal(signal.SIGCONT)
         time.sleep(0.1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import os
 import shutil
 import signal
@@ -11,7 +12,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -121,6 +122,16 @@ class Agent(RemoteClient):
         (took,) = self.must("probe", timeout=50, **words)["trips"]
         return float(nbytes * 8 / 1000 / took)
 
+    def carries(self, other: Agent, nbytes: int, least: float, most: float = math.inf) -> None:
+        """A busy machine only lowers the kbit/s, so no probe may exceed `most`, and one must exceed `least`."""
+
+        def reached() -> bool:
+            rate = self.kbit(other, nbytes)
+            assert rate < most
+            return rate > least
+
+        until(reached, f"more than {least} kbit/s")
+
     def end(self, number: signal.Signals) -> None:
         os.kill(self.pid, number)
         self.close()
@@ -187,13 +198,15 @@ def test_a_peer_with_an_ipv6_address_is_dropped_there_too(crew: list[Agent]) -> 
 def test_one_direction_is_dropped_and_the_other_is_not(crew: list[Agent]) -> None:
     a, b, _ = crew
     a.filter("way", f"-s {b.place.ip} -j DROP")
-    assert arrived(a, b, "waytoooo") == 100
+    assert arrived(a, b, "waytoooo", least=lambda: 100) == 100
     assert arrived(b, a, "wayfroom") == 0
 
 
-def arrived(near: Agent, far: Agent, tag: str, count: int = 100) -> int:
+def arrived(near: Agent, far: Agent, tag: str, count: int = 100, least: Callable[[], int] = lambda: 0) -> int:
+    """`least` are waited for: the thread that counts may get no processor for longer than the pause here."""
     sent = near.must("burst", host=far.place.ip, port=far.sink(), tag=tag, count=count)
     assert sent["sent"] == count
+    until(lambda: far.must("sink", tag=tag)["arrived"] >= least(), "the datagrams")
     seen = -1
     while (now := int(far.must("sink", tag=tag)["arrived"])) != seen:
         seen = now
@@ -204,7 +217,7 @@ def arrived(near: Agent, far: Agent, tag: str, count: int = 100) -> int:
 def test_some_are_lost_by_chance(crew: list[Agent]) -> None:
     a, b, _ = crew
     b.filter("loss", f"-s {a.place.ip} -m statistic --mode random --probability 0.3 -j DROP")
-    lost = 2000 - arrived(a, b, "lossloss", 2000)
+    lost = 2000 - arrived(a, b, "lossloss", 2000, least=lambda: 2000 - b.packets("loss"))
     assert 480 < lost < 720, "30 % of 2000, six deviations more or less"
     assert b.packets("loss") == lost
 
@@ -250,7 +263,7 @@ def test_packets_from_one_peer_are_late_and_those_from_another_are_not(crew: lis
 def test_a_late_link_is_not_a_narrow_one(crew: list[Agent]) -> None:
     a, b, _ = crew
     b.must("hold", fault="late", peers=[a.place.ip], ms=40)
-    assert a.kbit(b, 4_000_000) > 4000
+    a.carries(b, 4_000_000, 4000)
 
 
 RECEIVER = """
@@ -299,9 +312,9 @@ def test_a_warning_of_the_system_is_no_failure_of_the_holder(monkeypatch: pytest
 def test_one_peer_gets_little_and_another_all(crew: list[Agent]) -> None:
     a, b, c = crew
     a.must("hold", fault="thin", peers=[b.place.ip], kbit=800)
-    assert 300 < a.kbit(b, 100_000) < 1100
-    assert a.kbit(c, 1_000_000) > 5000
-    assert b.kbit(a, 1_000_000) > 5000
+    a.carries(b, 100_000, 300, 1100)
+    a.carries(c, 1_000_000, 5000)
+    b.carries(a, 1_000_000, 5000)
     assert a.packets("thin") > 10
 
 
@@ -311,11 +324,11 @@ def test_faults_on_one_network_do_not_disturb_each_other(crew: list[Agent]) -> N
     a.must("hold", fault="thin2", peers=[c.place.ip], kbit=4000)
     a.must("hold", fault="late1", peers=[b.place.ip], ms=60)
     assert a.trip(b) > 55
-    assert 300 < a.kbit(b, 100_000) < 1100
-    assert 1500 < a.kbit(c, 500_000) < 5500
+    a.carries(b, 100_000, 300, 1100)
+    a.carries(c, 500_000, 1500, 5500)
     a.must("clear", fault="thin1")
-    assert a.kbit(b, 500_000) > 1500
-    assert 1500 < a.kbit(c, 500_000) < 5500
+    a.carries(b, 500_000, 1500)
+    a.carries(c, 500_000, 1500, 5500)
     assert a.must("left")["faults"] == ["late1", "thin2"]
 
 
@@ -539,7 +552,7 @@ def test_answers_are_told_apart_when_many_are_asked_at_once(crew: list[Agent]) -
     tags = ["".join(some) for some in itertools.islice(itertools.permutations("abcdefgh"), 40)]
     for tag in tags:
         b.must("sink", tag=tag)
-    counted = [arrived(a, b, tag, 1 + number) for number, tag in enumerate(tags[:5])]
+    counted = [arrived(a, b, tag, count, lambda count=count: count) for count, tag in enumerate(tags[:5], 1)]
     assert counted == [1, 2, 3, 4, 5]
 
 

@@ -247,7 +247,7 @@ def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path
     assert run_registry.runs() == []
 
 
-def test_a_lab_that_stays_is_served_by_other_commands() -> None:
+def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     up = typed("up", "--nodes", "2", "--driver", "process")
     assert up.returncode == 0, up.stderr
     status = json.loads(lab("status", "--json").stdout)
@@ -255,6 +255,14 @@ def test_a_lab_that_stays_is_served_by_other_commands() -> None:
         ("node1", "running", ["node2"]),
         ("node2", "running", ["node1"]),
     ]
+    with persistent_labs.attached(run_registry.load(status["run_id"])) as driver:
+        with monkeypatch.context() as patch:  # no command is started while the pages answer
+            patch.setattr(persistent_labs, "PAGE_PATIENCE", 60.0)
+            patch.setattr(type(driver), "exec", None)
+            assert [node["peers"] for node in persistent_labs.view(driver)] == [("node2",), ("node1",)]
+        with monkeypatch.context() as patch:
+            patch.setattr(type(driver), "reach", lambda *_: "127.0.0.1:1")
+            assert [node["peers"] for node in persistent_labs.view(driver)] == [("node2",), ("node1",)]
     assert "node2" in lab("exec", "node1", "--", "laila", "peers").stdout
     assert lab("exec", "node1", "--", "sh", "-c", "exit 7").returncode == 7
     assert '"ready"' in lab("logs", "node1").stdout

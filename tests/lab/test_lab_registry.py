@@ -72,6 +72,25 @@ def test_gc_goes_on_after_a_run_that_it_cannot_remove(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.real
+def test_gc_removes_a_directory_whose_first_record_was_never_written(
+    lab_home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """But not one whose record is being written, one with files of nodes, or one that is no run's."""
+    monkeypatch.setattr(persistent_labs, "labelled", list)
+    run, empty, begun, used = made(), made().path, made().path, made().path
+    for path in (empty, begun, used, lab_home / "other"):
+        path.mkdir()
+    (begun / "run.json.0123456789ab.tmp").touch()
+    (used / "node1").mkdir()
+    write = run_registry.replace_durably
+    monkeypatch.setattr(
+        run_registry, "replace_durably", lambda *words: (persistent_labs.collect(), write(*words))
+    )
+    run.save()
+    assert persistent_labs.collect() == []
+    assert set(lab_home.iterdir()) == {run.path, used, lab_home / "other"}
+
+
 def test_a_run_is_abandoned_when_its_controller_is_dead_and_it_was_not_meant_to_stay() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         controller = ProcessId.of(process.pid)

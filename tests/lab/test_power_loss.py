@@ -10,6 +10,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 
 import pytest
 from fault_holder import is_ready
@@ -142,6 +143,20 @@ def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
     with three_nodes() as context:
         acknowledged = write(context.driver)
         assert "on 3 disks (node1, node2, node3)" in lose_power(context)
+        assert lost(context.driver, acknowledged) == []
+
+
+def test_versions_that_are_only_in_the_log_survive_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = "import laila.stores.replicated.logged_replica as it; it.BUSY = 0; it.QUIET = 3600"
+    (tmp_path / "sitecustomize.py").write_text(f"import sys\nif 'node' in sys.orig_argv:\n    {settings}\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with three_nodes() as context:
+        acknowledged = write(context.driver)
+        states = [Path(context.driver.state_path(name)) for name in context.driver.topology.names]
+        assert sum(any(state.glob("replica/.laila/log/*")) for state in states) >= 2
+        lose_power(context)
         assert lost(context.driver, acknowledged) == []
 
 

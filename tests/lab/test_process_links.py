@@ -32,8 +32,8 @@ NAMES = ("node1", "node2", "node3")
 
 
 def shape() -> Topology:
-    """Nodes that see soon that another one is gone."""
-    return replace(replicated(3), dead_after=1.5)
+    """Nodes that have 6 s to answer a ping: links that are not cut must stay up on a busy machine."""
+    return replace(replicated(3), dead_after=8.0)
 
 
 @pytest.fixture(scope="module")

@@ -46,6 +46,11 @@ class LockConformance:
         with Locker(url) as locker:
             yield locker
 
+    @pytest.fixture
+    def mortal(self, other: Locker) -> Locker:
+        """Another process whose holds end within `freed_within` when it is killed or stopped."""
+        return other
+
     # --- exclusion
 
     def test_other_processes_are_kept_out(self, service, other):
@@ -318,20 +323,20 @@ class LockConformance:
         assert mine.holder() is None
         assert theirs.holder() is None
 
-    def test_a_killed_holder_gives_it_up(self, service, other):
+    def test_a_killed_holder_gives_it_up(self, service, mortal):
         """After kill -9 somebody else gets it with a greater token, and the dead one is named no longer."""
-        token = other("acquire", "a", SOON)
-        assert service.lock("a").holder().pid == other.pid
-        other.kill()
+        token = mortal("acquire", "a", SOON)
+        assert service.lock("a").holder().pid == mortal.pid
+        mortal.kill()
         with service.lock("a").acquire(self.freed_within) as hold:
             assert hold.token > token
             assert service.lock("a").holder().pid == os.getpid()
         assert service.lock("a").holder() is None
 
-    def test_a_dead_holder_is_not_named(self, service, other):
+    def test_a_dead_holder_is_not_named(self, service, mortal):
         """Also while nobody has taken the lock after it."""
-        other("acquire", "a", SOON)
-        other.kill()
+        mortal("acquire", "a", SOON)
+        mortal.kill()
         until = time.monotonic() + self.freed_within
         while service.lock("a").holder() is not None:
             assert time.monotonic() < until

@@ -14,7 +14,8 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import Any, ClassVar
 
 import pytest
@@ -23,9 +24,14 @@ from servers import PASSWORD, Server, running
 
 from laila.errors import BadConfig, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
+from tests.locks.locker import Locker
 from tests.ports import free_port
 
 TTL = 2.0
+"""Seconds of a lease that a test waits for. It is lost when its holder gets no processor for 1.2 s."""
+LONG_TTL = 20.0
+"""Seconds of all other leases."""
+short_leases = pytest.mark.parametrize("ttl", [TTL], ids=["short"])
 
 
 class ServedLock(LockConformance):
@@ -38,9 +44,21 @@ class ServedLock(LockConformance):
     freed_within = TTL * 3
 
     @pytest.fixture
-    def url(self, server: Server, request: pytest.FixtureRequest) -> str:
-        prefix = f"{abs(hash(request.node.name))}/"
-        return server.at(ttl=TTL, timeout=SOON, prefix=prefix)
+    def ttl(self) -> float:
+        return LONG_TTL
+
+    @pytest.fixture
+    def prefix(self, request: pytest.FixtureRequest) -> str:
+        return f"{abs(hash(request.node.name))}/"
+
+    @pytest.fixture
+    def url(self, server: Server, ttl: float, prefix: str) -> str:
+        return server.at(ttl=ttl, timeout=SOON, prefix=prefix)
+
+    @pytest.fixture
+    def mortal(self, server: Server, prefix: str) -> Iterator[Locker]:
+        with Locker(server.at(ttl=TTL, timeout=SOON, prefix=prefix)) as locker:
+            yield locker
 
     @pytest.fixture
     def own(self) -> Iterator[Any]:
@@ -51,12 +69,23 @@ class ServedLock(LockConformance):
         """A service that does not wait long for its server."""
         return connect(server.at(ttl=TTL, timeout=1))
 
+    @contextmanager
+    def patient(self, service: Any) -> Iterator[None]:
+        """Lift the service's short timeout for requests that must succeed: on a busy machine one may take seconds."""
+        with pytest.MonkeyPatch.context() as patch:
+            self.lift_timeout(service, patch)
+            yield
+
+    def lift_timeout(self, service: Any, patch: pytest.MonkeyPatch) -> None:
+        patch.setattr(service, "settings", replace(service.settings, timeout=SOON))
+
     def waiters(self, server: Any, service: Any) -> int:
         """How many the server has in the queue of the lock "a", behind its one holder."""
         raise NotImplementedError
 
     # --- holders and waiters
 
+    @short_leases
     def test_a_hold_outlives_many_leases(self, service, another):
         """A hold lasts for longer than a dead holder would block others."""
         with service.lock("a").acquire(0) as hold, another.lock("r").acquire(0, shared=True) as reader:
@@ -66,12 +95,13 @@ class ServedLock(LockConformance):
             assert another.lock("a").try_acquire() is None
             assert service.lock("r").try_acquire() is None
 
-    def test_a_dead_waiter_blocks_nobody(self, service, another, other):
+    @short_leases
+    def test_a_dead_waiter_blocks_nobody(self, service, another, mortal):
         """A waiter that is killed loses its place in the queue."""
         hold = service.lock("a").acquire(0)
-        other.send("acquire", "a", SOON)
+        mortal.send("acquire", "a", SOON)
         time.sleep(0.5)
-        other.kill()
+        mortal.kill()
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(another.lock("a").acquire, self.freed_within)
             time.sleep(0.1)
@@ -176,7 +206,8 @@ class ServedLock(LockConformance):
     def test_a_server_that_ends_takes_the_hold_with_it(self, own):
         """`lost` becomes true, waiters and newcomers get LockUnavailable, release is quiet; afterwards it goes on."""
         with self.brief(own) as service, self.brief(own) as another, ThreadPoolExecutor(1) as pool:
-            hold = service.lock("a").acquire(0)
+            with self.patient(service):
+                hold = service.lock("a").acquire(0)
             waiting = pool.submit(another.lock("a").acquire)
             time.sleep(0.3)
             own.stop()
@@ -187,14 +218,15 @@ class ServedLock(LockConformance):
                 another.lock("a").acquire(SOON)
             hold.release()
             own.start()
-            with another.lock("a").acquire(SOON) as later:
+            with self.patient(another), another.lock("a").acquire(SOON) as later:
                 assert later.token > hold.token
                 assert not later.lost
 
     def test_a_server_that_does_not_answer_takes_the_hold_with_it(self, own):
         """The same where connections stay open and nothing comes back; it is bounded by the service's timeout."""
         with self.brief(own) as service, self.brief(own) as another:
-            hold = service.lock("a").acquire(0)
+            with self.patient(service):
+                hold = service.lock("a").acquire(0)
             own.signal(signal.SIGSTOP)
             _until(lambda: hold.lost)
             before = time.monotonic()
@@ -202,7 +234,7 @@ class ServedLock(LockConformance):
                 another.lock("a").acquire(SOON * 3)
             assert time.monotonic() - before < SOON
             own.signal(signal.SIGCONT)
-            with another.lock("a").acquire(SOON) as later:
+            with self.patient(another), another.lock("a").acquire(SOON) as later:
                 assert later.token > hold.token
             hold.release()
 
@@ -212,7 +244,8 @@ class ServedLock(LockConformance):
             connect(own.at(ttl=600, timeout=1)) as service,
             connect(own.at(ttl=600, timeout=SOON)) as another,
         ):
-            service.lock("b").acquire(0).release()
+            with self.patient(service):
+                service.lock("b").acquire(0).release()
             own.signal(signal.SIGSTOP)
             with pytest.raises(LockUnavailable):
                 service.lock("a").acquire(0)
@@ -225,7 +258,8 @@ class ServedLock(LockConformance):
             connect(own.at(ttl=600, timeout=1)) as service,
             connect(own.at(ttl=600, timeout=SOON)) as another,
         ):
-            hold = service.lock("a").acquire(0)
+            with self.patient(service):
+                hold = service.lock("a").acquire(0)
             own.signal(signal.SIGSTOP)
             hold.release()
             own.signal(signal.SIGCONT)
@@ -295,26 +329,26 @@ class ServedLock(LockConformance):
 class LeasedLock(ServedLock):
     """Those whose holds end by themselves."""
 
-    def test_a_paused_holder_is_overtaken_and_learns_it(self, service, other):
+    def test_a_paused_holder_is_overtaken_and_learns_it(self, service, mortal):
         """SIGSTOP for longer than its lease: the next one has a greater token, and the first one sees its loss."""
-        token = other("acquire", "a", SOON)
-        other.stop()
+        token = mortal("acquire", "a", SOON)
+        mortal.stop()
         with service.lock("a").acquire(self.freed_within) as hold:
             assert hold.token > token
-            other.go_on()
-            assert "lease" in other("loss", "a")
-            assert other("release", "a") == "released"
+            mortal.go_on()
+            assert "lease" in mortal("loss", "a")
+            assert mortal("release", "a") == "released"
             assert not hold.lost
             assert service.lock("b").try_acquire() is not None
 
-    def test_a_paused_reader_is_overtaken_and_learns_it(self, service, other):
+    def test_a_paused_reader_is_overtaken_and_learns_it(self, service, mortal):
         """The same for a shared hold."""
-        other("acquire", "a", SOON, True)
-        other.stop()
+        mortal("acquire", "a", SOON, True)
+        mortal.stop()
         with service.lock("a").acquire(self.freed_within) as hold:
-            other.go_on()
-            assert "lease" in other("loss", "a")
-            other("release", "a")
+            mortal.go_on()
+            assert "lease" in mortal("loss", "a")
+            mortal("release", "a")
             assert not hold.lost
 
 

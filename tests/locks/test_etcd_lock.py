@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from served import LeasedLock, _until
+from served import LeasedLock, _until, short_leases
 from servers import PASSWORD, EtcdServer, running, started
 
 from laila.errors import BadConfig, LockUnavailable
@@ -68,6 +68,7 @@ class TestEtcdLock(LeasedLock):
         with connect(url) as service, service.lock("a").acquire(0) as hold:
             assert not hold.lost
 
+    @short_leases
     def test_a_lease_that_was_revoked_is_lost(self, server, service, another):
         """Another one gets it with a greater token; the service goes on with a new lease."""
         hold = service.lock("a").acquire(0)

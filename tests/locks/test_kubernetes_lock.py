@@ -93,6 +93,12 @@ class TestKubernetesLock(LeasedLock):
             warm([locker])
             yield locker
 
+    @pytest.fixture
+    def mortal(self, server: Any, prefix: str) -> Iterator[Locker]:
+        with Locker(server.at(ttl=TTL, timeout=SOON, prefix=prefix)) as locker:
+            warm([locker])
+            yield locker
+
     @staticmethod
     def _hammered(url: str, *, turns: int, share: float) -> list[list[float]]:
         with ExitStack() as stack:
@@ -212,7 +218,7 @@ class TestKubernetesLock(LeasedLock):
 
     def test_clocks_in_the_object_mean_nothing(self, own):
         """Times that are hours off, as a holder with a wrong clock writes them, neither free a lock nor keep it."""
-        with connect(own.at(ttl=2)) as service, connect(own.at(ttl=2)) as another:
+        with connect(own.at(ttl=60)) as service, connect(own.at(ttl=60)) as another:
             hold = service.lock("a").acquire(0)
             for moment in ("1999-01-01T00:00:00.000000Z", "2999-01-01T00:00:00.000000Z"):
                 for _ in range(20):

@@ -13,7 +13,7 @@ from lock_conformance import SOON
 from served import ServedLock, _until
 from servers import PASSWORD, PostgresServer, running, started
 
-from laila.common.postgres_session import PostgresSessions
+from laila.common.postgres_session import PostgresSession, PostgresSessions
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect, postgres_lock
 from laila.locks.postgres_lock import PostgresService
@@ -48,6 +48,14 @@ class TestPostgresLock(ServedLock):
         ).fetchone()
         assert found is not None
         return int(found[0])
+
+    def lift_timeout(self, service: Any, patch: pytest.MonkeyPatch) -> None:
+        super().lift_timeout(service, patch)
+        results = PostgresSession._results  # a session keeps the timeout with which it was opened
+        patch.setattr(
+            PostgresSession, "_results", lambda session, most, stop: results(session, max(most, SOON), stop)
+        )
+        patch.setitem(service.sessions._parameters, "connect_timeout", int(SOON))
 
     def waiters(self, server: Any, service: Any) -> int:
         with closing(psycopg.connect(server.url, autocommit=True)) as raw:

@@ -11,7 +11,8 @@ from typing import Any
 
 import pytest
 import redis
-from served import TTL, LeasedLock
+from lock_conformance import SOON
+from served import TTL, LeasedLock, short_leases
 from servers import PASSWORD, RedisServer, running, started
 
 from laila.errors import BadConfig, LockUnavailable
@@ -36,6 +37,10 @@ class TestRedisLock(LeasedLock):
         """The server as its administrator sees it."""
         with closing(redis.Redis.from_url(server.url, decode_responses=True)) as client:
             yield client
+
+    def lift_timeout(self, service: Any, patch: pytest.MonkeyPatch) -> None:
+        super().lift_timeout(service, patch)
+        patch.setattr(service, "_longest", SOON)
 
     def waiters(self, server: Any, service: Any) -> int:
         with closing(redis.Redis.from_url(server.url)) as client:
@@ -71,6 +76,7 @@ class TestRedisLock(LeasedLock):
         assert mine == [f"{service.settings.prefix}{{a}}:t"]
         assert raw.ttl(mine[0]) == -1
 
+    @short_leases
     def test_who_waits_asks_seldom(self, service, another, raw):
         """A waiter blocks at the server: a few commands in a second, and not hundreds."""
         with service.lock("a").acquire(0), ThreadPoolExecutor(1) as pool:
@@ -92,11 +98,12 @@ class TestRedisLock(LeasedLock):
             for hold in [each.result(20) for each in reading]:
                 hold.release()
 
-    def test_a_dead_reader_among_living_ones(self, service, another, other):
+    @short_leases
+    def test_a_dead_reader_among_living_ones(self, service, another, mortal):
         """It is gone after its lease, though the others are renewed: when they let go, nobody is in the way."""
-        other("acquire", "a", 10, True)
+        mortal("acquire", "a", 10, True)
         living = service.lock("a").acquire(0, shared=True)
-        other.kill()
+        mortal.kill()
         time.sleep(TTL * 1.5)
         living.release()
         another.lock("a").acquire(0).release()

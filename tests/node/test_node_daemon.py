@@ -378,11 +378,12 @@ def test_only_allowed_nodes_are_let_in(nodes: Nodes) -> None:
 def test_sigterm_lets_running_requests_finish(nodes: Nodes) -> None:
     """Requests under way when SIGTERM comes are answered, readiness goes, the exit code is 0."""
     kept = nodes.folder / "kept.sqlite"
-    node = nodes.node("n1", "--pools", f"kept=sqlite:{kept}").start().ready()
+    node = nodes.node("n1", "--pools", f"kept=sqlite:{kept}", "--grace", "60").start().ready()
     with DefaultPolicy(name="client") as client:
         peer = client.peers[client.communication.add_tcpip_peer("127.0.0.1", node.port, nodes.secret)]
         batches = [[constant(f"{batch}-{n}" * 20) for n in range(3000)] for batch in range(8)]
         futures = [peer.memorize(entries=entries, pool_nickname="kept") for entries in batches]
+        until(lambda: node.status()["peers"][0]["requests_in"] == len(batches), "all requests to arrive")
         until(
             lambda: samples(node).get(("laila_requests_total", ("in", "memorize", "ok")), 0) >= 1, "the first"
         )

@@ -19,6 +19,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.node.config import NodeConfig, load
 from laila.node.replicas import ReplicaConfig, trust_of
 from laila.peering.transport.identity import Identity
+from laila.stores.replicated.index import WORTH_SAVING
 from laila.stores.replicated.peer_replica import PeerReplica
 from laila.stores.replicated.replica import ReplicaIdentity
 from laila.stores.replicated.store import ReplicatedStore
@@ -145,6 +146,17 @@ def test_a_node_serves_its_replica_also_after_it_was_killed(nodes: Nodes, tmp_pa
         "large.maif",
         "report.maif",
     ]
+
+
+def test_a_node_saves_its_index_in_the_configured_state_directory(nodes: Nodes, tmp_path: Path) -> None:
+    node = nodes.node("n1", "--replicas", f"store={tmp_path}/replica").start().ready()
+    with asked(node, nodes.secret) as (replica, version):
+        replica.mark(ReplicaIdentity("one", "first"))
+        for name in map(str, range(WORTH_SAVING)):
+            (tmp_path / "replica" / f"{name}.maif").write_bytes(version(name, 1, "").read(0, 1 << 20))
+        assert len(replica.names(0).live) == WORTH_SAVING
+    assert node.stop() == 0
+    assert len(list((node.state / "cache" / "replica-indexes").iterdir())) == 1
 
 
 def test_a_replica_may_live_in_a_pool(nodes: Nodes, tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 import pytest
-from support import FAST, SECRET, child, node, until
+from support import FAST, IMPATIENT, SECRET, child, node, until
 
 import laila
 from laila.common.limits import MIB, Limits
@@ -84,11 +84,11 @@ def ended(sock: ssl.SSLSocket) -> bytes:
 
 
 @contextmanager
-def watched(most: int = 64 * MIB) -> Iterator[tuple[int, int]]:
+def watched(most: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Iterator[tuple[int, int]]:
     """A node in its own process with a healthy peer that works all the while: its pid and port. Its memory may grow by
     `most` bytes.
     """
-    with child() as (process, port), DefaultPolicy(name="healthy") as healthy:
+    with child(dead_after=dead_after) as (process, port), DefaultPolicy(name="healthy") as healthy:
         peer = healthy.peers[healthy.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
         entry = laila.constant("fine")
         peer.memorize(entry, pool_nickname="store").wait()
@@ -186,7 +186,7 @@ def test_half_a_handshake_is_held_only_so_long() -> None:
 
 def test_half_a_frame_and_silence() -> None:
     """An authenticated peer that stops in the middle of a frame is dropped as dead, and nothing waits for it."""
-    with watched() as (_, port), insider(port) as sock:
+    with watched(dead_after=IMPATIENT.dead_after) as (_, port), insider(port) as sock:
         sock.settimeout(60)
         sock.sendall(HEADER.pack(1000, FrameKind.REQUEST, 0, 0, 1) + b"x" * 10)
         ended(sock)

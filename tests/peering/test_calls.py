@@ -18,7 +18,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support import FAST, SECRET, child, node, until
+from support import FAST, IMPATIENT, SECRET, child, node, until
 
 import laila
 from laila.codec import Buffer
@@ -38,7 +38,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering.keyed_executor import EntryOrder, PendingCall, _Turn
 from laila.peering.memory_api import CallFuture
 from laila.peering.peer import Peer
-from laila.peering.transport import link as link_module
+from laila.peering.transport import multiplexer
 from laila.peering.transport.reactor import Reactor
 from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
@@ -47,9 +47,14 @@ pytestmark = pytest.mark.real
 
 
 @pytest.fixture
-def peer() -> Iterator[Peer]:
+def limits() -> Limits:
+    return FAST
+
+
+@pytest.fixture
+def peer(limits: Limits) -> Iterator[Peer]:
     """A node in another process, as a peer of one here; "x" is in its store."""
-    with DefaultPolicy(name="a", limits=FAST) as a, child() as (_, port):
+    with DefaultPolicy(name="a", limits=limits) as a, child() as (_, port):
         proxy = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
         proxy.memorize(laila.constant("value", nickname="x"), pool_nickname="store").wait()
         yield proxy
@@ -93,10 +98,11 @@ def test_awaited_calls_are_answered_promptly(peer: Peer) -> None:
     until(lambda: prompt(asyncio.run(main())), 120)
 
 
+@pytest.mark.parametrize("limits", [IMPATIENT], ids=["impatient"])
 def test_unwaited_calls_do_not_starve_their_link(peer: Peer) -> None:
     """Calls that are started again and again and looked at only later are answered all along."""
     calls = []
-    for _ in range(int(2 * FAST.dead_after / 0.01)):
+    for _ in range(int(2 * IMPATIENT.dead_after / 0.01)):
         calls.append(ask(peer))
         time.sleep(0.01)
     early = list(calls)
@@ -235,7 +241,7 @@ def test_a_signal_while_an_error_is_read_ends_the_call(peer: Peer, monkeypatch: 
             raise KeyboardInterrupt
         return PeerLost("for a test")
 
-    monkeypatch.setattr(link_module, "unpack_error", interrupt)
+    monkeypatch.setattr(multiplexer, "unpack_error", interrupt)
     call = peer.remember("nothing", pool_nickname="store")
     with contextlib.suppress(KeyboardInterrupt):
         call.finish(60)

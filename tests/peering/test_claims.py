@@ -20,6 +20,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering.memory_api import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.transport import reactor
+from laila.peering.transport.link import Link
 from laila.peering.transport.reactor import Patrol, Reactor, Spinner
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import pack
@@ -150,16 +151,16 @@ def test_a_call_just_after_the_last_patrol_gets_another_one(
     """The I/O thread has not yet removed the link from those that it patrols."""
     _, _, peer = pair
     calls: list[CallFuture] = []
-    plain = peer.link.patrol
+    plain = Link.patrol
 
-    def patrol() -> Patrol:
-        found = plain()
-        if found is not Patrol.BUSY and not calls:
+    def patrol(link: Link) -> Patrol:
+        found = plain(link)
+        if link is peer.link and found is not Patrol.BUSY and not calls:
             with ThreadPoolExecutor(1) as caller:
                 calls.append(caller.submit(peer.keys, "store").result())
         return found
 
-    monkeypatch.setattr(peer.link, "patrol", patrol)
+    monkeypatch.setattr(Link, "patrol", patrol)
     peer.keys("store").wait(30)
     until(lambda: calls and calls[0].done)
 

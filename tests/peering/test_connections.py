@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from laila.common.secret import new_secret
 from laila.errors import LinkError
 from laila.macros.defaults import DefaultPolicy
 from laila.peering import communication
@@ -32,6 +33,18 @@ def test_a_dialed_node_must_prove_its_id(monkeypatch: pytest.MonkeyPatch) -> Non
         with pytest.raises(LinkError, match="proved to be"):
             policy.communication.add_tcpip_peer("127.0.0.1", at_liar.port, SECRET)
         assert dict(policy.peers) == {}
+
+
+def test_dialers_share_a_tls_context_only_with_the_same_secrets() -> None:
+    other = new_secret()
+    with DefaultPolicy(limits=FAST) as policy:
+        one, same, *others = (
+            policy.communication.maintain("127.0.0.1", port, secret, also_accept=also).context
+            for port, (secret, also) in enumerate(
+                [(SECRET, []), (SECRET, []), (other, []), (SECRET, [other])], 1
+            )
+        )
+    assert [context is one for context in (same, *others)] == [True, False, False]
 
 
 def test_a_port_that_says_nothing_is_dialed_again() -> None:

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 import pytest
-from support import FAST, SECRET, child, node, until
+from support import FAST, IMPATIENT, SECRET, child, node, until
 
 import laila
 from laila.common.limits import Limits
@@ -54,14 +54,14 @@ def test_a_killed_peer_is_seen_at_once_and_calls_in_flight_fail() -> None:
 
 def test_a_frozen_peer_is_taken_for_dead_in_time() -> None:
     """The kernel keeps a stopped process' connection alive; the node does not wait for it."""
-    with node("a") as (a, _), child() as (process, port):
+    with node("a", limits=IMPATIENT) as (a, _), child() as (process, port):
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
         freeze(process.pid)
         started = time.monotonic()
         call = peer.remember("x", pool_nickname="store")
         assert isinstance(call.exception, PeerLost)
         assert "silent" in str(call.exception)
-        assert time.monotonic() - started > FAST.ping_interval
+        assert time.monotonic() - started > IMPATIENT.ping_interval
         os.kill(process.pid, signal.SIGCONT)
         until(lambda: peer.connected, what="the link heals when the process goes on")
         assert peer.keys("store").data == []

@@ -94,7 +94,7 @@ def test_another_protocol_version_is_told_apart(monkeypatch: pytest.MonkeyPatch)
             return messages.Hello(hello.node_id, "future", hello.instance, first=7, last=9)
 
         monkeypatch.setattr(future.communication, "_hello", later)
-        with pytest.raises(VersionMismatch, match="1 to 1.*7 to 9.*upgrade"):
+        with pytest.raises(VersionMismatch, match="1 to 2.*7 to 9.*upgrade"):
             future.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         until(lambda: a.communication.stats.refused["VersionMismatch"] == 1)
         assert dict(a.peers) == {}

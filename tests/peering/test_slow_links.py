@@ -40,10 +40,10 @@ def let_time_pass(link: Link) -> None:
 class HandMovedPeer:
     """A peer that reads and sends only when the test says so."""
 
-    def __init__(self, sock: socket.socket, node_id: str) -> None:
+    def __init__(self, sock: socket.socket, node_id: str, **hello: Any) -> None:
         self.socket = sock
         self.node_id = node_id
-        self.session = FedSession(Hello(node_id, "by hand", "x", max_body=1 << 40))
+        self.session = FedSession(Hello(node_id, "by hand", "x", max_body=1 << 40, **hello))
 
     def send_piece(self) -> bool:
         """Send all small frames, or else one chunk of a body; whether there was anything."""
@@ -73,12 +73,12 @@ class HandMovedPeer:
 
 
 @contextmanager
-def hand_moved(port: int) -> Iterator[HandMovedPeer]:
-    """Such a peer of the node at this port."""
+def hand_moved(port: int, **hello: Any) -> Iterator[HandMovedPeer]:
+    """Such a peer of the node at this port, with these fields in its hello."""
     identity = Identity.ephemeral()
     context = make_context(identity, SECRET, server=False)
     with socket.create_connection(("127.0.0.1", port), timeout=30) as raw, context.wrap_socket(raw) as sock:
-        peer = HandMovedPeer(sock, identity.node_id)
+        peer = HandMovedPeer(sock, identity.node_id, **hello)
         peer.session.send_hello()
         peer.send()
         peer.read_until(Hello)

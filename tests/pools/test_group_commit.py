@@ -7,6 +7,7 @@ import errno
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -23,7 +24,7 @@ from laila.futures import FutureGroup
 from laila.lab.drivers import disks
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
 from laila.peering import keyed_executor
-from laila.peering.memory_api import MemoryApi
+from laila.peering.memory_api import CallFuture, MemoryApi
 from laila.pools import FilesystemPool, filesystem
 
 COUNT = 100
@@ -246,6 +247,39 @@ def test_a_callback_that_waits_or_exits_does_not_hold_up_its_group(pool: Filesys
             futures[0].add_done_callback(lambda _: futures[-1].wait(60))
             futures[1].add_done_callback(lambda _: sys.exit())
         FutureGroup(futures).wait(30)
+
+
+def test_a_callback_that_is_added_during_the_answers_may_wait_for_its_group(
+    pool: FilesystemPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another thread may add it just before the answer. Every call gets one, so there are more than workers."""
+    stored, waited, end = CallFuture.stored, [], time.monotonic() + 40
+
+    def add_late(future: CallFuture, error: Exception | None) -> object:
+        future.add_done_callback(lambda _: waited.append(futures[-1].wait(end - time.monotonic())))
+        return stored(future, error)
+
+    monkeypatch.setattr(CallFuture, "stored", add_late)
+    with serving(pool) as (node, _):
+        with busy(node):
+            futures = [node.memorize(entry, pool_nickname="disk") for entry in entries("new")]
+        FutureGroup(futures).wait(30)
+    assert len(waited) == COUNT
+
+
+def test_an_answer_that_fails_does_not_stop_the_others(
+    pool: FilesystemPool, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    stored = CallFuture.stored
+
+    def fail(future: CallFuture, error: Exception | None) -> None:
+        stored(future, error)
+        raise MemoryError
+
+    monkeypatch.setattr(CallFuture, "stored", fail)
+    with serving(pool) as (node, _):
+        memorize_each(node, node, entries("new"))
+    assert "MemoryError" in capfd.readouterr().err
 
 
 def test_a_put_that_is_interrupted_while_it_begins_a_group_is_stored(

@@ -1,9 +1,9 @@
 """One program that does something to the members of a store, says so line by line, and may be killed at any of them.
 
-    python -m tests.replication.changing open|add|remove|replace|resume PLACES [WHERE [WHERE]]
+    python -m tests.replication.changing open|add|add-halfway|remove|replace|resume PLACES [WHERE [WHERE]]
 
 PLACES is a list with commas. Each line on stdout is a JSON list: ["told", words], ["done", store, number, places] or
-["failed", kind, words].
+["failed", kind, words]. `add-halfway` waits under the joint membership until it is killed.
 """
 
 from __future__ import annotations
@@ -25,6 +25,12 @@ def told(words: str) -> None:
     say("told", words)
 
 
+def told_halfway(words: str) -> None:
+    told(words)
+    if words.startswith("bringing"):
+        sys.stdin.readline()
+
+
 def main(what: str, places: str, *wheres: str) -> None:
     warnings.simplefilter("ignore", MembershipDiffers)
     say("told", "ready")
@@ -35,6 +41,7 @@ def main(what: str, places: str, *wheres: str) -> None:
             change = {
                 "open": lambda: store.view,
                 "add": lambda: store.add_replica(*wheres, progress=told),
+                "add-halfway": lambda: store.add_replica(*wheres, progress=told_halfway),
                 "remove": lambda: store.remove_replica(*wheres, progress=told),
                 "replace": lambda: store.replace_replica(*wheres, progress=told),
                 "resume": lambda: store.resume_change(progress=told),

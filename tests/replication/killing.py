@@ -1,6 +1,6 @@
 """Programs that are killed with SIGKILL at every line of a replica's code, and what they leave.
 
-    python -m tests.replication.killing put|group|care|ballot PLACE KILLS
+    python -m tests.replication.killing put|group|logged|care|ballot PLACE KILLS
 
 Runs in a process of its own, because it forks: each victim is a child that opens the replica as a new program would.
 One JSON object per kill goes to stdout.
@@ -14,10 +14,13 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from laila.common.durable_files import sweep
+from laila.stores.replicated import logged_replica
 from laila.stores.replicated.directory_replica import DirectoryReplica
+from laila.stores.replicated.logged_replica import LoggedReplica
 from laila.stores.replicated.versions import VersionInfo
 from laila.stores.shared import store_directory
 from tests.replication.versions import ANOTHER, ME, STAMP, Author, clear_suspect, trust_of
@@ -34,9 +37,12 @@ class Victims:
 
     def __init__(self, place: str) -> None:
         self.place = place
-        self.witness = DirectoryReplica(place, TRUST)
+        self.witness = self.open()
         self.witness.mark(STAMP)
         self.begin()
+
+    def open(self) -> DirectoryReplica:
+        return DirectoryReplica(self.place, TRUST)
 
     def begin(self) -> None:
         """What is there before the first victim."""
@@ -48,7 +54,7 @@ class Victims:
     def stat(self) -> dict[str, Any]:
         """What is there, by one who saw everything and by one who comes new."""
         found: dict[str, Any] = {"swept": sweep(Path(self.place, ".laila", "incoming"), older=-1.0)}
-        for who, replica in (("witness", self.witness), ("newcomer", DirectoryReplica(self.place, TRUST))):
+        for who, replica in (("witness", self.witness), ("newcomer", self.open())):
             found[who] = self.seen(replica)
         replica.close()
         return found
@@ -90,6 +96,37 @@ class Groups(Victims):
         return [one.found.sequence if one.valid else str(one) for one in checks]
 
 
+class Logged(Groups):
+    """The same into the log, and then its checkpoint."""
+
+    def begin(self) -> None:
+        super().begin()
+        logged_replica.BUSY = 0
+        logged_replica.mount_of = lambda path: SimpleNamespace(one_kernel=True)  # type: ignore[attr-defined, assignment]
+        LoggedReplica._start_checkpoints = lambda self: None  # type: ignore[method-assign]
+        self.acknowledged = Path(self.place).with_name("acknowledged")
+
+    def open(self) -> DirectoryReplica:
+        return LoggedReplica(self.place, TRUST, logs=True)
+
+    def prepare(self, number: int) -> Callable[[DirectoryReplica], object]:
+        copies = [AUTHOR.version(name, number) for name in self.NAMES]
+        for copy in copies:
+            copy.require_digest(TRUST)
+        self.acknowledged.unlink(missing_ok=True)
+
+        def work(replica: Any) -> None:
+            replica.put_many(copies, 0)
+            assert replica._log.segments
+            self.acknowledged.touch()
+            replica.checkpoint()
+
+        return work
+
+    def stat(self) -> dict[str, Any]:
+        return super().stat() | {"acknowledged": self.acknowledged.exists()}
+
+
 class Cares(Victims):
     """Distrust, a put and a settling, so that in the end version 1000 + `number` counts."""
 
@@ -128,7 +165,7 @@ def at_lines(victims: Victims, kills: int) -> Iterator[dict[str, Any]]:
 
         def run(pipe: int) -> None:
             lines = kill_me_at(line, CODE)
-            replica = DirectoryReplica(victims.place, TRUST)
+            replica = victims.open()
             work(replica)
             sys.settrace(None)
             os.write(pipe, b"%d" % lines[0])
@@ -159,7 +196,7 @@ def at_lines(victims: Victims, kills: int) -> Iterator[dict[str, Any]]:
 
 def main() -> None:
     what, place, kills = sys.argv[1], sys.argv[2], int(sys.argv[3])
-    kinds: dict[str, type[Victims]] = {"put": Puts, "group": Groups, "care": Cares, "ballot": Ballots}
+    kinds = {"put": Puts, "group": Groups, "logged": Logged, "care": Cares, "ballot": Ballots}
     with contextlib.closing(DirectoryReplica(place, TRUST)):
         for outcome in at_lines(kinds[what](place), kills):
             print(json.dumps(outcome), flush=True)

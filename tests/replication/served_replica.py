@@ -82,10 +82,13 @@ class Served:
 
 
 @contextmanager
-def served(path: Path, *, timeout: float = 150.0, idle: float = 60.0) -> Iterator[Served]:
+def served(
+    path: Path, *, timeout: float = 150.0, idle: float = 60.0, blank: bool = False
+) -> Iterator[Served]:
     with node("server", limits=CALM) as (server, protocol), node("client", limits=CALM) as (client, _):
         replica = DirectoryReplica(path, TRUST, where=WHERE)
-        replica.mark(ReplicaIdentity(STORE, "one"))
+        if not blank:
+            replica.mark(ReplicaIdentity(STORE, "one"))
         service = ReplicaService(replica, TRUST, idle=idle, alive=server.communication.is_connected)
         client.communication.add_tcpip_peer("127.0.0.1", protocol.port, SECRET)
         peer = PeerReplica(

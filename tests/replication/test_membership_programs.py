@@ -216,17 +216,15 @@ def test_a_change_in_this_program_while_another_is_killed_says_who(tmp_path: Pat
     """A change that was left joint is named, and goes on."""
     wheres = places(tmp_path, 3)
     with open_store(wheres) as store:
-        while not store.view.next:
-            with changers(["add", ",".join(wheres), str(tmp_path / "new")]) as (changer,):
-                changer.go()
-                while (line := changer.line()) and not str(line[1]).startswith("bringing"):
-                    pass
-                changer.kill()
-            if line[:1] != ["told"]:
-                pytest.fail(f"it was not killed in time: {line}")
-            artifact = create_maif("writer")
-            artifact.add_text("under the joint membership")
-            store.save("doc", artifact)
+        with changers(["add-halfway", ",".join(wheres), str(tmp_path / "new")]) as (changer,):
+            changer.go()
+            while (line := changer.line()) and not str(line[1]).startswith("bringing"):
+                pass
+            assert line[:1] == ["told"]
+        artifact = create_maif("writer")
+        artifact.add_text("under the joint membership")
+        store.save("doc", artifact)
+        assert store.view.next
         with pytest.raises(MembershipBusy, match="add .*new.*resume"):
             store.remove_replica(wheres[0])
         view = store.resume_change()

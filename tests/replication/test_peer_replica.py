@@ -40,7 +40,7 @@ from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.peer_replica import TRIES, PeerReplica
 from laila.stores.replicated.replica import Health, Replica
 from laila.stores.replicated.replica_service import ReplicaService
-from laila.stores.replicated.version_file import CHUNK
+from laila.stores.replicated.version_file import CHUNK, VersionFile
 from laila.stores.replicated.versions import Suspect, Tag, VersionInfo
 from tests.peering.support import SECRET, node, until
 from tests.replication import test_directory_replica as directory_suite
@@ -231,14 +231,14 @@ def test_memory_is_bounded_to_a_few_pieces_on_both_sides(tmp_path: Path) -> None
 
 
 def test_several_copies_are_one_question_and_single_ones_for_an_older_node(link: Served) -> None:
-    """That node knows neither `puts` nor manifests. It is asked again after its next stamp."""
+    """That node knows neither `puts` nor delegations. It is asked again after its next stamp."""
     asked, older = [], True
 
     def answer(asker: Any, words: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
         asked.append(words["do"])
         if older and words["do"] == "puts":
             raise BadValue("a replica has no operation 'puts'")
-        return link.service(asker, words | ({"manifest": None} if older else {}), buffers)
+        return link.service(asker, words | ({"delegation": None} if older else {}), buffers)
 
     def questions(sequence: int) -> list[str]:
         asked.clear()
@@ -252,6 +252,19 @@ def test_several_copies_are_one_question_and_single_ones_for_an_older_node(link:
     older = False
     link.peer.stamp()
     assert questions(3) == ["puts"]
+
+
+def test_a_node_knows_the_versions_that_their_writer_sends(
+    link: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    came, put_many = [], link.replica.put_many
+    monkeypatch.setattr(
+        link.replica, "put_many", lambda copies, number: came.extend(copies) or put_many(copies, number)
+    )
+    link.peer.stamp()
+    link.peer.put(version("a"), 0)
+    link.peer.put_many([version("b"), VersionFile.of_bytes("c", bytes_of(version("c")), TRUST)], 0)
+    assert [copy.name for copy in came if copy.intact_for is TRUST] == ["a", "b"]
 
 
 # ---- everything else that a replica answers ----

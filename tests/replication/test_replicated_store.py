@@ -43,6 +43,7 @@ from laila.stores.replicated.clones import detach
 from laila.stores.replicated.directory_layout import DirectoryLayout
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.hinted_handoff import Hints
+from laila.stores.replicated.logged_replica import LoggedReplica
 from laila.stores.replicated.member_connections import VETTED
 from laila.stores.replicated.replica import Listing
 from laila.stores.replicated.replica_service import ReplicaService
@@ -344,9 +345,9 @@ def test_the_list_of_an_exchanged_disk_does_not_count(
         away.rename(places[1])
         remove(places[0])
         Path(places[0]).mkdir()
-        honest = DirectoryReplica.names
+        honest = LoggedReplica.names
 
-        def names(replica: DirectoryReplica, number: int) -> Listing:
+        def names(replica: LoggedReplica, number: int) -> Listing:
             if replica.where == places[2]:
                 raise StorageError("it is away")
             listing = honest(replica, number)
@@ -356,7 +357,7 @@ def test_the_list_of_an_exchanged_disk_does_not_count(
                     assert other.repair().rebuilt == [places[0]]
             return listing
 
-        monkeypatch.setattr(DirectoryReplica, "names", names)
+        monkeypatch.setattr(LoggedReplica, "names", names)
         if rebuilt:
             assert store.names() == ["plan"]
         else:

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from laila.artifacts import Signer, TrustSet
+from laila.artifacts import Signer, TrustSet, create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated import index, saved_index
 from laila.stores.replicated.directory_replica import DirectoryReplica
+from laila.stores.replicated.store import ReplicatedStore
 from laila.stores.replicated.versions import Found, Suspect
 from laila.stores.shared import store_directory
+from tests.homeless import lose_home
 from tests.replication.versions import ME, NEW_SECRET, OLD_SECRET, STAMP, Author, bytes_of, put, trust_of
 
 Start = Callable[..., tuple[dict[str, Found], int]]
@@ -86,10 +91,56 @@ def test_trust_depends_on_the_certificate_in_each_file(start: Start, tmp_path: P
 
 
 def test_a_user_without_a_home_has_no_index(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(saved_index, "cache_home", Path("~no-such-user").expanduser)
+    lose_home(monkeypatch)
     assert start()[1] == len(NAMES)
 
 
 def test_an_index_that_others_may_write_is_not_used(start: Start, state: Path) -> None:
     (state / "cache" / "replica-indexes").chmod(0o777)
     assert start()[1] == len(NAMES)
+
+
+def test_a_store_keeps_the_index_in_its_own_state(
+    tmp_path: Path, state: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(index, "WORTH_SAVING", 1)
+    with ReplicatedStore([tmp_path / "replica"], state=tmp_path / "own") as store:
+        store.save("a", create_maif("writer"))
+        store.names()
+    assert len(list((tmp_path / "own" / "replica-indexes").iterdir())) == 1
+    assert not (state / "cache" / "replica-indexes").exists()
+
+
+def test_indexes_that_are_no_longer_needed_are_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody looks for a directory on a network volume, which may hang."""
+    state, files = tmp_path / "own", {}
+    monkeypatch.setattr(
+        saved_index, "mount_of", lambda root: SimpleNamespace(one_kernel=root.name != "remote")
+    )
+    for name in ("kept", "gone", "remote", "unused", "loaded", "elsewhere"):
+        (tmp_path / name).mkdir()
+        with monkeypatch.context() as patch:
+            if name == "elsewhere":
+                patch.setattr(saved_index, "_machine", lambda: b"another machine:")
+            saved_index.save(tmp_path / name, state, [])
+        files[name] = saved_index._file_of(tmp_path / name, state)
+    for name in ("killed.tmp", "foreign"):
+        files[name] = state / "replica-indexes" / name
+        files[name].touch()
+    for name in ("gone", "remote", "elsewhere"):
+        (tmp_path / name).rmdir()
+    long_ago = time.time() - saved_index.UNUSED - 60
+    for name in ("unused", "loaded", "killed.tmp", "foreign"):
+        os.utime(files[name], (long_ago, long_ago))
+    saved_index.load(tmp_path / "loaded", state)
+    saved_index.save(tmp_path, state, [])
+    left = [name for name, file in files.items() if file.exists()]
+    assert left == [
+        "kept",
+        "remote",
+        "loaded",
+        "elsewhere",
+        "foreign",
+    ]

@@ -17,8 +17,8 @@ from laila.volumecheck import locking, service, steps
 from laila.volumecheck.probe_directory import ProbeDirectory
 from laila.volumecheck.steps import HELD, StepRunner
 
-KEPT = 0.2
-"""Seconds that a cache keeps what it has read."""
+KEPT = 5
+"""Reads that a cache answers with the same bytes. A time could run out between any two reads on a busy machine."""
 
 take, read, open_file = locking.take, ProbeDirectory.read, ProbeDirectory.open
 hammer = StepRunner.hammer
@@ -54,16 +54,14 @@ def leaky_hammer(runner: StepRunner, **words: Any) -> dict[str, Any]:
 
 
 spared: list[object] = []
-cache: dict[str, tuple[float, bytes]] = {}
+cache: dict[str, list[bytes]] = {}
 
 
 def stale_read(self: ProbeDirectory, name: str) -> bytes:
     """Reads are kept for some time, whatever others write: attribute and entry caches."""
-    at, data = cache.get(name, (-KEPT, b""))
-    if time.monotonic() - at > KEPT:
-        at, data = time.monotonic(), read(self, name)
-        cache[name] = (at, data)
-    return data
+    if not cache.get(name):
+        cache[name] = [read(self, name)] * KEPT
+    return cache[name].pop()
 
 
 def open_anyway(self: ProbeDirectory, name: str, flags: int) -> int:

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -190,11 +191,18 @@ def test_a_node_that_fails_in_the_middle_leaves_it_unknown(
     how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bounded, with the reason, and the directory is gone."""
-    monkeypatch.setattr("laila.volumecheck.nodes.PATIENCE", 0.3)
-    monkeypatch.setattr("laila.volumecheck.participants.MAX_START", 0.5)
     what, words = FAILING[how]
+    ask = AgentNode.ask
+
+    def patient(link: AgentNode, step: dict[str, Any], timeout: float) -> dict[str, Any]:
+        """The short limit of the check applies only to the step that hangs."""
+        return ask(link, step, timeout if (how, link.name, step["do"]) == ("hangs", "n2", "hammer") else 120)
+
+    monkeypatch.setattr(AgentNode, "ask", patient)
+    monkeypatch.setattr("laila.volumecheck.nodes.PATIENCE", 0.3 if "sleep" in what else 60)
+    monkeypatch.setattr("laila.volumecheck.participants.MAX_START", 0.5)
     links = [AgentNode(name="n1"), AgentNode((sys.executable, "-c", DYING.format(what=what)), name="n2")]
-    verdict = checked(tmp_path, links, patience=3.0)
+    verdict = checked(tmp_path, links, patience=0.5)
     assert verdict.answer == "UNKNOWN"
     assert words in verdict.reason
     assert outcomes(verdict)["flock"] == "ok", "what was found before stays"

@@ -13,6 +13,7 @@ from laila.peering.wire.frames import Flag, FrameKind, frame, table
 from laila.peering.wire.messages import (
     Hello,
     Opcode,
+    pack,
     pack_call,
     pack_error,
     pack_goodbye,
@@ -22,9 +23,10 @@ from laila.peering.wire.messages import (
     unpack_error,
     unpack_hello,
 )
+from laila.peering.wire.outbox import Outbox
 
 ID = "f69bf63a-dc0f-5a54-a7bc-92438d0f83df"
-HELLO = Hello(node_id="n", name="node1", instance="i", listen="h:1", software="s", max_body=7)
+HELLO = Hello(node_id="n", name="node1", instance="i", listen="h:1", software="s", max_body=7, last=1)
 VECTORS = {
     "hello": frame(FrameKind.HELLO, 0, pack_hello(HELLO)),
     "ping": frame(FrameKind.PING, 0, b"1.5"),
@@ -38,6 +40,9 @@ VECTORS = {
     ),
     "reply": frame(FrameKind.REPLY, 1, b"\x92\x91\xc4\x01\xc0\xc0"),
     "error": frame(FrameKind.ERROR, 1, pack_error(EntryNotFound("no entry", missing=(ID,), pool="store"))),
+    "batch of remembers": frame(FrameKind.BATCH, 4, pack((Opcode.REMEMBER, "store", ["a", "b"]))),
+    "batch reply": frame(FrameKind.BATCH_REPLY, 4, pack([b"\xc0", b"\x01"])),
+    "batch of memorizes": frame(FrameKind.BATCH, 6, pack((Opcode.MEMORIZE, None, [("a", b"\xc0")]))),
     "credit": frame(FrameKind.REQUEST_CREDIT, 3),
     "goodbye": frame(FrameKind.GOODBYE, 0, pack_goodbye("closing", "bye")),
 }
@@ -57,6 +62,16 @@ def test_bytes_are_those_of_the_document(name: str) -> None:
 
 def test_the_document_has_no_other_vectors() -> None:
     assert set(documented()) == set(VECTORS)
+
+
+def test_a_session_makes_the_batches_of_the_document() -> None:
+    outbox = Outbox(HELLO)
+    outbox.newest = 3
+    assert [outbox.collect(Opcode.REMEMBER, "store", key, 1) for key in "ab"] == [4, 5]
+    outbox.collect(Opcode.MEMORIZE, None, ("a", b"\xc0"), 2)
+    assert outbox.output() == [VECTORS["batch of remembers"] + VECTORS["batch of memorizes"]]
+    outbox.reply_batch(4, [b"\xc0", b"\x01"])
+    assert outbox.output() == [VECTORS["batch reply"]]
 
 
 def test_hello_comes_back() -> None:

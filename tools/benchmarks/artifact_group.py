@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
-from . import environments
 from .artifact_contender import CONTENDERS
 from .bars import Bar
-from .group import Group, Plan, Step, Table
-from .processes import Child
+from .group import Group, Plan, Step, Table, interleaved
 from .results import Results
 
-PATIENCE = 600.0  # seconds for a work; 1,000 appends by the public MAIF need some 160
 BULK = ("large", "pieces")
 
 
@@ -70,11 +64,9 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
     wanted = "maif" in results.contenders and any(map(CONTENDERS["maif"].does, results.works))
     if wanted and plan.maif is None:
         results.remarks.append("the public MAIF was left out: name a checkout of it with --maif PATH")
-    for repetition in range(plan.repetitions):
-        for work in results.works:
-            for name in results.contenders:
-                if CONTENDERS[name].does(work) and (name != "maif" or _with_maif(plan, work, repetition)):
-                    yield repetition, (work,), name
+    for repetition, works, name in interleaved(CONTENDERS, plan, results):
+        if name != "maif" or _with_maif(plan, works[0], repetition):
+            yield repetition, works, name
 
 
 def _with_maif(plan: Plan, work: str, repetition: int) -> bool:
@@ -84,16 +76,9 @@ def _with_maif(plan: Plan, work: str, repetition: int) -> bool:
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one work, once, in a folder of its own."""
-    folder = Path(tempfile.mkdtemp(prefix="artifacts-", dir=plan.home))
-    python = environments.python(CONTENDERS[name].environment)
-    settings = plan.settings() | {"BENCH_MAIF": str(plan.maif or "")}
-    (work,) = works
-    command = [python, "-m", "benchmarks.artifact_driver", name, work, str(plan.seconds), str(folder)]
-    try:
-        with Child(command, settings, plan.home) as driver:
-            return driver.read(PATIENCE)
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+    with plan.folder() as folder:
+        words = name, *works, plan.seconds, folder
+        return plan.measure(CONTENDERS[name], "artifact_driver", *words, BENCH_MAIF=str(plan.maif or ""))
 
 
 GROUP = Group(

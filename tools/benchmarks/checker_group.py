@@ -7,20 +7,13 @@ cycles. Memory is all that the process has resident.
 
 from __future__ import annotations
 
-import shutil
-import tempfile
-from collections.abc import Iterator
-from pathlib import Path
+from functools import partial
 from typing import Any
 
-from . import environments
 from .bars import Bar
 from .facts import Facts
-from .group import Group, Plan, Step, Table
-from .processes import Child
-from .results import Results
+from .group import Group, Plan, Table, interleaved
 
-PATIENCE = 600.0
 MILLION = 1_000_000
 COUNTS = {
     "some": 100_000,
@@ -77,33 +70,14 @@ BARS: tuple[Bar, ...] = (
 )
 
 
-def steps(plan: Plan, results: Results) -> Iterator[Step]:
-    """Interleaved: both do a work before the next begins."""
-    for repetition in range(plan.repetitions):
-        for work in results.works:
-            for name in results.contenders:
-                if CONTENDERS[name].does(work):
-                    yield repetition, (work,), name
-
-
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one work, once, in a process of its own; what makes the file is another one."""
     (work,) = works
-    folder = Path(tempfile.mkdtemp(prefix="checkers-", dir=plan.home))
-    python = environments.python(CONTENDERS[name].environment)
-    words = [work, str(COUNTS[work]), str(folder / "history.jsonl")]
-    settings = plan.settings()
-
-    def run(who: str) -> dict[str, Any]:
-        with Child([python, "-m", "benchmarks.checker_driver", who, *words], settings, plan.home) as child:
-            return child.read(PATIENCE)
-
-    try:
+    with plan.folder() as folder:
+        words = work, COUNTS[work], folder / "history.jsonl"
         if work in ("file", "transactions"):
-            run("make")
-        return run(name)
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+            plan.measure(CONTENDERS[name], "checker_driver", "make", *words)
+        return plan.measure(CONTENDERS[name], "checker_driver", name, *words)
 
 
 GROUP = Group(
@@ -114,6 +88,6 @@ GROUP = Group(
     references=(),
     note="Each work is one history, judged once per repetition. A wrong one takes the search until its bounds at most.",
     bars=BARS,
-    steps=steps,
+    steps=partial(interleaved, CONTENDERS),
     do=do,
 )

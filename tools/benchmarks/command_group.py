@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from . import controller_group, environments
+from . import environments
 from .bars import Bar
 from .command_works import COMMANDS, measure
 from .facts import Facts
-from .group import Group, Plan, Step, Table
+from .group import Group, Plan, Step, Table, interleaved
 from .processes import ChildFailed
 from .results import Results
 
@@ -44,7 +44,9 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
     missing = "image" in results.works and not _has_image()
     if missing:
         results.remarks.append(f"the container was left out: there is no {IMAGE}; tools/node-image builds it")
-    return (step for step in controller_group.steps(plan, results) if not (missing and step[1] == ("image",)))
+    return (
+        step for step in interleaved(CONTENDERS, plan, results) if not (missing and step[1] == ("image",))
+    )
 
 
 def _has_image() -> bool:

@@ -28,6 +28,7 @@ CONTENDERS: dict[str, Facts] = {
     "raw-tcp": Facts("raw_tcp", "RawTcp", "raw TCP"),
     "raw-epoll": Facts("raw_tcp", "RawEpoll", "raw TCP, epoll server", works=("clients",)),
     "raw-tls": Facts("raw_tls", "RawTls", "raw TLS 1.3", encrypted=True),
+    "floor-tls": Facts("floor_tls", "FloorTls", "floor of TLS 1.3", encrypted=True, works=("seq",)),
     "laila": Facts("laila_peer", "Laila", "laila", encrypted=True, checkout=True),
     "laila-node": Facts(
         "laila_peer", "LailaNode", "laila node", encrypted=True, works=("idle",), checkout=True

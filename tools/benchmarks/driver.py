@@ -7,11 +7,13 @@ and all threads get for SECONDS.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import sys
 import threading
 import time
+from collections.abc import Iterator
 
 from .contender import SMALL, Address, Contender, load
 from .processes import begin_child
@@ -74,13 +76,24 @@ def attempt(work: str, client: Contender, settings: Settings) -> dict[str, objec
         return {f"failed.{work}": f"{type(error).__name__}: {error}"}
 
 
+@contextlib.contextmanager
+def last_work() -> Iterator[None]:
+    """Report an error of the block to the harness, which names the contender and goes on. Then end the process."""
+    try:
+        yield
+    except Exception as error:
+        say({"error": f"{type(error).__name__}: {error}"})
+    sys.stdout.flush()
+    os._exit(0)  # no contender's threads hold up the next
+
+
 def main() -> None:
     """Do the works that the arguments name, in their order."""
     begin_child()
     name, works, seconds, encoded = sys.argv[1:5]
     address: Address = json.loads(encoded)
     kind = load(name)
-    try:
+    with last_work():
         if works.startswith("clients:"):
             say(crowd(kind, address, int(works.partition(":")[2]), float(seconds)))
         else:
@@ -91,10 +104,6 @@ def main() -> None:
             for work in works.split(","):
                 numbers |= attempt(work, client, settings)
             say(numbers)
-    except Exception as error:  # the harness names the contender and goes on
-        say({"error": f"{type(error).__name__}: {error}"})
-    sys.stdout.flush()
-    os._exit(0)  # no contender's threads hold up the next
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ import sys
 import time
 from pathlib import Path
 
-from .driver import say
+from .driver import last_work, say
 from .lock_contender import LockContender, Place, load
 from .processes import begin_child
 from .works import Numbers, rate
@@ -79,7 +79,7 @@ def main() -> None:
     begin_child()
     name, work, seconds, folder, port = sys.argv[1:6]
     place = Place(Path(folder), int(port) if port else None)
-    try:
+    with last_work():
         contender = load(name)(place)
         if work == "alone":
             say(dict(alone(contender, float(seconds))))
@@ -91,10 +91,6 @@ def main() -> None:
             begin = float(json.loads(sys.stdin.readline()))
             numbers = contend(contender, HELD[work], begin, float(seconds), counter)
             say({**numbers, "counted": int.from_bytes(counter[:8], "little")})
-    except Exception as error:  # any failure of any contender is reported
-        say({"error": f"{type(error).__name__}: {error}"})
-    sys.stdout.flush()
-    os._exit(0)
 
 
 if __name__ == "__main__":

@@ -8,16 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
-import tempfile
 import time
 from collections.abc import Iterator
-from pathlib import Path
+from functools import partial
 from typing import Any
 
-from . import environments
 from .bars import Bar, ahead
-from .group import Group, Plan, Step, Table
+from .group import Group, Plan, Step, Table, interleaved
 from .lock_contender import CONTENDERS
 from .processes import Child, ChildFailed
 from .results import Results
@@ -62,44 +59,31 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
     """Interleaved: all contenders do a work before the next begins."""
     if "redis" in results.contenders and plan.redis is None:
         results.remarks.append("redis-py Lock was left out: there is no redis-server")
-    for repetition in range(plan.repetitions):
-        for work in results.works:
-            for name in results.contenders:
-                if name != "redis" or plan.redis is not None:
-                    yield repetition, (work,), name
+    return (step for step in interleaved(CONTENDERS, plan, results) if step[2] != "redis" or plan.redis)
 
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one work, once, with lock files of its own."""
-    folder = Path(tempfile.mkdtemp(prefix="locks-", dir=plan.home))
-    python = environments.python(CONTENDERS[name].environment)
-    settings = plan.settings() | {"BENCH_REDIS_SERVER": plan.redis or ""}
     (work,) = works
+    start = partial(plan.start, CONTENDERS[name], BENCH_REDIS_SERVER=plan.redis or "")
     seconds = plan.crowd_seconds if work in CONTENDED else plan.seconds
-    try:
-        with contextlib.ExitStack() as stack:
-            port = ""
-            if name == "redis":
-                server = [python, "-m", "benchmarks.server", name]
-                port = str(stack.enter_context(Child(server, settings, plan.home)).read(60)["port"])
-            command = [python, "-m", "benchmarks.lock_driver", name, work, str(seconds), str(folder), port]
-            if work in CONTENDED:
-                return dict(crowd(command, settings, plan.home, work, seconds))
-            return stack.enter_context(Child(command, settings, plan.home)).read(PATIENCE)
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
+    with plan.folder() as folder, contextlib.ExitStack() as stack:
+        port = stack.enter_context(start("server", name)).read(60)["port"] if name == "redis" else ""
+        drivers = [
+            stack.enter_context(start("lock_driver", name, work, seconds, folder, port))
+            for _ in range(PROCESSES if work in CONTENDED else 1)
+        ]
+        return dict(crowd(drivers, work, seconds)) if work in CONTENDED else drivers[0].read(PATIENCE)
 
 
-def crowd(command: list[str], settings: dict[str, str], home: str, work: str, seconds: float) -> Numbers:
+def crowd(drivers: list[Child], work: str, seconds: float) -> Numbers:
     """All processes are ready, then all begin at the same time; their cycles together."""
-    with contextlib.ExitStack() as stack:
-        drivers = [stack.enter_context(Child(command, settings, home)) for _ in range(PROCESSES)]
-        for driver in drivers:
-            driver.read(PATIENCE)
-        begin = time.perf_counter() + HEAD_START
-        for driver in drivers:
-            driver.write(json.dumps(begin))
-        done = [driver.read(seconds + PATIENCE) for driver in drivers]
+    for driver in drivers:
+        driver.read(PATIENCE)
+    begin = time.perf_counter() + HEAD_START
+    for driver in drivers:
+        driver.write(json.dumps(begin))
+    done = [driver.read(seconds + PATIENCE) for driver in drivers]
     cycles = [int(one["cycles"]) for one in done]
     counted = max(int(one["counted"]) for one in done)
     if counted != sum(cycles):

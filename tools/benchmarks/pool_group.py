@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
-from . import environments, older_build
+from . import older_build
 from .bars import Bar
-from .controller_group import steps
 from .facts import Facts
-from .group import Group, Plan, Table
-from .processes import Child
+from .group import Group, Plan, Table, interleaved
 
-PATIENCE = 300.0
 WORKS = {
     "one-call": (10_000, "in one call"),
     "call-each": (10_000, "by a call each, in one guarantee block"),
@@ -30,10 +28,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One work, in a process of its own."""
     (work,) = works
-    python = environments.python(CONTENDERS[name].environment)
-    argv = [python, "-m", "benchmarks.pool_driver", work, str(WORKS[work][0])]
-    with Child(argv, plan.settings(), plan.home) as child:
-        return child.read(PATIENCE)
+    return plan.measure(CONTENDERS[name], "pool_driver", work, WORKS[work][0])
 
 
 GROUP = Group(
@@ -48,6 +43,6 @@ GROUP = Group(
         for work in GROUPED
         for bar in (Bar(f"{work}.rate", 2570), Bar(f"{work}.rate", 5, older_build.NAME))
     ),
-    steps=steps,
+    steps=partial(interleaved, CONTENDERS),
     do=do,
 )

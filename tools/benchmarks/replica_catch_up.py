@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 
 from laila.errors import LailaError
+from laila.stores.replicated.version_file import CHUNK
 
 from .laila_replicas import STORE, Laila
 from .processes import Child
@@ -40,7 +41,7 @@ def catchup(contender: Laila, settings: Settings) -> Numbers:
     for name in missed:
         contender.put(name, os.urandom(SIZE))
     contender.store.close()
-    wanted = {name: (contender.directory(0) / f"{name}.maif").read_bytes() for name in missed}
+    wanted = {name: bytes(alone.fetch(0, name).read(0, CHUNK)) for name in missed}
     digest = alone.replicas[0].branches([""])[0].digest
 
     def has_the_files() -> bool:

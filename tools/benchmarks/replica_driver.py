@@ -5,12 +5,11 @@ WORKS is `durable,crowd`; PIDS are the servers'. Prints the numbers as one JSON 
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable
 from typing import Any
 
-from .driver import say
+from .driver import last_work, say
 from .processes import begin_child
 from .replica_contender import OWN_WORKS, Place, ReplicaContender, load
 from .replica_works import WORKS, Settings
@@ -39,17 +38,13 @@ def main() -> None:
     begin_child()
     name, works, seconds, names, place, pids = sys.argv[1:7]
     settings = Settings(float(seconds), tuple(map(int, pids.split(","))) if pids else (), int(names))
-    try:
+    with last_work():
         contender = load(name)(Place.of_words(place))
         contender.connect()
         numbers: dict[str, object] = {}
         for work in works.split(","):
             numbers |= attempt(work, contender, settings)
         say(numbers)
-    except Exception as error:  # the harness names the contender and goes on
-        say({"error": f"{type(error).__name__}: {error}"})
-    sys.stdout.flush()
-    os._exit(0)  # no contender's threads hold up the next
 
 
 if __name__ == "__main__":

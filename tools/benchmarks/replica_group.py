@@ -6,7 +6,8 @@ alone hold it against its own parts, in the same process and in turns:
 - `quorum`: a save of 1 KB beside the same encoded copy put to each replica alone, of which the second-fastest counts;
   a load beside one replica's copy fetched and verified.
 - `stream`: a save of 64 MiB beside the same copy put to each replica alone, of which the slowest counts. Here, three
-  links share their processors with three nodes, so all three at once, without a store, stand beside it as well.
+  links share their processors with three nodes, so all three at once, without a store, stand beside it as well,
+  and so does the least time that signing and two puts need on these cores.
 - `verify` and `repair`: many names that agree, and then three that do not. A first look, for which each node reads and
   verifies what it finds in its directory, comes before. Transfers are what the nodes count, and not the store. The
   nodes are no peers of each other, so nobody but the store repairs.
@@ -48,6 +49,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
     ),
     "crowd": (
         Table("1 KB, 16 threads at once", (("crowd.put", "put/s", ",.0f"), ("crowd.get", "get/s", ",.0f"))),
+        Table("the same, each put under a new name", (("crowd.new", "put/s", ",.0f"),)),
     ),
     "quorum": (
         Table(
@@ -62,6 +64,9 @@ TABLES: dict[str, tuple[Table, ...]] = {
             ),
             ratios=False,
         ),
+        Table(
+            "16 threads only make and sign files of 1 KB", (("quorum.made", "files/s", ",.0f"),), ratios=False
+        ),
     ),
     "stream": (
         Table(
@@ -72,8 +77,18 @@ TABLES: dict[str, tuple[Table, ...]] = {
                 ("stream.ratio", "ratio", ".2f"),
                 ("stream.encode", "encode ms", ",.0f"),
                 ("stream.together", "3 at once", ",.0f"),
-                ("stream.rest", "save / 3", ".2f"),
                 ("stream.memorize", "memorize", ",.0f"),
+            ),
+            ratios=False,
+        ),
+        Table(
+            "its floor on these cores, by the processor time of bare signing and of a quorum's puts",
+            (
+                ("stream.signing", "signing ms", ",.0f"),
+                ("stream.computing", "a put's ms", ",.0f"),
+                ("stream.floor", "floor ms", ",.0f"),
+                ("stream.floor.ratio", "floor / put", ".2f"),
+                ("stream.fair", "save / floor", ".2f"),
             ),
             ratios=False,
         ),
@@ -132,6 +147,7 @@ BARS: tuple[Bar, ...] = (
     Bar("quorum.save.ratio", 1.5, at_most=True),
     Bar("quorum.load.ratio", 1.5, at_most=True),
     Bar("stream.ratio", 1.5, at_most=True),
+    Bar("stream.fair", 1.5, at_most=True, aim=True),
     Bar("stream.client", 96, at_most=True),
     Bar("stream.node", 80, at_most=True),
     Bar("verify.exchanges", 1, at_most=True),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import hashlib
 import os
 import re
 import statistics
@@ -21,6 +22,8 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.stores.replicated.peer_replica import PeerReplica
 from laila.stores.replicated.replica import MerkleNode
@@ -30,7 +33,7 @@ from laila.stores.replicated.version_file import VersionFile
 from . import memory
 from .laila_replicas import POOL, Laila, artifact_of
 from .replica_contender import DIFFERING, SERVERS
-from .replica_works import SIZE, Settings, in_turns, middle
+from .replica_works import SIZE, Settings, at_once, in_turns, middle
 from .works import MIB, Numbers, check
 
 LARGE = 64 * MIB
@@ -113,6 +116,7 @@ def quorum(contender: Laila, settings: Settings) -> Numbers:
         "quorum.load": load * 1000,
         "quorum.get": fetched * 1000,
         "quorum.load.ratio": load / fetched,
+        "quorum.made": at_once(lambda number: alone.copy("made", 1, value), settings.seconds),
     }
 
 
@@ -130,6 +134,7 @@ def stream(contender: Laila, settings: Settings) -> Numbers:
     idle = [memory.resident(pid) for pid in pids]
     peaks: list[float] = []
     times: dict[str, list[float]] = {}
+    computing: list[float] = []
 
     def timed(name: str, operation: Callable[[], Any]) -> Any:
         gc.collect()
@@ -150,25 +155,55 @@ def stream(contender: Laila, settings: Settings) -> Numbers:
             peaks = [(memory.peak(pid) - before) / MIB for pid, before in zip(pids, idle, strict=True)]
         with timed("encode", partial(alone.copy, "alone", 2 * turn + 1, value)) as copy:
             for number in range(SERVERS):
+                both = pids[0], pids[1 + number]
+                before = sum(map(processor_time, both))
                 timed(f"link.{number}", partial(alone.put, number, copy))
+                computing.append((sum(map(processor_time, both)) - before) * 1000)
         with alone.copy("alone", 2 * turn + 2, value) as copy:
             timed("together", partial(together, alone, copy))
+        timed("signing", partial(signing, value))
         timed("memorize", partial(memorize, contender, value))
         if time.perf_counter() - began > SLOW_ROUNDS:
             break
     medians = {name: statistics.median(each) for name, each in times.items()}
     link = max(medians[f"link.{number}"] for number in range(SERVERS))
+    least = floor(medians["signing"], statistics.median(computing), len(os.sched_getaffinity(0)))
     return {
         "stream.save": medians["save"],
         "stream.link": link,
         "stream.ratio": medians["save"] / link,
         "stream.encode": medians["encode"],
         "stream.together": medians["together"],
-        "stream.rest": medians["save"] / (medians["encode"] + medians["together"]),
+        "stream.signing": medians["signing"],
+        "stream.computing": statistics.median(computing),
+        "stream.floor": least,
+        "stream.floor.ratio": least / link,
+        "stream.fair": medians["save"] / least,
         "stream.memorize": medians["memorize"],
         "stream.client": peaks[0],
         "stream.node": max(peaks[1:]),
     }
+
+
+def signing(value: bytes) -> None:
+    """The passes of the MAIF format over a block, without laila. Each covers the result of the one before: the content
+    hash, the block's signature, and the footer's hash.
+    """
+    hashlib.sha256(value).digest()
+    Ed25519PrivateKey.generate().sign(value)
+    hashlib.sha256(value).digest()
+
+
+def floor(signed: float, put: float, cores: int) -> float:
+    """The least time of a save: that of signing, or the processor time of signing and of a quorum's puts if it is
+    spread evenly over all cores.
+    """
+    return max(signed, (signed + (SERVERS // 2 + 1) * put) / cores)
+
+
+def processor_time(pid: int) -> float:
+    """Seconds of all threads of a process. The clock's id is the one that clock_getcpuclockid(3) makes on Linux."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def settle(alone: Alone, name: str) -> None:

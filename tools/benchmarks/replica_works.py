@@ -75,8 +75,8 @@ def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
 
 
 def crowd(contender: ReplicaContender, settings: Settings) -> Numbers:
-    """Puts and gets per second of CROWD threads, each with a name of its own."""
-    value = os.urandom(SIZE)
+    """Puts and gets per second of CROWD threads, each with a name of its own; `new`: puts of a new name each time."""
+    value, turns = os.urandom(SIZE), itertools.count()
 
     def put(number: int) -> object:
         return contender.put(f"crowd-{number}", value)
@@ -87,6 +87,7 @@ def crowd(contender: ReplicaContender, settings: Settings) -> Numbers:
     return {
         "crowd.put": at_once(put, settings.seconds),
         "crowd.get": at_once(get, settings.seconds),
+        "crowd.new": at_once(lambda number: contender.put(f"new-{next(turns)}", value), settings.seconds),
     }
 
 

@@ -28,6 +28,8 @@ from laila.lab.clients.node import CLIENT_NAME
 
 JOIN = 40.0
 """Seconds until the links must be up."""
+_CHECKPOINT = 2.0
+"""Seconds that a look at the files waits for a checkpoint."""
 
 
 class _Stopped(Exception):
@@ -85,7 +87,10 @@ class Replicas(ClientBase):
 
     def digest(self, words: Words, timeout: float) -> dict[str, Any]:
         """SHA-256 of every file in the node's own replica. Reads the directory itself, without a request to a node."""
-        digests = {}
+        digests, until = {}, time.monotonic() + min(timeout / 2, _CHECKPOINT)
+        logged = list(self._directory.glob(".laila/log/*"))  # versions whose files are not written yet
+        while any(segment.exists() for segment in logged) and time.monotonic() < until:
+            time.sleep(0.01)
         for path in sorted(self._directory.glob("*.maif")):
             try:
                 digests[path.stem] = hashlib.sha256(path.read_bytes()).hexdigest()[:32]

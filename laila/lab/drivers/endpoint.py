@@ -35,7 +35,8 @@ class EngineEndpoint:
     @classmethod
     def current(cls) -> EngineEndpoint:
         """The endpoint that `docker` would use now. Raises LabError when its context is missing or damaged."""
-        folder = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker")
+        default = os.path.expanduser("~/.docker")  # noqa: PTH111  # without a home there is no such file, and no error
+        folder = Path(os.environ.get("DOCKER_CONFIG") or default)
         host = os.environ.get("DOCKER_HOST")
         name = (
             ""

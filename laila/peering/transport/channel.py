@@ -42,6 +42,7 @@ RECEIVE = 64 * 1024
 _HANDSHAKE_RECEIVE = 16 * 1024
 _READ_ROUNDS = 16
 """Number of reads that the I/O thread does for one large body before it serves other links."""
+_READABLE = select.EPOLLIN
 _BLOCK = 0.2
 """Seconds after which a blocked reading thread checks for changes by other threads."""
 
@@ -56,6 +57,13 @@ _scratch = _Scratch()
 
 class Channel(ABC):
     """One socket with TLS and a session; a `Link` handles its events. The module's docstring has the rules."""
+
+    # Slots, because Python 3.11 looks up attributes and methods more slowly in an object with over 30 attributes.
+    __slots__ = (
+        "_blocked", "_claimed", "_connecting", "_context", "_driven", "_driver", "_ended", "_fd", "_in_read",
+        "_patrolled", "_poller", "_reactor", "_reading", "_shared", "_sock", "_spinner", "_stream", "bytes_in",
+        "closed", "dialed", "last_contact", "lock", "requests_in", "session", "unhurried",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -181,7 +189,8 @@ class Channel(ABC):
             try:
                 if leading:
                     self._driver, self._driven = None, True
-                    if self._shared or self.requests_in or self._blocked or session.bodies:
+                    bodies = session.receiving or session.waiting or session.sending  # without a call
+                    if self._shared or self.requests_in or self._blocked or bodies:
                         with self.lock:
                             self._shared = self._shared and self.calling
                             self._unclaim_locked()
@@ -249,13 +258,14 @@ class Channel(ABC):
 
     def ready(self, mask: int) -> None:
         """The I/O thread found the socket readable, writable, or broken."""
-        if mask & WRITE:
-            if self._connecting and not self._connected():
-                return
-            self.flush()
-        if mask & END:
-            self._share()
-        if mask & ~WRITE and self._reading.acquire(False):
+        if mask != _READABLE:
+            if mask & WRITE:
+                if self._connecting and not self._connected():
+                    return
+                self.flush()
+            if mask & END:
+                self._share()
+        if mask != WRITE and self._reading.acquire(False):
             try:
                 rounds = 1
                 while self._read() and self.session.receiving and rounds < _READ_ROUNDS:
@@ -296,9 +306,7 @@ class Channel(ABC):
     # ---- writing ----
 
     def send_locked(self, now: bool) -> None:
-        """Send a request that the caller has queued, or leave it to the wait that follows. The caller holds
-        the lock.
-        """
+        """Send a request that the caller has queued under the lock, or leave it to the wait that follows."""
         if threading.get_ident() == self._reactor.thread_id:
             self._shared = True
             self._unclaim_locked()
@@ -307,7 +315,8 @@ class Channel(ABC):
             else:
                 self._reactor.call_soon(self.flush)
             return
-        if not self._claimed:
+        # While the I/O thread reads the answers, a claim and its end would cost each call four system calls.
+        if not self._claimed and not (now and self._shared):
             self._claim_locked()
         if now:
             self.flush_locked()
@@ -339,11 +348,10 @@ class Channel(ABC):
 
     def _read(self) -> bool:
         """Read once and handle the events; False when there was nothing to read. The caller holds the reading role."""
-        view, stream = _scratch.view, self._stream
-        ready = stream is not None and stream.established
+        view = _scratch.view
         self._in_read = True
         try:
-            count = self._sock.recv_into(view, RECEIVE if ready else _HANDSHAKE_RECEIVE)
+            count = self._sock.recv_into(view, _HANDSHAKE_RECEIVE if self.unhurried else RECEIVE)
         except BlockingIOError:
             self._in_read = False
             return False
@@ -375,8 +383,7 @@ class Channel(ABC):
         except (ssl.SSLError, LailaError) as error:
             self.broke(error)
         if self.session.out_bytes or self.session.sending:  # as `has_output`, without a call
-            with self.lock:
-                self.flush_locked()
+            self.flush()
 
     def _handshake(self, stream: TlsStream) -> bool:
         """Continue the handshake; whether it is complete. The caller holds the lock."""
@@ -423,9 +430,7 @@ class Channel(ABC):
         if self._reading.acquire(timeout=0.25):
             self._sock.close()
             self._reading.release()
-        elif (
-            self._reactor.stopping
-        ):  # it makes no further call, and a signal may have ended the reading thread
+        elif self._reactor.stopping:  # no further call is made; a signal may have ended the reading thread
             self._sock.close()
         else:
             self._reactor.call_soon(self._close_socket)

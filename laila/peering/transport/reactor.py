@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import Protocol
 
 READ = select.EPOLLIN | select.EPOLLRDHUP
@@ -177,59 +178,57 @@ class Reactor:
             busy = self._handle(self._wait(busy))
             if self._calls:
                 self._run_calls()
-            if self._timers and self._timers[0][0] <= time.monotonic():
-                self._run_timers()
-            if self._patrolled:
-                self._run_patrols()
         for _ in range(_LAST_ROUNDS):
             self._run_calls()
 
     def _wait(self, busy: bool) -> list[tuple[int, int]]:
-        poll = self._poll.poll
-        if self._calls:  # queued during the calls before; `call_soon` wakes this thread only for the first
-            return poll(0)
-        if busy and not self._crowded and (events := self._spinner.spin(poll)):
-            return events
+        """Run the timers and patrols that are due, or else wait until the next of them. Return the ready sockets."""
         now = time.monotonic()
         until = self._timers[0][0] if self._timers else now + _IDLE
         if self._patrolled and self._next_patrol < until:
             until = self._next_patrol
-        return poll(until - now if until > now else 0.0)
+        poll = self._poll.poll
+        if until <= now:
+            self._run_timers()
+            self._run_patrols()
+            return poll(0)
+        if self._calls:  # queued during the calls before; `call_soon` wakes this thread only for the first
+            return poll(0)
+        if busy and not self._crowded and (events := self._spinner.spin(poll)):
+            return events
+        return poll(until - now)
 
     def _handle(self, events: list[tuple[int, int]]) -> bool:
         """Serve the ready sockets; whether there were any."""
         busy = False
         unhurried: list[tuple[int, int, Handler]] = []
         for descriptor, mask in events:
-            if descriptor == self._wake:
-                os.eventfd_read(self._wake)
-                continue
             handler = self._handlers.get(descriptor)
             if handler is None:
+                if descriptor == self._wake:
+                    os.eventfd_read(self._wake)
                 continue
             busy = True
-            if not handler.unhurried:
-                self._serve(descriptor, mask, handler)
-            else:
+            self._busy.add(descriptor)
+            if handler.unhurried:
                 unhurried.append((descriptor, mask, handler))
+                continue
+            try:
+                handler.ready(mask)
+            except Exception as error:  # an error of one link must not end the thread of all links
+                self._failed(error)
         if unhurried:
             self._turn += 1
-            chosen = unhurried[self._turn % len(unhurried)]  # the others stay ready for the next rounds
-            if self._handlers.get(chosen[0]) is chosen[2]:
-                self._serve(*chosen)
+            # The others stay ready for the next rounds.
+            descriptor, mask, chosen = unhurried[self._turn % len(unhurried)]
+            if self._handlers.get(descriptor) is chosen:
+                self._guarded(partial(chosen.ready, mask))
         self._rounds += 1
         if self._rounds >= _CENSUS:
             self._crowded = len(self._busy) > _FEW
             self._busy.clear()
             self._rounds = 0
         return busy
-
-    def _serve(self, descriptor: int, mask: int, handler: Handler) -> None:
-        self._busy.add(descriptor)
-        try:
-            handler.ready(mask)
-        except Exception as error:  # an error of one link must not end the thread of all links
-            self._failed(error)
 
     def _run_calls(self) -> None:
         for _ in range(len(self._calls)):
@@ -242,7 +241,7 @@ class Reactor:
 
     def _run_patrols(self) -> None:
         now = time.monotonic()
-        if now < self._next_patrol:
+        if now < self._next_patrol or not self._patrolled:
             return
         late = False
         for handler in list(self._patrolled):

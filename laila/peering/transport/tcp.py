@@ -9,7 +9,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from ...common.host_port import format_address
@@ -34,8 +34,8 @@ class ContextCache:
     secret: str
     also: Sequence[str]
     server: bool
-    _made: float = 0.0
-    _context: ssl.SSLContext | None = None
+    _made: float = field(default=0.0, compare=False)
+    _context: ssl.SSLContext | None = field(default=None, compare=False)
 
     def __call__(self) -> ssl.SSLContext:
         now = time.time()  # the leaf's validity is wall time
@@ -177,7 +177,7 @@ def resolve(
 ) -> list[tuple[socket.AddressFamily, tuple[Any, ...]]]:
     """All addresses of a host, in the system's order. May block. Raises Unreachable."""
     try:
-        infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
+        infos = socket.getaddrinfo(_encoded(host), port, type=socket.SOCK_STREAM, flags=flags)
     except (socket.gaierror, UnicodeError) as error:
         raise Unreachable(
             f"{doing}{format_address(host, port)}: the name does not resolve ({error})"
@@ -188,10 +188,15 @@ def resolve(
 def is_literal(host: str) -> bool:
     """Whether resolving this host needs no name server."""
     try:
-        socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)
+        socket.getaddrinfo(_encoded(host), 0, flags=socket.AI_NUMERICHOST)
     except (socket.gaierror, UnicodeError):
         return host == "localhost"
     return True
+
+
+def _encoded(host: str) -> str | bytes:
+    """Of a text, Python makes an international name, and imports tables for that in 2 ms."""
+    return host.encode() if host.isascii() else host
 
 
 def start_connect(family: socket.AddressFamily, address: tuple[object, ...]) -> socket.socket:

@@ -14,7 +14,7 @@ import re
 import socket
 import ssl
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -173,6 +173,8 @@ class TlsStream:
         self._inbound = ssl.MemoryBIO()
         self._outbound = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._inbound, self._outbound, server_side=server)
+        # `read` and `write` of an SSLObject only pass on to this object. Using it saves four calls for each request.
+        self._records: Any = getattr(self._tls, "_sslobj", self._tls)
         self.put = self._inbound.write
         """Add ciphertext that was read from the socket."""
         self._unsent: bytes | memoryview = b""
@@ -197,35 +199,33 @@ class TlsStream:
 
     def decrypt_into(self, session: Session) -> list[Event]:
         """Decrypt all complete records into the session; its events. Raises ssl.SSLError, ProtocolError."""
-        tls, inbound = self._tls, self._inbound
+        tls = self._records
         events: list[Event] = []
         while True:
             room = session.want()
             try:
-                count: int = tls.read(len(room), room)  # type: ignore[assignment]  # given a buffer it counts
+                count: int = tls.read(len(room), room)  # given a buffer it counts
             except ssl.SSLWantReadError:
                 return events
             if not count:
                 raise ssl.SSLEOFError("closed")
             events += session.received(count)
             # OpenSSL keeps back a part of a record only when the room was too small for it.
-            if not inbound.pending and (count < len(room) or not tls.pending()):
+            if not self._inbound.pending and (count < len(room) or not tls.pending()):
                 return events
 
     def send(self, session: Session | None = None) -> bool:
         """Write what TLS and the session have to send to the socket; False when some of it is left. Raises OSError."""
-        outbound, rounds = self._outbound, 0
-        while True:
-            if self._unsent or outbound.pending:
-                data = self._unsent or outbound.read()
-            elif session is not None and (session.out_bytes or session.sending) and self.established:
-                if (rounds := rounds + 1) > _SEND_ROUNDS:
-                    return False
-                for piece in session.output():
-                    self._tls.write(piece)
-                data = outbound.read()
-            else:
-                return True
+        rounds = _SEND_ROUNDS
+        while rounds:
+            data = left = self._unsent
+            if not left:
+                if session is not None and self.established:
+                    for piece in session.output():
+                        self._records.write(piece)
+                data = self._outbound.read()
+                if not data:
+                    return True
             try:
                 count = self._socket.send(data)
             except BlockingIOError:
@@ -234,7 +234,12 @@ class TlsStream:
             if count < len(data):
                 self._unsent = memoryview(data)[count:]
                 return False
-            self._unsent = b""
+            if left:
+                self._unsent = b""
+            elif session is None or not session.sending:
+                return True
+            rounds -= 1
+        return False
 
 
 _FAILURES = (

@@ -17,17 +17,19 @@ import struct
 from collections import deque
 from collections.abc import Sequence
 from enum import IntEnum, IntFlag
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ...codec import Buffer
 from ...common.buffers import allocate
 from ...errors import ProtocolError
-from .messages import Hello
+from .messages import Hello, Opcode
 
 HEADER = struct.Struct(">IBBHI")
 HEADER_SIZE = HEADER.size
 BODY_HEAD = struct.Struct(">HI")
 """Starts the payload of a REQUEST or REPLY that has the BODY flag: number of buffers, envelope bytes."""
+TABLE_FRAME = struct.Struct(">QQ")
+"""The payload of a REQUEST or REPLY that has the TABLE flag: bytes of the table, bytes of all buffers."""
 
 MAX_FRAME = 64 * 1024
 MAX_CHUNK = 256 * 1024
@@ -57,6 +59,8 @@ class FrameKind(IntEnum):
     PING = 10
     PONG = 11
     GOODBYE = 12
+    BATCH = 13
+    BATCH_REPLY = 14
 
 
 class Flag(IntFlag):
@@ -193,6 +197,19 @@ class Reply(NamedTuple):
     buffers: tuple[Buffer, ...] = ()
 
 
+class Batch(NamedTuple):
+    """Requests with consecutive ids, each on one entry. An item is an id, or for MEMORIZE an id and a head."""
+
+    request_id: int
+    op: Opcode
+    pool: str | None
+    items: list[Any]
+
+
+BatchAnswer = tuple[int, Any]
+"""A request id and its value in a BATCH_REPLY. It is a plain tuple, because `enumerate` makes those fastest."""
+
+
 class Failure(NamedTuple):
     request_id: int
     envelope: bytes
@@ -223,4 +240,4 @@ class Goodbye(NamedTuple):
     text: str
 
 
-Event = Hello | Request | Reply | Failure | BodyOffered | BodyReceived | Pong | Goodbye
+Event = Hello | Request | Reply | Batch | BatchAnswer | Failure | BodyOffered | BodyReceived | Pong | Goodbye

@@ -19,7 +19,12 @@ from ...codec.msgpack_head import prove
 from ...errors import BadValue, LailaError, ProtocolError, RemoteError
 
 VERSION_FIRST = 1
-VERSION_LAST = 1
+VERSION_LAST = 2
+VERSION_BATCHES = 2
+"""The first version that has batches."""
+MAX_BATCH_ITEMS = 4096
+MAX_BATCH_POOL = 255
+"""Most characters of the pool's nickname in a batch: an error for each item may repeat it."""
 _TEXT = 4000
 _LONG = 64 * 1024
 MAX_ITEMS = 3_000_100
@@ -159,6 +164,38 @@ def unpack_call(envelope: bytes) -> Call:
         case None | ["to", str()] | ["to" | "from", str(), str()]:
             return op, pool, route, arguments
     raise ProtocolError("the other side sent a route that cannot be read")
+
+
+def unpack_batch(payload: bytes) -> tuple[Opcode, str | None, list[Any]]:
+    """Read a batch: op, pool and items. Raises ProtocolError."""
+    value = unpack(payload)
+    if type(value) is list and len(value) == 3:
+        code, pool, items = value
+        if (
+            type(code) is int
+            and type(items) is list
+            and len(items) <= MAX_BATCH_ITEMS
+            and (pool is None or (type(pool) is str and len(pool) <= MAX_BATCH_POOL))
+        ):
+            if code == REMEMBER:
+                return REMEMBER, pool, _ids(items)
+            for item in items:
+                if (
+                    type(item) is not list
+                    or len(item) != 2
+                    or type(item[0]) is not str
+                    or type(item[1]) is not bytes
+                ):
+                    break
+            else:
+                if code == MEMORIZE:
+                    return MEMORIZE, pool, items
+    raise ProtocolError("the other side sent a batch that cannot be read")
+
+
+def pack_item(op: Opcode, pool: str | None, item: Any) -> bytes:
+    """The envelope of a request that does the same as one item of a batch."""
+    return pack_call(op, pool, [item] if op is REMEMBER else ([item[0]], [item[1]], None))
 
 
 def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:

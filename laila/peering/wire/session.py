@@ -1,32 +1,25 @@
 """One end of a link, without I/O: received bytes become events, calls become bytes to send.
 
 To receive, read into `want()` and call `received(n)`, which returns events; to send, take bytes from `output()`.
-Requests are multiplexed in both directions, each direction with its own request ids. Small frames are always sent
-first. Large bodies follow in chunks, in turn, and only after the receiver granted credit, which it does when it has the
-memory.
+Requests are multiplexed in both directions, each direction with its own request ids. `Outbox` is the half that sends.
 When the other side breaks a rule, ProtocolError is raised here, and a GOODBYE tells it the reason.
 """
 
 from __future__ import annotations
 
-import struct
-from collections import deque
-from collections.abc import Sequence
 from enum import Enum
 
-from ...codec import Buffer
-from ...errors import DeadlineExceeded, LimitExceeded, ProtocolError
+from ...errors import DeadlineExceeded, ProtocolError
 from .frames import (
-    CHUNK,
     HEADER,
     HEADER_SIZE,
-    MAX_BUFFERS,
     MAX_CHUNK,
     MAX_FRAME,
     MAX_HELLO,
-    MAX_INLINE,
     MAX_REQUEST_ID,
     MAX_TABLE,
+    TABLE_FRAME,
+    Batch,
     BodyOffered,
     BodyReceived,
     Event,
@@ -35,23 +28,30 @@ from .frames import (
     FrameKind,
     Goodbye,
     IncomingBody,
-    OutgoingBody,
     Pong,
     Reply,
     Request,
     frame,
     parse_table,
-    table,
 )
-from .messages import Hello, new_tuple, pack_error, pack_goodbye, pack_hello, unpack_goodbye, unpack_hello
+from .messages import (
+    MAX_BATCH_ITEMS,
+    Hello,
+    new_tuple,
+    pack_error,
+    unpack,
+    unpack_batch,
+    unpack_goodbye,
+    unpack_hello,
+)
+from .outbox import Outbox
 
 SCRATCH = 128 * 1024
-_TABLE_FRAME = struct.Struct(">QQ")
 # These are needed for every message, and looking up members of an enum is slow.
 _REQUEST, _REPLY = int(FrameKind.REQUEST), int(FrameKind.REPLY)
+_BATCH, _BATCH_REPLY = int(FrameKind.BATCH), int(FrameKind.BATCH_REPLY)
 _BODIES = (int(FrameKind.REQUEST_BODY), int(FrameKind.REPLY_BODY))
 _CANCELLED = pack_error(DeadlineExceeded("the request was cancelled by its caller"))
-_BODY_OF = {FrameKind.REQUEST: FrameKind.REQUEST_BODY, FrameKind.REPLY: FrameKind.REPLY_BODY}
 
 
 class Phase(Enum):
@@ -63,28 +63,21 @@ class Phase(Enum):
     CLOSED = "closed"
 
 
-_ALWAYS = set(FrameKind) - {FrameKind.HELLO, FrameKind.REQUEST, FrameKind.GOODBYE}
+_ALWAYS = set(FrameKind) - {FrameKind.HELLO, FrameKind.REQUEST, FrameKind.BATCH, FrameKind.GOODBYE}
 ALLOWED: dict[Phase, set[FrameKind]] = {
     Phase.HELLO: {FrameKind.HELLO, FrameKind.GOODBYE},
-    Phase.OPEN: _ALWAYS | {FrameKind.REQUEST, FrameKind.GOODBYE},
+    Phase.OPEN: _ALWAYS | {FrameKind.REQUEST, FrameKind.BATCH, FrameKind.GOODBYE},
     Phase.DRAINING: _ALWAYS,
     Phase.CLOSED: set(),
 }
 
 
-class Session:
+class Session(Outbox):
     """The protocol state of one end of a link. Not thread safe: the link that owns it holds a lock."""
 
     def __init__(self, hello: Hello) -> None:
-        self.hello = hello
+        super().__init__(hello)
         self._enter(Phase.HELLO)
-        self.said_goodbye = False
-        self.sent_up_to = 0
-        """The last request id of this side of which a byte was passed to the transport."""
-        self.out_bytes = 0
-        self._out: list[bytes] = []
-        self.newest = 0
-        """The id of this side's last request."""
         # Receive memory is allocated with the first bytes, so that a silent connection needs none.
         self._scratch = bytearray()
         self._view = memoryview(self._scratch)
@@ -95,31 +88,8 @@ class Session:
         self._chunk_left = 0
         self.receiving: dict[tuple[int, int], IncomingBody] = {}
         """The large bodies that were offered or are being received."""
-        self._waiting: dict[tuple[int, int], OutgoingBody] = {}
-        self.sending: deque[OutgoingBody] = deque()
-        """The large bodies that have their credit."""
 
-    # ---- calls in -> bytes out ----
-
-    def send_hello(self) -> None:
-        self._queue(frame(FrameKind.HELLO, 0, pack_hello(self.hello)))
-
-    def request(self, envelope: bytes, buffers: Sequence[Buffer] = ()) -> int:
-        """Queue a request; returns its id."""
-        if self.newest >= MAX_REQUEST_ID:
-            raise ProtocolError("this link has used up its request ids; open another")
-        self.newest += 1
-        self._message(_REQUEST, self.newest, envelope, buffers)
-        return self.newest
-
-    def reply(self, request_id: int, envelope: bytes, buffers: Sequence[Buffer] = ()) -> None:
-        self._message(_REPLY, request_id, envelope, buffers)
-
-    def error(self, request_id: int, envelope: bytes) -> None:
-        self._queue(frame(FrameKind.ERROR, request_id, envelope[:MAX_FRAME]))
-
-    def ping(self, token: bytes) -> None:
-        self._queue(frame(FrameKind.PING, 0, token))
+    # ---- bodies in flight ----
 
     def cancel(self, request_id: int) -> None:
         """Cancel a request of this side: what is not sent yet is dropped, and the answer is discarded."""
@@ -130,12 +100,6 @@ class Session:
             if not body.accepted:
                 del self.receiving[(FrameKind.REPLY_BODY, request_id)]
         self._queue(frame(FrameKind.CANCEL, request_id))
-
-    def goodbye(self, code: str, text: str = "") -> None:
-        """Say goodbye: this side sends no more requests."""
-        if not self.said_goodbye:
-            self.said_goodbye = True
-            self._queue(frame(FrameKind.GOODBYE, 0, pack_goodbye(code, text)))
 
     def accept_body(self, kind: FrameKind, request_id: int) -> list[Event] | None:
         """Allocate memory for an offered body and grant its credit; None if the body was cancelled in the meantime."""
@@ -178,39 +142,9 @@ class Session:
         return moved, stalled
 
     @property
-    def unsent(self) -> int:
-        """Bytes of bodies that are still to be sent."""
-        return sum(body.left for body in (*self._waiting.values(), *self.sending))
-
-    @property
-    def has_output(self) -> bool:
-        return bool(self._out or self.sending)
-
-    @property
     def bodies(self) -> int:
         """Number of bodies in flight in both directions."""
-        return len(self.receiving) + len(self._waiting) + len(self.sending)
-
-    def drop_bodies(self) -> None:
-        """Free the bodies that will never be sent: the connection is closed, and their memory is needed."""
-        self._waiting.clear()
-        self.sending.clear()
-
-    def output(self) -> list[Buffer]:
-        """The next bytes to send: all small frames together, else a chunk of the next body."""
-        if self._out:
-            data = b"".join(self._out)
-            self._out.clear()
-            self.out_bytes = 0
-            self.sent_up_to = self.newest
-            return [data]
-        if not self.sending:
-            return []
-        body = self.sending.popleft()
-        piece = body.take(CHUNK)
-        if body.left:
-            self.sending.append(body)
-        return [HEADER.pack(piece.nbytes, body.kind, 0, 0, body.request_id), piece]
+        return len(self.receiving) + len(self.waiting) + len(self.sending)
 
     # ---- bytes in -> events out ----
 
@@ -254,7 +188,16 @@ class Session:
                     break
                 payload = self._view[start + HEADER_SIZE : stop].tobytes()
                 start = stop
-                if kind == _REQUEST and not flags:
+                if kind == _BATCH:
+                    if request_id > MAX_REQUEST_ID - MAX_BATCH_ITEMS + 1:
+                        raise ProtocolError("the other side sent a batch beyond the last request id")
+                    events.append(new_tuple(Batch, (request_id, *unpack_batch(payload))))
+                elif kind == _BATCH_REPLY:
+                    values = unpack(payload)
+                    if type(values) is not list or not 0 < request_id <= self.newest + 1 - len(values):
+                        raise ProtocolError("the other side answered a batch that was never sent")
+                    events += enumerate(values, request_id)
+                elif kind == _REQUEST and not flags:
                     events.append(new_tuple(Request, (request_id, payload, ())))
                 elif kind == _REPLY and not flags:
                     self._check_ours(request_id)
@@ -363,8 +306,8 @@ class Session:
             if end != len(payload):
                 raise ProtocolError("bytes follow a message that said its buffers come later")
             body = IncomingBody(request_id, envelope, sizes, size=sum(sizes))
-        elif flags == Flag.BODY | Flag.TABLE and len(payload) == _TABLE_FRAME.size:
-            table_size, rest = _TABLE_FRAME.unpack(payload)
+        elif flags == Flag.BODY | Flag.TABLE and len(payload) == TABLE_FRAME.size:
+            table_size, rest = TABLE_FRAME.unpack(payload)
             if not 0 < table_size <= MAX_TABLE:
                 raise ProtocolError(
                     f"an announced message table has {table_size} bytes; 1 to {MAX_TABLE} are allowed"
@@ -393,62 +336,6 @@ class Session:
         body = self.receiving.pop((FrameKind.REQUEST_BODY, request_id), None)
         if body is not None and body.accepted:
             events.append(BodyReceived(body.size))
-
-    # ---- outgoing messages ----
-
-    def _queue(self, data: bytes) -> None:
-        self._out.append(data)
-        self.out_bytes += len(data)
-
-    def _message(self, kind: int, request_id: int, envelope: bytes, buffers: Sequence[Buffer]) -> None:
-        size = len(envelope)
-        if not buffers and size <= MAX_INLINE:
-            self._out.append(HEADER.pack(size, kind, 0, 0, request_id) + envelope)
-            self.out_bytes += HEADER_SIZE + size
-            return
-        if len(buffers) > MAX_BUFFERS:
-            raise LimitExceeded(
-                f"{len(buffers)} large values in one call; at most {MAX_BUFFERS} fit: use several calls",
-                limit="max_buffers",
-                allowed=MAX_BUFFERS,
-                got=len(buffers),
-            )
-        sizes = [memoryview(buffer).nbytes for buffer in buffers]
-        head, total = table(envelope, sizes), sum(sizes)
-        if len(head) + total <= MAX_INLINE:
-            self._queue(frame(kind, request_id, b"".join([head, *buffers]), Flag.BODY | Flag.INLINE))
-            return
-        most = 2 * self.hello.max_requests
-        if kind == _REPLY and len(self._waiting) + len(self.sending) >= most:
-            raise LimitExceeded(
-                f"{most} large answers or calls wait for you already: take them first",
-                limit="max_requests",
-                allowed=most,
-                got=most + 1,
-            )
-        body_kind = _BODY_OF[FrameKind(kind)]
-        if len(head) <= MAX_INLINE:
-            self._queue(frame(kind, request_id, head, Flag.BODY))
-            body = OutgoingBody(body_kind, request_id, buffers)
-        else:
-            self._queue(frame(kind, request_id, _TABLE_FRAME.pack(len(head), total), Flag.BODY | Flag.TABLE))
-            body = OutgoingBody(body_kind, request_id, [head, *buffers])
-        self._waiting[(body_kind, request_id)] = body
-
-    def _start_outgoing(self, kind: FrameKind, request_id: int) -> None:
-        # A credit and this side's cancel may cross on the way: a credit for a dropped body is ignored.
-        body = self._waiting.pop((kind, request_id), None)
-        if body is not None and body.left:
-            self.sending.append(body)
-
-    def _drop_outgoing(self, kind: FrameKind, request_id: int) -> bool:
-        if self._waiting.pop((kind, request_id), None) is not None:
-            return True
-        for body in self.sending:
-            if body.kind == kind and body.request_id == request_id:
-                self.sending.remove(body)
-                return True
-        return False
 
     def _check_ours(self, request_id: int) -> None:
         if not 0 < request_id <= self.newest:

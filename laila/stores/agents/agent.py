@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Self
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...artifacts import Signer, TrustSet, default_identity
+from ...artifacts.signing import agent_id_of
 from ...artifacts.trust import further_secrets, known_secret
 from ...common.clock import SYSTEM, Clock
 from ...common.closable import Closable
@@ -36,7 +37,6 @@ from ...common.durable_files import reported
 from ...common.name_rules import check_name
 from ...errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
 from ...peering.transport.identity import Identity
-from ..shared.publisher import agent_id_of
 from ..shared.store_directory import admit
 from ..shared.store_locks import StoreLocks
 from .liveness import Heartbeat, HeartbeatThread, VolumeClock, note

@@ -18,6 +18,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from ...artifacts import create_maif
+from ...artifacts.signing import agent_id_of
 from ...common.durable_files import reported, sync_directory
 from ...errors import (
     ArtifactCorrupt,
@@ -30,7 +31,6 @@ from ...errors import (
     Unsigned,
     UntrustedSigner,
 )
-from ..shared.publisher import agent_id_of
 from ..shared.store_directory import SUFFIX, names_in
 from .liveness import Heartbeat, VolumeClock, note
 from .records import ACTIVE, GONE, MAX_FORMER_KEYS, REGISTRATION, Registration, iso

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from ...artifacts import create_maif
+from ...artifacts.signing import agent_id_of
 from ...common.durable_files import reported, sync_directory, told
 from ...errors import (
     AlreadyPublished,
@@ -26,7 +27,6 @@ from ...errors import (
     StorageError,
     UntrustedSigner,
 )
-from ..shared.publisher import agent_id_of
 from ..shared.store_directory import SUFFIX, names_in
 from .records import RESULT, Result
 from .registry import AgentRegistry, status_of

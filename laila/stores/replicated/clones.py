@@ -19,11 +19,11 @@ import uuid
 from pathlib import Path
 
 from ...common.durable_files import reported, sync_directory
+from ...common.home import expanded
 from ...errors import BadConfig, Corrupt, MembershipStale, StorageError
 from ...pools import Pool
 from .configuration import SignedMembership, place
 from .directory_layout import DirectoryLayout, Stripes, contents
-from .pool_layout import PoolLayout
 from .replica import Health, Replica, ReplicaIdentity
 from .versions import Suspect
 
@@ -67,7 +67,7 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
     that a node serves. `copy`: the caller knows that it is a clone, though it looks like the member itself. Raises
     StorageError, and Corrupt for a damaged stamp.
     """
-    layout = DirectoryLayout(Path(directory).expanduser(), create=False)
+    layout = DirectoryLayout(expanded(Path(directory)), create=False)
     layout.open()
     with reported(f"read {layout.housekeeping}"):
         if not layout.stamp.exists():
@@ -98,6 +98,8 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
 
 def detach_pool(pool: Pool, store: str = "store") -> None:
     """`detach` for a copied pool, such as a copied SQLite file. Raises StorageError."""
+    from .pool_layout import PoolLayout
+
     layout = PoolLayout(pool, store)
     for key in (layout.ballot, layout.membership, layout.stamp):  # in the order of `detach`
         pool.delete(key)

@@ -103,9 +103,18 @@ class Configuration:
 
     def enough(self, kind: str, ids: Collection[str]) -> bool:
         """Return whether these replicas are a quorum of this kind (`READ` or `WRITE`)."""
-        return all(
-            len(group.intersection(ids)) >= self.quorums.of(kind, len(group)) for group in self.acceptors
-        )
+        for group, size in self._quorums[kind]:  # noqa: SIM110  # `all` takes twice as long, 15 times in a save
+            if len(group.intersection(ids)) < size:
+                return False
+        return True
+
+    @cached_property
+    def _quorums(self) -> Mapping[str, list[tuple[frozenset[str], int]]]:
+        """Each group and the size of its quorum, by kind."""
+        return {
+            kind: [(group, self.quorums.of(kind, len(group))) for group in self.acceptors]
+            for kind in (READ, WRITE)
+        }
 
     def needed(self, kind: str) -> int:
         """The minimum number of replicas of a quorum."""

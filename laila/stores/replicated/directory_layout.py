@@ -9,6 +9,7 @@
 <directory>/.laila/suspect/<name>         why the files of this name do not count
 <directory>/.laila/quarantine/            damaged files, under other names
 <directory>/.laila/incoming/              versions that are being written
+<directory>/.laila/log/                   the write-ahead log
 <directory>/.laila/locks/                 lock files
 
 - No symbolic link below the directory itself is followed.
@@ -47,6 +48,8 @@ from .versions import Suspect
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 """Flags to open a file that any program may have put there."""
+UNREADABLE = ("EIO", "EILSEQ", "EUCLEAN", "EBADMSG", "ELOOP")
+"""Errors of the system for bytes that a disk does not return, or returns damaged."""
 COUNT = 64
 PATIENCE = 20.0
 """Seconds that a call waits for a lock."""
@@ -55,7 +58,7 @@ _DISK = re.compile(r"\((EROFS|ENOSPC|EDQUOT|EACCES|EPERM)\)")
 _MOST = 2000
 """Bytes of a suspect mark."""
 _MARK = re.compile(rb"([0-9a-f]{16})\n(.*)", re.DOTALL)
-PARTS = ("gone", "suspect", "quarantine", "incoming", "locks")
+PARTS = ("gone", "suspect", "quarantine", "incoming", "log", "locks")
 
 
 class DirectoryLayout:
@@ -68,7 +71,7 @@ class DirectoryLayout:
         self.membership = self.housekeeping / f"membership{SUFFIX}"
         self.ballot = self.housekeeping / "ballot"
         self.vouchers = self.housekeeping / "vouchers"
-        self.gone, self.suspect, self.quarantine, self.incoming, self.locks = (
+        self.gone, self.suspect, self.quarantine, self.incoming, self.log, self.locks = (
             self.housekeeping / part for part in PARTS
         )
         self._create = create

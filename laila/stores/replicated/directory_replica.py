@@ -42,7 +42,7 @@ from ...common.durable_files import (
 from ...common.mounts import Disk, mount_of, remember, require_mounted
 from ...errors import ArtifactCorrupt, ArtifactError, Corrupt, StorageError, UnsafeVolume, UntrustedSigner
 from ..shared.store_directory import Fingerprint, admit
-from .directory_layout import READING, DirectoryLayout, Stripes, contents
+from .directory_layout import READING, UNREADABLE, DirectoryLayout, Stripes, contents
 from .index import File, Index, IndexEntry
 from .replica import PARALLEL, ReplicaIdentity
 from .stored_records import BALLOT, STAMP, VOUCHERS
@@ -58,8 +58,6 @@ _Body = tuple[AtomicWrite, bytes | None]
 """A file that is on disk, and the certificate of its writer."""
 _CHECKSUM = 32
 """Bytes before the content of a ballot file."""
-_UNREADABLE = ("EIO", "EILSEQ", "EUCLEAN", "EBADMSG", "ELOOP")
-"""Errors of the system for bytes that a disk does not return, or returns damaged."""
 
 
 class DirectoryReplica(StoredReplica[IndexEntry]):
@@ -70,8 +68,16 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
     """
 
     def __init__(
-        self, path: str | os.PathLike[str], trust: TrustSet, *, where: str | None = None, create: bool = True
+        self,
+        path: str | os.PathLike[str],
+        trust: TrustSet,
+        *,
+        where: str | None = None,
+        create: bool = True,
+        state: Path | None = None,
     ) -> None:
+        """`state`: the private directory for its saved index; None is the cache directory of this user or node."""
+        self._state = state
         self._layout = DirectoryLayout(path, create=create)
         super().__init__(str(self._layout.root) if where is None else where, trust)
         self._opening = threading.Lock()
@@ -84,7 +90,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         super()._know_nothing()
         self._records: dict[str, tuple[Fingerprint, bytes]] = {}
         self._stripes = Stripes(self._layout)
-        self._index = Index(self._layout, self._trust, self._names)
+        self._index = Index(self._layout, self._trust, self._names, self._state)
 
     def prepare(self) -> None:
         with reported(f"make {self._layout.root}"):
@@ -217,7 +223,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             error = storage_error(f"read {path}", cause)
             if error.reason == "ENOENT" or record == VOUCHERS:
                 return None  # without certificates, fewer signers are trusted
-            if error.reason in _UNREADABLE:
+            if error.reason in UNREADABLE:
                 raise Corrupt(str(error)) from cause
             raise error from cause
         if record == BALLOT:
@@ -262,7 +268,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         except FileNotFoundError:
             return None
         except StorageError as error:
-            if again and error.reason in _UNREADABLE:
+            if again and error.reason in UNREADABLE:
                 raise ArtifactCorrupt(str(error), path=path) from error
             raise
 
@@ -273,7 +279,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             if newest.setdefault(copy.name, copy).stand.tag < copy.stand.tag:
                 newest[copy.name] = copy
         plain = {
-            newest[name]: slot for name, slot in self._looked_at(newest) if _follows(newest[name].stand, slot)
+            newest[name]: slot for name, slot in self._looked_at(newest) if follows(newest[name].stand, slot)
         }
         if not plain:
             return ()
@@ -420,7 +426,7 @@ def _sync(files: Sequence[AtomicWrite]) -> None:
     in_threads([file.sync for file in files[1:]], threads, "laila-replica-sync")
 
 
-def _follows(stand: VersionInfo, slot: IndexEntry) -> bool:
+def follows(stand: VersionInfo, slot: IndexEntry) -> bool:
     """Return whether a version is live and newer than the name's, and the name has no other file or mark."""
     if stand.gone or slot.gone is not None or isinstance(slot.found, Suspect):
         return False

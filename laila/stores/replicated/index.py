@@ -83,6 +83,7 @@ class Index:
     _layout: DirectoryLayout
     _trust: TrustSet
     _known: KnownNames[IndexEntry]
+    _state: Path | None = None
 
     def __post_init__(self) -> None:
         self._saved: dict[str, saved_index.Entry] | None = None
@@ -100,6 +101,7 @@ class Index:
         files += [(self._layout.gone_file(name), entry.gone) for name, entry in entries.items()]
         saved_index.save(
             self._layout.root,
+            self._state,
             (
                 (path, (file.fingerprint.facts, file.found, file.certificate))
                 for path, file in files
@@ -114,7 +116,7 @@ class Index:
         live = _listed(self._layout.root, entries)
         gone = _listed(self._layout.gone, entries)
         if self._saved is None and len(live) + len(gone) >= WORTH_SAVING:
-            self._saved = saved_index.load(self._layout.root)
+            self._saved = saved_index.load(self._layout.root, self._state)
         changed = [name for name in {*live, *gone, *fears} if name not in entries]
         changed += [
             name

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Generic, TypeVar
 
@@ -49,6 +49,8 @@ class KnownNames(Generic[S]):
         self._slots: dict[str, S] = {}
         self._seen: dict[str, Tag] = {}
         self._tree = NameTree()
+        self._logged = set[str]()
+        """The names for which the tree may have another state than their slot."""
         self.changes = 0
         """How often a name that has a version got another state."""
 
@@ -59,9 +61,18 @@ class KnownNames(Generic[S]):
         with self._mutex:
             return dict(self._slots)
 
-    def branches(self, prefixes: Iterable[str]) -> list[MerkleNode]:
-        """Return parts of the digest tree. Raises BadValue."""
+    def branches(
+        self,
+        prefixes: Iterable[str],
+        logged: Collection[str] = (),
+        newer: Callable[[str, Found], Found] = lambda name, found: found,
+    ) -> list[MerkleNode]:
+        """Return parts of the digest tree. For the `logged` names it has `newer(name, state)`. Raises BadValue."""
         with self._mutex:
+            for name in self._logged.union(logged):
+                slot = self._slots.get(name)
+                self._tree.set(name, newer(name, None if slot is None else slot.found))
+            self._logged = set(logged)
             return [self._tree.branch(prefix) for prefix in prefixes]
 
     def loss(self, name: str, slot: S) -> str:
@@ -96,6 +107,11 @@ class KnownNames(Generic[S]):
             else:
                 self._slots[name] = slot
             self._tree.set(name, slot.found)
+
+    def saw(self, name: str, tag: Tag) -> None:
+        """Remember a version that was in the storage: an older one is a loss from now on."""
+        with self._mutex:
+            self._seen[name] = max(tag, self._seen.get(name, tag))
 
     def forgive(self, *names: str) -> None:
         """Forget the versions that were seen of these names, or of all: an older one is no loss any more."""

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from operator import ge
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from ...artifacts import TrustSet
 from ...artifacts.trust import MOST, Pair, digest
@@ -46,7 +46,7 @@ from ...peering.memory_api import CallFuture
 from ...peering.peer import Peer
 from ...peering.services import Caller
 from ...peering.wire.messages import Opcode, ServiceAnswer
-from . import manifest
+from . import delegation
 from .merkle_tree import wrong_parts
 from .replica import SHARED, Begun, Health, Listing, MerkleNode, Replica, ReplicaIdentity
 from .replica_messages import (
@@ -93,6 +93,7 @@ class OwnNode:
 
     def __init__(self, policy: DefaultPolicy) -> None:
         self._policy = policy
+        self.communication = policy.communication
 
     def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
         """Call a service, as a peer would; it runs in the caller's thread."""
@@ -110,21 +111,6 @@ class OwnNode:
 def _question(do: str) -> Any:
     """Return the method of a replica that is one question."""
     return lambda self, *values: self._ask(do, *values)
-
-
-def _put_question(copy: VersionFile, number: int) -> tuple[Any, ...]:
-    return copy.read(0, CHUNK), copy.name, number, copy.stand, manifest.sign([copy])
-
-
-def _puts_question(copies: Sequence[VersionFile], number: int) -> tuple[Any, ...]:
-    data = b"".join([copy.read(0, copy.size) for copy in copies])
-    return (
-        data,
-        [copy.name for copy in copies],
-        number,
-        [copy.stand for copy in copies],
-        manifest.sign(copies),
-    )
 
 
 @dataclass(eq=False, repr=False)
@@ -149,6 +135,8 @@ class PeerReplica(Replica):
         self._their_book: str | None = None
         """The digest of the peer's key certificates, by its last stamp; None for a node of a version without them."""
         self._peer: Peer | OwnNode | None = None
+        self._sender = ""
+        """The node id of this side of the link; empty before the first question."""
         self._knows_puts = True
         """False from a refusal of `puts` until the next stamp: the node may have been upgraded by then."""
 
@@ -215,7 +203,7 @@ class PeerReplica(Replica):
 
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
         if copy.size <= CHUNK:
-            stand = self._ask("put", *_put_question(copy, number))
+            stand = self._ask("put", *self._put_question(copy, number))
         else:
             check_size(copy.size)
             stand = self._again(lambda: self._send(copy, number))
@@ -224,16 +212,18 @@ class PeerReplica(Replica):
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
         if len(copies) > 1 and self._knows_puts:
             try:
-                return self._acknowledged(copies, self._ask("puts", *_puts_question(copies, number)))
+                return self._acknowledged(copies, self._ask("puts", *self._puts_question(copies, number)))
             except BadValue:  # a node of a version without this question
                 self._knows_puts = False
         return super().put_many(copies, number)
 
     def begin_put(self, copies: Sequence[VersionFile], number: int) -> Begun[list[VersionInfo]] | None:
         if len(copies) > 1:
-            begun = self._begin("puts", *_puts_question(copies, number)) if self._knows_puts else None
+            begun = self._begin("puts", *self._puts_question(copies, number)) if self._knows_puts else None
             return begun and begun.then(partial(self._acknowledged, copies))
-        begun = self._begin("put", *_put_question(copies[0], number)) if copies[0].size <= SHARED else None
+        begun = (
+            self._begin("put", *self._put_question(copies[0], number)) if copies[0].size <= SHARED else None
+        )
         return begun and begun.then(lambda stand: self._acknowledged(copies, [stand]))
 
     # -- repair and verification --
@@ -296,11 +286,20 @@ class PeerReplica(Replica):
         if token is None:  # it has this version, or a newer one
             stand = self._required(answer, "stand")
             return stand
-        with self._dropped(token):
-            for _ in self._stream("piece", ((piece, token, at) for at, piece in copy.chunks(CHUNK))):
+        upload = contextlib.nullcontext if copy.order is None else copy.order.upload
+        with self._dropped(token), upload(copy.chunks(CHUNK)) as pieces:
+            for _ in self._stream("piece", ((piece, token, at) for at, piece in pieces)):
                 pass
-            stand = self._ask("end", token, number, manifest.sign([copy]))
+            stand = self._ask("end", token, number, delegation.sign(copy, self._sender))
             return stand
+
+    def _put_question(self, copy: VersionFile, number: int) -> tuple[Any, ...]:
+        return copy.read(0, CHUNK), copy.name, number, copy.stand, delegation.sign(copy, self._sender)
+
+    def _puts_question(self, copies: Sequence[VersionFile], number: int) -> tuple[Any, ...]:
+        data = b"".join([copy.read(0, copy.size) for copy in copies])
+        delegations = [delegation.sign(copy, self._sender) for copy in copies]
+        return data, [copy.name for copy in copies], number, [copy.stand for copy in copies], delegations
 
     def _looked(self, names: Sequence[str], found: list[Found]) -> list[Found]:
         if len(found) != len(names):
@@ -419,15 +418,20 @@ class PeerReplica(Replica):
             raise Closed(f"{self.where} was closed here; open it again")
         question = OPERATIONS[do].question
         words, buffers = encode(question, dict(zip(question, values, strict=False)))
-        with self._told():
+        try:
             if peer is None:
                 peer = self._peer = self.connect()
+                self._sender = peer.communication.identity.node_id
             return peer.invoke(self.service, {"do": do, **words}, buffers)
+        except LailaError as error:
+            self._raise_told(error)
 
     def _wait(self, do: str, future: CallFuture, deadline: float) -> Any:
         """Return the value of an answer that has one, else a dict with its values."""
-        with self._told():
+        try:
             answer: ServiceAnswer = future.wait(max(0.0, deadline - time.monotonic()))
+        except LailaError as error:
+            self._raise_told(error)
         fields, who = OPERATIONS[do].answer, f"the answer of {self.where}"
         values = decode(fields, answer.words, answer.buffers, who, ProtocolError)
         return values if len(values) > 1 else next(iter(values.values()), None)
@@ -437,28 +441,25 @@ class PeerReplica(Replica):
             raise ProtocolError(f"the answer of {self.where} has no {key!r}")
         return answer[key]
 
-    @contextlib.contextmanager
-    def _told(self) -> Iterator[None]:
-        """Add the replica's name and advice to errors of the connection."""
-        try:
-            yield
-        except UnknownService as error:
-            raise StorageError(
-                f"{self.where}: that node serves no replica of this name; set LAILA_REPLICAS there, as in "
-                f"{self.service.rpartition('/')[2]}=/var/lib/laila/replica ({error})",
-                reason="UnknownService",
-            ) from error
-        except UnknownPeer as error:
-            raise Unreachable(f"{self.where}: no such peer is connected: {error}") from error
-        except Closed as error:
-            raise _Dropped(f"{self.where}: {error}") from error
-        except PeerLost as error:
-            raise PeerLost(f"{self.where}: {error}", executed=error.executed) from error
-        except DeadlineExceeded as error:
-            raise DeadlineExceeded(f"{self.where} gave no answer within {self.timeout:g} s") from error
-        except RemoteError as error:
-            raise StorageError(f"{self.where} failed: {error}", reason=error.kind) from error
-        except MembershipStale as error:
-            if type(error.number) is not int or type(error.document) is not bytes:
+    def _raise_told(self, error: LailaError) -> NoReturn:
+        """Raise an error; one of the connection with the replica's name and advice."""
+        match error:
+            case UnknownService():
+                raise StorageError(
+                    f"{self.where}: that node serves no replica of this name; set LAILA_REPLICAS there, as in "
+                    f"{self.service.rpartition('/')[2]}=/var/lib/laila/replica ({error})",
+                    reason="UnknownService",
+                ) from error
+            case UnknownPeer():
+                raise Unreachable(f"{self.where}: no such peer is connected: {error}") from error
+            case Closed():
+                raise _Dropped(f"{self.where}: {error}") from error
+            case PeerLost():
+                raise PeerLost(f"{self.where}: {error}", executed=error.executed) from error
+            case DeadlineExceeded():
+                raise DeadlineExceeded(f"{self.where} gave no answer within {self.timeout:g} s") from error
+            case RemoteError():
+                raise StorageError(f"{self.where} failed: {error}", reason=error.kind) from error
+            case MembershipStale() if type(error.number) is not int or type(error.document) is not bytes:
                 raise ProtocolError(f"{self.where} sent a membership that is not valid") from error
-            raise
+        raise error

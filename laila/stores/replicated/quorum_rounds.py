@@ -186,7 +186,7 @@ class Quorum(Generic[T]):
 
     def of(self, answers: Responses[T]) -> frozenset[str]:
         """Return the replicas that count."""
-        return self.have.union(id for id, answer in answers.got.items() if self.counts(id, answer))
+        return self.have.union([id for id, answer in answers.got.items() if self.counts(id, answer)])
 
     def __call__(self, answers: Responses[T]) -> bool:
         have = self.of(answers)

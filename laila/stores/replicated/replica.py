@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, cast
 
@@ -28,7 +28,7 @@ from ...artifacts.signing import in_threads
 from ...artifacts.trust import Pair
 from ...futures import Future
 from .version_file import CHUNK, IncomingVersion, VersionFile
-from .versions import Found, Tag, VersionInfo
+from .versions import Found, Suspect, Tag, VersionInfo
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -39,6 +39,8 @@ SHARED = CHUNK // TOGETHER
 """Maximum bytes of a copy that is put together with others."""
 PARALLEL = 8
 """Maximum parallel calls of one program to one replica, and parallel puts in one `put_many`."""
+ANY = 1 << 62
+"""A membership number that is never too old."""
 RESTORED = "restored-"
 """The beginning of an incarnation that says: older versions were put back on purpose (`ReplicatedStore.restored`)."""
 
@@ -83,6 +85,12 @@ class Listing:
     live: list[str]
     unsure: list[str]
     """Names for which the replica answers Suspect."""
+
+    @classmethod
+    def of(cls, found: Mapping[str, Found]) -> Listing:
+        """List the names that have these states."""
+        live = [name for name, one in found.items() if isinstance(one, VersionInfo) and not one.gone]
+        return cls(sorted(live), sorted(name for name, one in found.items() if isinstance(one, Suspect)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,13 +23,12 @@ from urllib.parse import unquote
 
 from ...artifacts import TrustSet
 from ...artifacts.trust import further_secrets, known_secret
+from ...common.home import expanded
 from ...common.host_port import format_address, split_address
 from ...common.name_rules import check_name
 from ...errors import BadConfig, LailaError, UnknownPeer, Unreachable
 from ...pools import Pool
-from .directory_replica import DirectoryReplica
 from .peer_replica import OwnNode, PeerReplica
-from .pool_replica import PoolReplica
 from .replica import Replica
 
 if TYPE_CHECKING:
@@ -65,7 +64,7 @@ def where_of(place: ReplicaPlace) -> str:
             f"no replica is reached by {scheme}://; give a directory, {SCHEME}NODE/STORE, or {POOL}NICKNAME for a pool "
             "that this program has (Redis, PostgreSQL and S3 are pools)"
         )
-    return str(Path(text).expanduser().absolute())
+    return str(expanded(text).absolute())
 
 
 @dataclass(eq=False, repr=False)
@@ -76,6 +75,7 @@ class ReplicaAddresses:
     policy: DefaultPolicy | None = None
     secret: str | None = None
     timeout: float = 30.0
+    state: Path | None = None
 
     def __post_init__(self) -> None:
         self.secret = self.secret or known_secret()
@@ -92,10 +92,14 @@ class ReplicaAddresses:
         if where.startswith(SCHEME):
             return self._peer(where)
         if where.startswith(POOL):
+            from .pool_replica import PoolReplica  # a command that only asks nodes needs neither kind
+
             if not isinstance(place, Pool):
                 place = self._policy_of(where).memory.pool(where.removeprefix(POOL))
             return PoolReplica(place, self.trust, where=where, store=STORE)
-        return DirectoryReplica(where, self.trust, where=where, create=False)
+        from .logged_replica import LoggedReplica
+
+        return LoggedReplica(where, self.trust, where=where, create=False, state=self.state)
 
     def close(self) -> None:
         """Stop dialing; links of the program's own policy stay."""

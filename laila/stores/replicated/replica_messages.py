@@ -48,7 +48,7 @@ PREFIX = exact(str, "text of up to 64 hex digits", re.compile(r"[0-9a-f]{0,64}",
 DATA = exact(bytes, f"bytes, at most {DOCUMENT}", lambda value: len(value) <= DOCUMENT)
 DIGEST = exact(bytes, "digest", lambda value: len(value) == 16)
 DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
-SIGNATURE = perhaps(exact(bytes, "signature", lambda value: len(value) == 64))
+DELEGATION = perhaps(exact(bytes, "delegation", lambda value: len(value) in (64, 128)))
 CERTIFICATES = FieldType(lambda value: unpacked(DATA.decode(value)), packed)
 NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
 IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
@@ -118,7 +118,7 @@ OPERATIONS = {
     "return": Operation("_return", {"loan": TEXT, "number": NUMBER}, {}),
     "put": Operation(
         "_put",
-        {BUFFERS: ONE_BUFFER, "name": NAME, "number": NUMBER, "stand": VERSION, "manifest": SIGNATURE},
+        {BUFFERS: ONE_BUFFER, "name": NAME, "number": NUMBER, "stand": VERSION, "delegation": DELEGATION},
         {"stand": VERSION},
     ),
     "puts": Operation(
@@ -128,7 +128,7 @@ OPERATIONS = {
             "names": list_of(NAME, TOGETHER),
             "number": NUMBER,
             "stands": list_of(VERSION, TOGETHER),
-            "manifest": SIGNATURE,
+            "delegations": perhaps(list_of(DELEGATION, TOGETHER)),
         },
         {"stands": list_of(VERSION, TOGETHER)},
     ),
@@ -138,7 +138,9 @@ OPERATIONS = {
         {"upload": perhaps(TEXT), "stand": perhaps(VERSION)},
     ),
     "piece": Operation("_piece", {BUFFERS: ONE_BUFFER, "upload": TEXT, "at": NUMBER}, {}),
-    "end": Operation("_end", {"upload": TEXT, "number": NUMBER, "manifest": SIGNATURE}, {"stand": VERSION}),
+    "end": Operation(
+        "_end", {"upload": TEXT, "number": NUMBER, "delegation": DELEGATION}, {"stand": VERSION}
+    ),
     "drop": Operation("_drop", {"token": TEXT}, {}),
     # lists, verification and repair
     "branches": Operation(

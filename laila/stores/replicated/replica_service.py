@@ -2,7 +2,8 @@
 
 Rules
 - Every value from a peer is checked. An invalid question is refused with a reason and has no effect.
-- Every version is verified here before it is put into the replica: by its manifest (manifest.py), else in full.
+- Every version is verified here before it is put into the replica: by its digest if its writer sent it
+  (delegation.py), else in full.
 - Answers are bounded: long lists are sent in pages, large copies in pieces. Scrubs run in short turns, so that they
   do not keep threads from other calls.
 - An open transfer or scrub belongs to the peer that started it, and has a random token. Their number and bytes are
@@ -26,11 +27,11 @@ from typing import Any
 from ...artifacts import TrustSet
 from ...artifacts.trust import Pair, digest
 from ...codec import Buffer
-from ...common.durable_files import told
-from ...errors import ArtifactCorrupt, BadValue, Busy, Closed, LimitExceeded, StorageError
+from ...common.durable_files import storage_error
+from ...errors import ArtifactCorrupt, BadValue, Busy, Closed, LailaError, LimitExceeded, StorageError
 from ...peering.services import Caller
 from ...peering.wire.messages import ServiceAnswer
-from . import manifest
+from .delegation import certificate_in, is_valid
 from .replica import Health, MerkleNode, Replica, next_healths
 from .replica_messages import (
     BUFFERS,
@@ -97,20 +98,30 @@ class ReplicaService:
         self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer] = ()
     ) -> ServiceAnswer:
         """Answer one question. Raises BadValue for an invalid one, and what the replica raises."""
-        with self._bounded():
-            do = words.get("do")
-            operation = OPERATIONS.get(do) if type(do) is str else None
-            if operation is None:
-                raise BadValue(f"a replica has no operation {str(do)[:32]!r}; it has {', '.join(OPERATIONS)}")
-            values = decode(operation.question, words, buffers, f"the question {do!r}", BadValue).values()
-            if operation.method.startswith("_"):
-                who = asker.node_id, asker.origin[0] if asker.origin is not None else ""
-                answer = getattr(self, operation.method)(who, *values)
-            else:
-                answer = getattr(self.replica, operation.method)(*values)
-            if len(operation.answer) < 2:
-                answer = dict.fromkeys(operation.answer, answer)
-            return ServiceAnswer(*encode(operation.answer, answer))
+        thread = self._enter()
+        try:
+            return self._answer(asker, words, buffers)
+        except (LailaError, FileNotFoundError):
+            raise
+        except OSError as error:
+            raise storage_error("serve this replica", error) from error
+        finally:
+            del self._inside[thread]
+
+    def _answer(self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer]) -> ServiceAnswer:
+        do = words.get("do")
+        operation = OPERATIONS.get(do) if type(do) is str else None
+        if operation is None:
+            raise BadValue(f"a replica has no operation {str(do)[:32]!r}; it has {', '.join(OPERATIONS)}")
+        values = decode(operation.question, words, buffers, f"the question {do!r}", BadValue).values()
+        if operation.method.startswith("_"):
+            who = asker.node_id, asker.origin[0] if asker.origin is not None else ""
+            answer = getattr(self, operation.method)(who, *values)
+        else:
+            answer = getattr(self.replica, operation.method)(*values)
+        if len(operation.answer) < 2:
+            answer = dict.fromkeys(operation.answer, answer)
+        return ServiceAnswer(*encode(operation.answer, answer))
 
     def close(self) -> None:
         """Drop all transfers and scrubs. Idempotent."""
@@ -155,10 +166,10 @@ class ReplicaService:
         self.under_way.drop(who, loan)
 
     def _put(
-        self, who: Who, data: Buffer, name: str, number: int, stand: VersionInfo, signature: bytes | None
+        self, who: Who, data: Buffer, name: str, number: int, stand: VersionInfo, delegation: bytes | None
     ) -> VersionInfo:
         size = _size_of_put(data)
-        return self._given([VersionFile.of_bytes(name, data, None)], [stand], signature, number, size)[0]
+        return self._store([self._received(who, name, stand, data, delegation)], number, size)[0]
 
     def _puts(
         self,
@@ -167,19 +178,23 @@ class ReplicaService:
         names: list[str],
         number: int,
         stands: list[VersionInfo],
-        signature: bytes | None,
+        delegations: list[bytes | None] | None,
     ) -> list[VersionInfo]:
         size, view = _size_of_put(data), memoryview(data).cast("B")
-        ends = list(accumulate(stand.size for stand in stands))
-        if len(names) != len(stands) or ends[-1:] != [size]:
+        ends, delegations = (
+            list(accumulate(stand.size for stand in stands)),
+            delegations or [None] * len(names),
+        )
+        if not len(names) == len(stands) == len(delegations) or ends[-1:] != [size]:
             raise BadValue(
-                f"{len(names)} names, {len(stands)} versions and {size} bytes do not belong together"
+                f"{len(names)} names, {len(stands)} versions, {len(delegations)} delegations and {size} bytes do not "
+                "belong together"
             )
         copies = [
-            VersionFile.of_bytes(name, view[end - stand.size : end], None)
-            for name, stand, end in zip(names, stands, ends, strict=True)
+            self._received(who, name, stand, view[end - stand.size : end], delegation)
+            for name, stand, end, delegation in zip(names, stands, ends, delegations, strict=True)
         ]
-        return self._given(copies, stands, signature, number, size)
+        return self._store(copies, number, size)
 
     def _begin(self, who: Who, name: str, number: int, stand: VersionInfo) -> dict[str, Any]:
         check_size(stand.size)
@@ -196,30 +211,28 @@ class ReplicaService:
             arriving.write(at, piece)
         self._note(bytes_in=size)
 
-    def _end(self, who: Who, token: str, number: int, signature: bytes | None) -> VersionInfo:
+    def _end(self, who: Who, token: str, number: int, delegation: bytes | None) -> VersionInfo:
         with self.under_way.use(who, UPLOADS, token, alone=True) as (arriving, stand):
             self.under_way.drop(who, token)
-            return self._given([arriving.seal(None)], [stand], signature, number)[0]
+            copy = _announced(arriving.seal(None), stand)
+            (copy.require_digest if _delegated(who, stand, delegation) else copy.require)(self.trust)
+            return self._store([copy], number)[0]
 
     def _drop(self, who: Who, token: str) -> None:
         self.under_way.drop(who, token)
 
-    def _given(
-        self,
-        copies: Sequence[VersionFile],
-        announced: Sequence[VersionInfo],
-        signature: bytes | None,
-        number: int,
-        came: int = 0,
-    ) -> list[VersionInfo]:
-        """Verify copies and store them. `signature`: of their manifest. `came`: their bytes, unless counted before."""
-        manifest.verify(copies, signature, self.trust)
-        for copy, stand in zip(copies, announced, strict=True):
-            if not same_file(copy.stand, stand):
-                raise ArtifactCorrupt(
-                    f"version {stand.tag} of {copy.name!r} was announced, and {copy.stand.tag} came",
-                    path=copy.name,
-                )
+    def _received(
+        self, who: Who, name: str, stand: VersionInfo, data: Buffer, delegation: bytes | None
+    ) -> VersionFile:
+        """Return the verified copy of a version that came in one piece. Raises ArtifactError."""
+        if delegation is None or not _delegated(who, stand, delegation) or len(data) != stand.size:
+            return _announced(VersionFile.of_bytes(name, data, self.trust), stand)
+        copy = VersionFile(name, stand, memoryview(data), certificate=certificate_in(delegation))
+        copy.require_digest(self.trust)
+        return copy
+
+    def _store(self, copies: Sequence[VersionFile], number: int, came: int = 0) -> list[VersionInfo]:
+        """Store verified copies. `came`: their bytes, unless they were counted before."""
         found = self.replica.put_many(copies, number)
         self._note(puts=len(copies), bytes_in=came)
         for copy, there in zip(copies, found, strict=True):
@@ -278,25 +291,19 @@ class ReplicaService:
         finally:
             self._looks.release()
 
-    @contextlib.contextmanager
-    def _bounded(self) -> Iterator[None]:
-        """Run one call, unless too many others hang."""
+    def _enter(self) -> int:
+        """Count a call of this thread, and return the thread's id. Raises StorageError if too many others hang."""
         now, thread = time.monotonic(), threading.get_ident()
-        with self._counting:
-            hanging = sum(now - since > HUNG for since in self._inside.values())
+        if len(self._inside) >= MAY_HANG:
+            hanging = sum(now - since > HUNG for since in list(self._inside.values()))
             if hanging >= MAY_HANG:
                 raise StorageError(
                     f"the disk of this replica does not answer: {hanging} calls have been waiting for it for more than "
                     f"{HUNG:g} s; see to it",
                     reason="ETIMEDOUT",
                 )
-            self._inside[thread] = now
-        try:
-            with told("serve this replica"):
-                yield
-        finally:
-            with self._counting:
-                del self._inside[thread]
+        self._inside[thread] = now
+        return thread
 
     def _note(self, **counts: int) -> None:
         with self._counting:
@@ -308,6 +315,20 @@ class ReplicaService:
             raise Closed(f"the file of {copy.name!r} was cut while it was read; begin again")
         self._note(bytes_out=count)
         return data
+
+
+def _delegated(who: Who, stand: VersionInfo, delegation: bytes | None) -> bool:
+    """Return whether the writer of a version has sent it, and no relay could change it."""
+    return delegation is not None and not who[1] and is_valid(delegation, stand.tag.writer, who[0])
+
+
+def _announced(copy: VersionFile, stand: VersionInfo) -> VersionFile:
+    """Return the copy. Raises ArtifactCorrupt unless it is this version."""
+    if not same_file(copy.stand, stand):
+        raise ArtifactCorrupt(
+            f"version {stand.tag} of {copy.name!r} was announced, and {copy.stand.tag} came", path=copy.name
+        )
+    return copy
 
 
 def _page(names: Sequence[str], after: str) -> tuple[Sequence[str], bool]:

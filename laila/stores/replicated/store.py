@@ -40,7 +40,7 @@ from ...locks.callers import in_thread
 from ...peering.policy import policies
 from .anti_entropy import AntiEntropyWorker, scrub
 from .bootstrap import Bootstrap
-from .configuration import NAME, Configuration, Member, Quorums
+from .configuration import NAME, WRITE, Configuration, Member, Quorums
 from .hinted_handoff import Hints
 from .member_connections import VETTED
 from .quorum_register import QuorumRegister
@@ -49,7 +49,8 @@ from .repair import Repair
 from .replica import RESTORED, Replica
 from .replica_addresses import ReplicaAddresses, ReplicaPlace, close_quietly, where_of
 from .reports import Comparison, Progress, RepairReport, ScrubReport, compare, compare_all, describe
-from .version_file import VersionFile
+from .upload_order import UploadOrder
+from .version_file import SMALL, VersionFile
 from .versions import Suspect, follow, tombstone
 
 if TYPE_CHECKING:
@@ -89,11 +90,11 @@ class ReplicatedStore(Closable):
     unless `allow_stale_reads` is set, which gives up the guarantee above. `identity` signs (default: this node's or
     user's). `secret` is the cluster's: with it other programs trust this store's signatures, and this store trusts
     theirs. `trust` replaces this set of trusted signers. `policy`: its links and pools are used (default: the active
-    one, if any). `timeout`: maximum seconds of a save or a load. `state`: a private directory for hints about
-    versions that replicas missed. With `background`, a thread of this store repairs the replicas; otherwise `repair`,
-    later reads and their nodes do. `maintain`: ids of the members that this thread repairs first, for example a
-    node's own; empty: all. `create`: whether a store may be created when all listed replicas are new; if not, that
-    raises QuorumLost.
+    one, if any). `timeout`: maximum seconds of a save or a load. `state`: a private directory for saved indexes, and
+    for hints about versions that replicas missed. With `background`, a thread of this store repairs the replicas;
+    otherwise `repair`, later reads and their nodes do. `maintain`: ids of the members that this thread repairs first,
+    for example a node's own; empty: all. `create`: whether a store may be created when all listed replicas are new; if
+    not, that raises QuorumLost.
 
     The replicas in the list at the first use of the store are its members from then on; see `add_replica`. Raises:
     QuorumLost, MixedReplicas, BadConfig, StorageError.
@@ -125,14 +126,18 @@ class ReplicatedStore(Closable):
         self._signer = Signer.of(who, secret or known_secret())
         self._trust = trust or TrustSet.default(who, secret)
         self._timeout = float(timeout)
-        self._state = None if state is None else Path(state)
+        self._state = None if state is None else Path(state).absolute()
         self._background = background
         self._maintain = frozenset(maintain)
         self._lock = threading.Lock()
         self._anti_entropy: AntiEntropyWorker | None = None
         self._closed = False
         self._locations = ReplicaAddresses(
-            self._trust, policy=policy or next(iter(policies()), None), secret=secret, timeout=self._timeout
+            self._trust,
+            policy=policy or next(iter(policies()), None),
+            secret=secret,
+            timeout=self._timeout,
+            state=self._state,
         )
         opened: list[Replica] = []
         try:
@@ -173,7 +178,10 @@ class ReplicatedStore(Closable):
                 follow(name, artifact, newest, self._signer)
             except AlreadyPublished:  # a single replica may have reported a wrong version
                 follow(name, artifact, self._register.agreed(name, deadline), self._signer)
-            self._register.write(VersionFile.encode(name, artifact, self._signer, self._trust), deadline)
+            copy = VersionFile.encode(name, artifact, self._signer, self._trust)
+            if copy.size > SMALL:
+                copy.order = UploadOrder(self.view.needed(WRITE), deadline)
+            self._register.write(copy, deadline)
         version = artifact.version
         assert version is not None  # follow() named it
         return version

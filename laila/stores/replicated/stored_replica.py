@@ -68,19 +68,11 @@ class StoredReplica(StoredRecords, Generic[S]):
     # -- repair and verification --
 
     def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
-        self._require()
-        if "" in prefixes or time.monotonic() - self._scanned > FRESH:  # a comparison begins with the root
-            self._refresh()
-        self._require()
+        self._scan_for(prefixes)
         return self._names.branches(prefixes)
 
     def names(self, number: int) -> Listing:
-        with self._member(number):
-            self._refresh()
-            found = {name: slot.found for name, slot in self._names.slots().items()}
-        live = [name for name, one in found.items() if isinstance(one, VersionInfo) and not one.gone]
-        unsure = [name for name, one in found.items() if isinstance(one, Suspect)]
-        return Listing(sorted(live), sorted(unsure))
+        return Listing.of(self._everything(number))
 
     def check(self, name: str, number: int) -> Health:
         check_name("artifact", name)
@@ -137,6 +129,19 @@ class StoredReplica(StoredRecords, Generic[S]):
 
     def _no_answer(self, name: str, unsure: Suspect) -> ArtifactError:
         return ArtifactError(f"{self.where} cannot confirm {name!r}: {unsure.reason}", path=name)
+
+    def _scan_for(self, prefixes: Sequence[str]) -> None:
+        """Bring the digest tree up to date for a step of a comparison."""
+        self._require()
+        if "" in prefixes or time.monotonic() - self._scanned > FRESH:  # a comparison begins with the root
+            self._refresh()
+        self._require()
+
+    def _everything(self, number: int) -> dict[str, Found]:
+        """Return the state of each name."""
+        with self._member(number):
+            self._refresh()
+            return {name: slot.found for name, slot in self._names.slots().items()}
 
     def _refresh(self) -> None:
         with self._scanning:

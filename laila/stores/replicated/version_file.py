@@ -18,18 +18,20 @@ from typing import Any, Self
 from ...artifacts import Artifact, Signer, TrustSet
 from ...artifacts.input_buffer import READ_UP_TO
 from ...artifacts.layout import FOOTER, pack_footer
-from ...artifacts.verification import raise_for, untrusted
 from ...codec import Buffer
 from ...common.closable import Closable
 from ...common.durable_files import start_writing
 from ...common.name_rules import check_name
 from ...errors import ArtifactCorrupt, RolledBack, Unsigned, UntrustedSigner
+from .upload_order import UploadOrder
 from .versions import VersionInfo
 
 CHUNK = 2 << 20
 """Bytes per piece of a large copy."""
 SMALL = 4 << 20
 """Maximum bytes of a copy that is kept in memory."""
+READ_BACK = 16 << 20
+"""Maximum bytes of a saved artifact that keeps its version in memory. A larger one maps the file of the copy."""
 
 
 @dataclass(eq=False, repr=False)
@@ -49,14 +51,14 @@ class VersionFile(Closable):
     """Its artifact. That of a file is given to the first caller, because it may take much memory."""
     home: Path | None = None
     """The directory of its file, if that has no name yet and may be given one there."""
+    order: UploadOrder | None = None
+    """The order of its uploads, if a save waits for them."""
     certificate: bytes | None = None
     """The certificate of its writer's key, as the file has it."""
     intact_for: TrustSet | None = None
     """The trust set with which it passed `require_digest`."""
     signer: Signer | None = None
-    """The signer that wrote it in this process, if it may sign a manifest for it."""
-    manifest: tuple[bytes, bytes] | None = None
-    """The last manifest that began with this copy, and its signature."""
+    """The signer that wrote it in this process, if it may send a delegation with it."""
 
     def __post_init__(self) -> None:
         self._mutex = threading.Lock()
@@ -142,7 +144,7 @@ class VersionFile(Closable):
     def require_digest(self, trust: TrustSet) -> None:
         """Verify that the bytes have the digest of the tag, and that the writer is trusted. Raises ArtifactError.
 
-        That is enough to store or send a copy whose digest is known to be its writer's (manifest.py), not to read it.
+        That is enough to store or send a copy whose digest is known to be its writer's (delegation.py), not to read it.
         """
         tag, covered = self.stand.tag, self.size - FOOTER
         hash = hashlib.sha256()
@@ -154,8 +156,8 @@ class VersionFile(Closable):
             raise ArtifactCorrupt(
                 f"the bytes of {self.name!r} are not those of version {tag}", path=self.name
             )
-        key = bytes.fromhex(tag.writer)
-        raise_for(untrusted(trust, key, (self._parsed or self.artifact()).version), self.name, key)
+        if trust.trusts(bytes.fromhex(tag.writer), self.certificate) is None:
+            self.require(trust)  # it says why the writer is not trusted
         self.intact_for = trust
 
     def artifact(self, trust: TrustSet | None = None) -> Artifact:
@@ -263,7 +265,7 @@ def stand_of(artifact: Artifact, size: int, name: str) -> VersionInfo:
 def _spool(artifact: Artifact, signer: Signer) -> int:
     with tempfile.TemporaryDirectory(prefix="laila-") as directory:
         path = Path(directory) / "copy"
-        artifact.save(path, key=signer, durable=False)
+        artifact.save(path, key=signer, durable=False, read_up_to=READ_BACK)
         return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
 

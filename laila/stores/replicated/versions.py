@@ -7,14 +7,15 @@ still make two versions with one number. Then the greater tag is the newest, as 
 
 from __future__ import annotations
 
+import functools
 import sys
 from dataclasses import dataclass
 from typing import Any, Self
 
 from ...artifacts import Artifact, Head, Signer, create_maif
+from ...artifacts.signing import agent_id_of
 from ...errors import AlreadyPublished, BadValue
-from ..shared.publisher import agent_id_of
-from .field_types import FLAG, HASH, NUMBER, TIME, row
+from .field_types import FLAG, HASH, NUMBER, TIME, FieldType, exact
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -63,11 +64,24 @@ class VersionInfo:
         return cls(Tag(found.sequence, writer, found.digest), found.root, gone, size, at)
 
 
-VERSION = row(
-    lambda sequence, writer, digest, *more: VersionInfo(Tag(sequence, writer, digest), *more),
-    *(NUMBER, HASH, HASH, HASH, FLAG, NUMBER, TIME),
-    parts=VersionInfo.words,
-)
+_WORDS = exact(list, "list of 7 values", lambda value: len(value) == 7)
+_KINDS = NUMBER, HASH, HASH, HASH, FLAG, NUMBER, TIME
+
+
+@functools.lru_cache(maxsize=1024, typed=True)  # each replica reports the same version, in several rounds
+def _version(*words: Any) -> VersionInfo:
+    sequence, writer, digest, *more = [kind.decode(one) for kind, one in zip(_KINDS, words, strict=True)]
+    return VersionInfo(Tag(sequence, sys.intern(writer), digest), *more)
+
+
+def _decode_version(value: Any) -> VersionInfo:
+    try:
+        return _version(*_WORDS.decode(value))
+    except TypeError:  # a list or a map cannot be a key of the cache
+        raise ValueError("it is no version") from None
+
+
+VERSION = FieldType(_decode_version, VersionInfo.words)
 """A version as a list of plain values."""
 
 

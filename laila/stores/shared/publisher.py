@@ -16,14 +16,13 @@ that the numbers continue when the name is used again.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ...artifacts import Artifact, Head, Signer, create_maif, read_head
-from ...artifacts.layout import MAX_AGENT_ID
+from ...artifacts.signing import agent_id_of
 from ...common.durable_files import share, storage_error, sync_directory, sync_file, told
 from ...errors import (
     AlreadyPublished,
@@ -264,11 +263,3 @@ def _fingerprint(path: Path) -> Fingerprint | None:
     with contextlib.suppress(FileNotFoundError), told(f"look at {path}"):
         return Fingerprint.of(path.lstat())
     return None
-
-
-def agent_id_of(name: str) -> str:
-    """The agent id of an artifact that a store makes: its name, or a shortened name with a hash if it does not fit."""
-    if name.isascii() and len(name) <= MAX_AGENT_ID:
-        return name
-    word = "".join(letter if letter.isascii() and letter.isprintable() else "-" for letter in name)
-    return f"{word[: MAX_AGENT_ID - 17]}-{hashlib.sha256(name.encode()).hexdigest()[:16]}"

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...artifacts import Artifact, Signer, TrustSet, create_maif, default_identity
+from ...artifacts.signing import agent_id_of
 from ...artifacts.trust import known_secret
 from ...common.closable import Closable
 from ...common.durable_files import cache_home, make_directory, private_directory, told
@@ -21,7 +22,7 @@ from ...common.limits import GIB
 from ...errors import AlreadyPublished, ArtifactNotFound, BadValue
 from .cache import Cache
 from .certificate_file import CertificateFile
-from .publisher import Publisher, agent_id_of
+from .publisher import Publisher
 from .rollback_guard import RollbackGuard
 from .store_directory import SUFFIX, StoreDirectory, admit, names_in
 from .store_locks import StoreLocks

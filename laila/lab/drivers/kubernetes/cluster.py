@@ -113,7 +113,8 @@ class Cluster:
     def paths(self) -> str:
         """The paths of the kubeconfig's files, so that another command finds the same ones."""
         files = filter(None, self.kubeconfig.split(os.pathsep))
-        return os.pathsep.join(str(Path(one).expanduser().absolute()) for one in files)
+        # Unlike Path's method, this function raises no error for a user without a home.
+        return os.pathsep.join(str(Path(one).absolute()) for one in map(os.path.expanduser, files))
 
     def ask(self, doing: str, ask: Callable[..., T], *words: Any, **more: Any) -> T:
         """Send a request to the API server. Its errors become a LabError that says what the cluster did not do."""

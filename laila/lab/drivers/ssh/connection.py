@@ -14,6 +14,7 @@ import socket
 from pathlib import Path
 from typing import Any
 
+from laila.common.home import expanded
 from laila.common.host_port import format_address
 from laila.errors import LabError
 from laila.lab.topology import HostSpec
@@ -49,7 +50,7 @@ def name_of(spec: HostSpec) -> str:
 
 
 def known_hosts(spec: HostSpec) -> Path:
-    return Path(spec.known_hosts or DEFAULT_KNOWN_HOSTS).expanduser()
+    return expanded(spec.known_hosts or DEFAULT_KNOWN_HOSTS, "give the host a known_hosts without ~")
 
 
 def connect(spec: HostSpec) -> Any:
@@ -140,7 +141,7 @@ def _refusal(spec: HostSpec) -> Any:
 def _key(spec: HostSpec) -> Any:
     if not spec.key:
         return None
-    path = Path(spec.key).expanduser()
+    path = expanded(spec.key)
     try:
         return library().PKey.from_path(path)
     except OSError as error:

@@ -34,10 +34,11 @@ def leaves_files_in_memory(module):
     module.os = types.SimpleNamespace(**{**vars(os), "fsync": nothing})
 
 
+@broken.when_imported("laila.stores.replicated.write_ahead_log")
 @broken.when_imported("laila.stores.replicated.directory_replica")
 def puts_into_memory(module):
     class Hasty(module.AtomicWrite):
-        sync = nothing
+        sync = sync_data = nothing
 
         def publish(self, target, durably=True):
             self.path.rename(target)

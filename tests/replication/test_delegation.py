@@ -1,4 +1,4 @@
-"""A manifest spares a node the signatures of versions, and lets nothing in that their writer did not write."""
+"""A delegation spares a node the signatures of versions, and lets nothing in that their writer did not send."""
 
 from __future__ import annotations
 
@@ -14,22 +14,25 @@ from hypothesis import strategies as st
 
 from laila.artifacts import Artifact, Signer, TrustSet, contents, create_maif, signing
 from laila.artifacts.input_buffer import InputBuffer
+from laila.common.secret import new_secret
 from laila.errors import ArtifactCorrupt, BadValue, UntrustedSigner
+from laila.peering.services import Caller
 from laila.peering.transport.identity import Identity
-from laila.stores.replicated import manifest
+from laila.stores.replicated import delegation
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.replica import ReplicaIdentity
 from laila.stores.replicated.replica_service import ReplicaService
 from laila.stores.replicated.version_file import CHUNK, VersionFile
 from tests.replication.served_replica import ME, STORE, TRUST, bytes_of
-from tests.replication.test_replica_service import ask, begun
+from tests.replication.test_replica_service import PEER, ask, begun
 
 SIGNER, OTHER = Signer(ME), Signer(Identity.ephemeral())
+SECRET = new_secret()
 
 
 @pytest.fixture
 def service(tmp_path: Path) -> Iterator[ReplicaService]:
-    trust = TRUST.with_keys(OTHER)
+    trust = TrustSet([ME, OTHER], secret=SECRET)
     replica = DirectoryReplica(tmp_path / "replica", trust)
     replica.mark(ReplicaIdentity(STORE, "one"))
     found = ReplicaService(replica, trust)
@@ -51,47 +54,53 @@ def forged(copy: VersionFile) -> VersionFile:
     return VersionFile.of_bytes(copy.name, data[:-36] + hashlib.sha256(data[:-48]).digest() + data[-4:], None)
 
 
-def puts(
-    service: ReplicaService, copies: Sequence[VersionFile], signature: bytes | None, **other: Any
-) -> Any:
+def signed(copy: VersionFile) -> bytes | None:
+    return delegation.sign(copy, PEER.node_id)
+
+
+def puts(service: ReplicaService, copies: Sequence[VersionFile], asker: Caller = PEER, **other: Any) -> Any:
     data = other.pop("data", b"".join(map(bytes_of, copies)))
-    words = {"names": [copy.name for copy in copies], "stands": [copy.stand.words() for copy in copies]}
-    return ask(service, "puts", data, number=0, manifest=signature, **words | other)["stands"]
+    words = {"do": "puts", "number": 0, "names": [copy.name for copy in copies]}
+    words |= {"stands": [copy.stand.words() for copy in copies], "delegations": list(map(signed, copies))}
+    return service(asker, words | other, [data]).words["stands"]
 
 
-def test_a_node_verifies_one_signature_and_a_reader_all(
-    service: ReplicaService, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("certified", [False, True])
+def test_a_node_verifies_one_signature_for_all_puts_and_a_reader_all(
+    service: ReplicaService, monkeypatch: pytest.MonkeyPatch, certified: bool
 ) -> None:
-    copies = [written(name) for name in "abc"]
+    signer = Signer.of(Identity.ephemeral(), SECRET) if certified else SIGNER
+    copies = [written(name, signer) for name in "abc"]
     checked, public, me = [], signing._public, threading.get_ident()
+    monkeypatch.setattr(signing, "_valid", set())
     monkeypatch.setattr(signing, "_public", lambda key: checked.append(threading.get_ident()) or public(key))
-    assert puts(service, copies, manifest.sign(copies)) == [copy.stand.words() for copy in copies]
+    for some in copies[:2], copies[2:]:
+        assert puts(service, some) == [copy.stand.words() for copy in some]
     fetched = service.replica.fetch("a", 0)
-    assert checked.count(me) == 1
+    assert checked.count(me) == 1 + certified
     assert fetched is not None
     fetched.require(service.trust)
-    assert checked.count(me) == 8
+    assert checked.count(me) == 8 + certified
     assert service.counts["puts"] == 3
 
 
-def test_nothing_is_taken_that_the_writer_has_not_listed(service: ReplicaService) -> None:
+def test_nothing_is_taken_that_the_writer_has_not_sent(service: ReplicaService) -> None:
     good = [written(name) for name in "ab"]
-    signature, bad = manifest.sign(good), [good[0], forged(good[1])]
-    data = b"".join(map(bytes_of, good))
-    for copies, proof, changes in (
-        (bad, signature, {}),
-        (bad, None, {}),
-        (bad, OTHER.sign(manifest._message(bad)), {}),
-        (good, signature, {"data": data.replace(b"xxxx", b"xyxx", 1)}),
-        (good, signature, {"data": data[:-1] + b"\1"}),
-        ([good[0], forged(written("b", OTHER))], "by the first writer", {}),
+    bad, data, proofs = [good[0], forged(good[1])], b"".join(map(bytes_of, good)), list(map(signed, good))
+    for copies, changes in (
+        (bad, {}),
+        (bad, {"delegations": None}),
+        (bad, {"delegations": [signed(written("b", OTHER))] * 2}),
+        (bad, {"delegations": proofs, "asker": Caller("another-id", PEER.name)}),
+        (bad, {"delegations": proofs, "asker": Caller(PEER.node_id, PEER.name, ("relayed-id", "x"))}),
+        (good, {"data": data.replace(b"xxxx", b"xyxx", 1)}),
+        (good, {"data": data[:-1] + b"\1"}),
     ):
-        signed = SIGNER.sign(manifest._message(copies)) if isinstance(proof, str) else proof
         with pytest.raises(ArtifactCorrupt):
-            puts(service, copies, signed, **changes)
-    strange = [written("a", Signer(Identity.ephemeral()))]
-    with pytest.raises(UntrustedSigner):
-        puts(service, strange, manifest.sign(strange))
+            puts(service, copies, **changes)
+    for stranger in Signer(Identity.ephemeral()), Signer.of(Identity.ephemeral(), new_secret()):
+        with pytest.raises(UntrustedSigner):
+            puts(service, [written("a", stranger)])
     assert service.replica.stat("ab", 0) == [None, None]
 
 
@@ -103,7 +112,7 @@ def test_every_piece_of_a_large_copy_is_covered(service: ReplicaService) -> None
             for at, piece in copy.chunks():
                 data = bytes(piece).replace(b"xxxx", b"xyxx", at == wrong)
                 ask(service, "piece", data, upload=token, at=at)
-            return ask(service, "end", upload=token, number=0, manifest=manifest.sign([copy]))
+            return ask(service, "end", upload=token, number=0, delegation=signed(copy))
 
         for at in (0, CHUNK, 2 * CHUNK):
             with pytest.raises(ArtifactCorrupt):
@@ -115,11 +124,12 @@ def test_names_versions_and_bytes_must_belong_together(service: ReplicaService) 
     copies = [written(name) for name in "ab"]
     for changes in (
         {"names": ["a"]},
+        {"delegations": [None]},
         {"data": bytes_of(copies[0])},
         {"names": [], "stands": [], "data": b""},
     ):
         with pytest.raises(BadValue, match="do not belong together"):
-            puts(service, copies, None, **changes)
+            puts(service, copies, **changes)
 
 
 def test_a_writer_signs_only_for_files_that_it_knows_to_be_valid(
@@ -127,13 +137,14 @@ def test_a_writer_signs_only_for_files_that_it_knows_to_be_valid(
 ) -> None:
     def signs(artifact: Artifact) -> bool:
         artifact.add_text("more")
-        return manifest.sign([VersionFile.encode("a", artifact, SIGNER, TRUST)]) is not None
+        return signed(VersionFile.encode("a", artifact, SIGNER, TRUST)) is not None
 
     data = bytes_of(written("a"))
-    assert signs(Artifact.from_bytes(data, trust=TRUST))
-    assert not signs(Artifact.from_bytes(data)), "the signatures of its blocks were not verified"
-    assert manifest.sign([VersionFile.of_bytes("a", data, TRUST)]) is None
-    assert manifest.sign([written("a"), written("b", OTHER)]) is None
+    verified, loaded = Artifact.from_bytes(data, trust=TRUST), Artifact.from_bytes(data)
+    for _ in range(2):
+        assert signs(verified)
+        assert not signs(loaded), "the signatures of its blocks were not verified"
+    assert signed(VersionFile.of_bytes("a", data, TRUST)) is None
     (tmp_path / "file").write_bytes(data)
     assert not signs(Artifact.load(tmp_path / "file", trust=TRUST, read_up_to=0))
     monkeypatch.setattr(contents, "binary_data", lambda path: InputBuffer.open(path, read_up_to=0))

@@ -1,0 +1,428 @@
+"""The requests in flight on one link, in both directions: their answers, deadlines, and the memory for their bodies.
+
+Each call is removed from `pending` exactly once, and the code that removes it completes it.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum
+from functools import partial
+from typing import Any, Protocol
+
+from ...codec import Buffer
+from ...common.buffers import ReceiveBudget
+from ...common.limits import Limits
+from ...errors import (
+    Busy,
+    DeadlineExceeded,
+    LailaError,
+    LimitExceeded,
+    PeerLost,
+    ProtocolError,
+)
+from ...futures import Future
+from ..keyed_executor import EntryOrder, PendingCall
+from ..memory_api import CallFuture
+from ..wire import frames as wire
+from ..wire.frames import MAX_INLINE, FrameKind, needs_credit
+from ..wire.messages import MEMORIZE, REMEMBER, Hello, Opcode, pack_error, pack_item, unpack_error
+from .channel import Channel
+from .reactor import Reactor
+
+_COALESCE = 700
+"""While answers are pending, small requests are collected up to this many bytes (about twelve requests) before they are
+sent. Measured: with less there are more system calls; with much more the other side is idle while this one writes.
+"""
+_COALESCE_BATCH = 4096
+"""The same for requests in a batch, about ninety gets. The other side needs little time for each."""
+_ITEM_ID, _ITEM_HEAD = 256, 8192
+"""The longest id and the longest head of a request that joins a batch."""
+_LOOKS = 4
+"""Number of checks within one request timeout whether bodies make progress."""
+
+
+class LinkState(Enum):
+    HANDSHAKE = "handshake"
+    """TCP and TLS."""
+    HELLO = "hello"
+    OPEN = "open"
+    CLOSED = "closed"
+
+
+_OPEN = LinkState.OPEN  # needed for every message, and looking up members of an enum is slow
+
+
+class RequestServer(Protocol):
+    """Answers the requests of the other side. Its methods are called in the reading thread and must not block."""
+
+    def requested(self, link: Multiplexer, request: wire.Request) -> None: ...
+    def answer_at_once(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
+        """The values for the first items of a batch. The other items come to `requested`, one by one."""
+
+
+class Multiplexer(Channel):
+    """The layer of a link that matches answers to calls, and passes requests to a server."""
+
+    __slots__ = (
+        "_accepted", "_answering", "_batch_room", "_budget", "_burst", "_limits", "_looked", "_moving", "_order",
+        "_served", "_server", "address", "errors", "peer", "peer_id", "pending", "requests_out", "serving", "state",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        address: str,
+        context: Callable[[], ssl.SSLContext],
+        dialed: bool,
+        hello: Hello,
+        server: RequestServer,
+        reactor: Reactor,
+        limits: Limits,
+        budget: ReceiveBudget,
+    ) -> None:
+        self.address = address
+        self.state = LinkState.HANDSHAKE
+        self.peer_id = ""
+        self.peer: Hello | None = None
+        self._server = server
+        self._burst = False
+        """Whether the last call of a batch began while others had no answer. Then more are likely after the next."""
+        self._batch_room = 0
+        """Calls may join batches while fewer than these have no answer; 0 if the other side knows no batches."""
+        self.requests_out = self.errors = 0
+        self.serving = 0
+        """Number of requests of the other side without an answer yet."""
+        self.pending: dict[int, tuple[PendingCall, float]] = {}
+        """The calls without an answer, and their deadlines, by request id."""
+        self._answering: tuple[PendingCall, float] | None = None
+        self._order = EntryOrder()
+        self._moving: set[int] = set()
+        self._looked = time.monotonic()
+        self._limits = limits
+        self._budget = budget
+        self._accepted = 0
+        self._served: dict[int, int] = {}
+        """The bytes of large requests that are being served: a pool may still have to write them."""
+        super().__init__(sock, context, dialed=dialed, hello=hello, reactor=reactor, spin=limits.spin)
+
+    @abstractmethod
+    def controlled(self, event: wire.Event) -> None:
+        """Handle a hello, a pong or a goodbye."""
+
+    @abstractmethod
+    def refuse(self, error: LailaError) -> None:
+        """Send a goodbye with the reason, then close the link."""
+
+    @abstractmethod
+    def fail(self, error: LailaError, reason: str) -> None:
+        """Close the link now."""
+
+    def where(self) -> str:
+        """The name and address of the other node for messages."""
+        if self.peer is not None and self.peer.name:
+            return f"{self.peer.name} ({self.address})"
+        return self.address
+
+    @property
+    def idle(self) -> bool:
+        """Whether nothing is in flight in either direction."""
+        with self.lock:  # while another thread sends, its bytes are neither in the session nor left over
+            return self._idle_locked()
+
+    def _idle_locked(self) -> bool:
+        return not (self.calling or self.serving or self.session.bodies or self.has_output)
+
+    @property
+    def calling(self) -> bool:
+        return bool(self.pending or self._order.last)
+
+    @property
+    def parked(self) -> bool:
+        """Whether calls wait for an earlier one on the same entry, and are not sent yet."""
+        return bool(self._order.last)
+
+    def unfinished(self, newest: dict[Multiplexer, int]) -> tuple[int, int]:
+        """The number of calls without an answer, and the bytes of bodies that are still to be sent. Calls after the
+        first question with the same `newest` do not count, except those that waited for others even then.
+        """
+        with self.lock:
+            parked = self.parked
+            if parked:
+                newest.pop(self, None)  # they get their ids later
+            last = self.session.newest if parked else newest.setdefault(self, self.session.newest)
+            return parked + sum(one <= last for one in list(self.pending)), self.session.unsent
+
+    # ---- requests ----
+
+    @property
+    def has_room(self) -> bool:
+        """Whether less than half of the allowed calls are in flight, so that a further one does not wait."""
+        return (
+            self.peer is not None and 2 * (len(self.pending) + self._order.waiting) < self.peer.max_requests
+        )
+
+    def collect(self, call: CallFuture, pool: str | None, arguments: Any) -> bool:
+        """Queue a remember or a memorize of one small entry in a batch. Return False if the call needs `submit`."""
+        op = call.op
+        item: Any = call.ids[0]
+        if type(item) is not str or (size := len(item)) > _ITEM_ID or not item.isascii():
+            return False
+        if op is not REMEMBER:
+            if op is not MEMORIZE:
+                return False
+            head, buffers = arguments[1][0]
+            if buffers or len(head) > _ITEM_HEAD:
+                return False
+            item, size = (item, head), size + len(head)
+        with self.lock:
+            pending, session = self.pending, self.session
+            if len(pending) >= self._batch_room or self._order.last or session.said_goodbye or self.closed:
+                return False
+            request_id = session.collect(op, pool, item, size)
+            if not request_id:
+                return False
+            if pending:
+                now, self._burst = session.out_bytes >= _COALESCE_BATCH, True
+            else:  # the first read of a burst would cost a round trip of its own
+                now, self._burst = not (self._burst and op is REMEMBER), False
+            pending[request_id] = (call, time.monotonic() + self._limits.request_timeout)
+            self.requests_out += 1
+            self.send_locked(now)
+        return True
+
+    def submit(
+        self,
+        envelope: bytes,
+        buffers: Sequence[Buffer],
+        call: PendingCall,
+        timeout: float,
+        ids: Sequence[str] = (),
+    ) -> None:
+        """Queue a request, behind earlier ones on the entries `ids`. `call` gets the reply or the error.
+
+        Raises PeerLost, Busy, LimitExceeded.
+        """
+        assert self.peer is not None
+        if len(self.pending) + self._order.waiting >= self.peer.max_requests:
+            self._make_room(self.peer.max_requests, time.monotonic() + timeout)
+        large = needs_credit(envelope, buffers) if buffers else len(envelope) > MAX_INLINE
+        if large or self._order.last:
+            self._order.submit(ids, call, partial(self._submit, envelope, buffers, timeout), large=large)
+        else:
+            self._submit(envelope, buffers, timeout, call)
+
+    def _submit(self, envelope: bytes, buffers: Sequence[Buffer], timeout: float, call: PendingCall) -> None:
+        with self.lock:
+            if self.state is not _OPEN or self.session.said_goodbye:
+                raise PeerLost(f"{self.where()} is not connected; {call.what} was not sent", executed="no")
+            alone = not self.pending
+            request_id = self.session.request(envelope, buffers)
+            self.pending[request_id] = (call, time.monotonic() + timeout)
+            self.requests_out += 1
+            self.send_locked(alone or self.session.out_bytes >= _COALESCE)
+
+    def _make_room(self, most: int, deadline: float) -> None:
+        """Wait until fewer than `most` calls have no answer. Calls that wait for others count too: the reading thread
+        sends these, and it cannot wait until the peer takes more.
+        """
+        if self._reactor.inside:
+            raise Busy(f"{self.where()} has {most} requests in flight already; try again later")
+        while len(self.pending) + self._order.waiting >= most and self.state is LinkState.OPEN:
+            oldest = next(iter(list(self.pending.values())), None)
+            if oldest is not None and isinstance(oldest[0], Future):
+                self.drive(oldest[0], deadline)
+            else:
+                time.sleep(0.001)  # the oldest calls are relayed ones, which the I/O thread completes
+            if time.monotonic() > deadline:
+                raise DeadlineExceeded(f"{self.where()} had {most} requests in flight all the time")
+
+    def reply(
+        self,
+        request_id: int,
+        answer: bytes | BaseException,
+        buffers: Sequence[Buffer] = (),
+        *,
+        flush: bool = False,
+    ) -> None:
+        """Answer a request with an envelope and its buffers, or with an error. `flush` is needed when the caller is not
+        handling events of this link.
+        """
+        if self._served and (size := self._served.pop(request_id, 0)):
+            self._budget.give(size)
+        with self.lock:
+            self.serving -= 1
+            if self.state is not _OPEN:
+                return
+            if isinstance(answer, bytes):
+                try:
+                    self.session.reply(request_id, answer, buffers)
+                except LimitExceeded as error:
+                    self.session.error(request_id, pack_error(error))
+            else:
+                self.errors += 1
+                self.session.error(request_id, pack_error(answer))
+            if flush:
+                self.flush_locked()
+
+    # ---- events ----
+
+    def handle(self, event: Any) -> None:
+        kind = type(event)
+        if kind is wire.Batch:
+            self._on_batch(event)
+        elif kind is tuple or kind is wire.Reply or kind is wire.Failure:  # a plain tuple is a `BatchAnswer`
+            self._answering = self.pending.get(event[0])  # for `interrupted`
+            entry = self.pending.pop(event[0], None)
+            if entry is None:
+                pass  # its time was up
+            elif kind is tuple:
+                if type(call := entry[0]) is CallFuture:
+                    call.answered_in_batch(event[1])
+                else:
+                    call.failed(
+                        ProtocolError("the other side answered in a batch a request that was in none")
+                    )
+            elif kind is wire.Reply:
+                entry[0].answered(event.envelope, event.buffers)
+            else:
+                self.errors += 1
+                entry[0].failed(unpack_error(event.envelope))
+            self._answering = None
+        elif kind is wire.Request:
+            self.requests_in += 1
+            self.serving += 1
+            if self.serving > 2 * self._limits.max_requests:
+                busy = Busy(
+                    f"more than max_requests={self._limits.max_requests} requests of yours are being served"
+                )
+                self.reply(event.request_id, busy)
+            else:
+                self._server.requested(self, event)
+        elif kind is wire.BodyOffered:
+            self._on_offered(event)
+        elif kind is wire.BodyReceived:
+            self._accepted -= event.size
+            if event.request_id:
+                self._served[event.request_id] = event.size
+            else:
+                self._budget.give(event.size)
+        else:
+            self.controlled(event)
+
+    def _on_batch(self, batch: wire.Batch) -> None:
+        first, op, pool, items = batch
+        self.serving += 1  # the link is not idle meanwhile
+        values = self._server.answer_at_once(self, op, pool, items)
+        self.requests_in += len(values)
+        with self.lock:
+            if values and self.state is _OPEN:
+                self.session.reply_batch(first, values)
+            self.serving -= 1
+        if len(values) < len(items):
+            for at in range(len(values), len(items)):
+                # An item of two bytes can ask for 32 KiB, so the check at the next tick would come too late.
+                if self.session.out_bytes > self._limits.outbox:
+                    self.flush()
+                    self.check_outbox()
+                if self.closed:
+                    return
+                self.handle(wire.Request(first + at, pack_item(op, pool, items[at])))
+
+    def check_outbox(self) -> None:
+        """Close the link if more small frames wait for the other side than the limit allows."""
+        if self.session.out_bytes > self._limits.outbox:
+            self.fail(PeerLost(f"{self.where()} does not read the answers to its requests"), "not-reading")
+
+    def _on_offered(self, event: wire.BodyOffered) -> None:
+        if event.size > self._limits.max_body:
+            error = LimitExceeded(
+                f"a body of {event.size} bytes is larger than max_body={self._limits.max_body} allows",
+                limit="max_body",
+                allowed=self._limits.max_body,
+                got=event.size,
+            )
+            self._turn_down(event, error)
+        else:
+            self._budget.ask(event.size, lambda: self._accept(event))
+
+    def _accept(self, event: wire.BodyOffered) -> bool:
+        """Grant the credit for a body; whether its memory is in use now."""
+        try:
+            with self.lock:
+                if self.state is LinkState.CLOSED:
+                    return False
+                events = self.session.accept_body(event.kind, event.request_id)
+                if events is None:
+                    return False
+                self._accepted += event.size
+                self.flush_locked()
+        except ProtocolError as error:
+            self.refuse(error)
+            return False
+        except (MemoryError, OSError) as error:
+            self._turn_down(event, Busy(f"this node has no memory for {event.size} bytes now ({error})"))
+            return False
+        try:
+            for one in events:
+                self.handle(one)
+        except LailaError as error:  # an error of this link; the calling thread may be reading another one
+            self.refuse(error)
+        return True
+
+    def _turn_down(self, event: wire.BodyOffered, error: LailaError) -> None:
+        with self.lock:
+            self.session.refuse_body(event.kind, event.request_id, pack_error(error))
+            self.flush_locked()
+        if event.kind is FrameKind.REPLY_BODY:
+            entry = self.pending.pop(event.request_id, None)
+            if entry is not None:
+                entry[0].failed(error)
+
+    def _expire(self, now: float) -> None:
+        if now - self._looked >= self._limits.request_timeout / _LOOKS:
+            with self.lock:
+                self._moving, stalled = self.session.progress(_LOOKS)
+            self._looked = now
+            if stalled:  # it occupies receive memory that other bodies wait for
+                seconds = f"{self._limits.request_timeout:g} s"
+                text = f"{self.where()} sent nothing of a body of {stalled} bytes for {seconds}"
+                self.refuse(PeerLost(text))
+                return
+        moving = self._moving
+        for request_id, (call, deadline) in list(self.pending.items())[:256]:
+            if deadline > now:
+                return
+            if request_id in moving:
+                continue  # its body still makes progress
+            if self.pending.pop(request_id, None) is None:
+                continue
+            with self.lock:
+                self.session.cancel(request_id)
+                self.flush_locked()
+            call.failed(
+                DeadlineExceeded(f"{call.what}: {self.where()} gave no answer in time; it may have run")
+            )
+
+
+def finish_calls(links: Iterable[Multiplexer], seconds: float) -> None:
+    """Wait for the answers to this program's calls, so that a program loses no write when it ends: as long as
+    answers come or bodies are sent, and at most `seconds` without either. Later calls of other threads do not
+    count.
+    """
+    newest: dict[Multiplexer, int] = {}
+    before: list[tuple[int, int]] = []
+    end = 0.0
+    while True:
+        now = [link.unfinished(newest) for link in list(links)]
+        if not any(calls for calls, _ in now):
+            return
+        if now != before:
+            before, end = now, time.monotonic() + seconds
+        elif time.monotonic() > end:
+            return
+        time.sleep(0.002)

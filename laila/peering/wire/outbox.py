@@ -1,0 +1,216 @@
+"""The sending half of a session: calls become frames, which wait here until the transport takes them.
+
+Small frames are always sent first. Large bodies follow in chunks, in turn, and only after the receiver granted credit,
+which it does when it has the memory.
+
+Small requests of one kind that wait together become one frame, a batch. The open batch takes further requests until
+another frame is queued, or until the transport takes the output.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+import msgpack
+
+from ...codec import Buffer
+from ...errors import LimitExceeded, ProtocolError
+from .frames import (
+    CHUNK,
+    HEADER,
+    HEADER_SIZE,
+    MAX_BUFFERS,
+    MAX_FRAME,
+    MAX_INLINE,
+    MAX_REQUEST_ID,
+    TABLE_FRAME,
+    Flag,
+    FrameKind,
+    OutgoingBody,
+    frame,
+    table,
+)
+from .messages import MAX_BATCH_ITEMS, MAX_BATCH_POOL, REMEMBER, Hello, Opcode, pack_goodbye, pack_hello
+
+# These are needed for every message, and looking up members of an enum is slow.
+_REQUEST, _REPLY = int(FrameKind.REQUEST), int(FrameKind.REPLY)
+_BATCH, _BATCH_REPLY = int(FrameKind.BATCH), int(FrameKind.BATCH_REPLY)
+_LAST_BATCH = MAX_REQUEST_ID - MAX_BATCH_ITEMS
+_ITEM = MAX_INLINE // MAX_BATCH_ITEMS
+"""Bytes that count for each item beside its id and head: more than msgpack needs, and so no batch has too many."""
+_BODY_OF = {FrameKind.REQUEST: FrameKind.REQUEST_BODY, FrameKind.REPLY: FrameKind.REPLY_BODY}
+
+
+class Outbox:
+    """The frames and bodies that one end of a link has to send."""
+
+    def __init__(self, hello: Hello) -> None:
+        self.hello = hello
+        self.said_goodbye = False
+        self.sent_up_to = 0
+        """The last request id of this side of which a byte was passed to the transport."""
+        self.out_bytes = 0
+        self._out: list[bytes] = []
+        self.newest = 0
+        """The id of this side's last request."""
+        self._items: list[Any] = []
+        """The items of the open batch; empty when there is none."""
+        self._packer = msgpack.Packer(buf_size=256)
+        self._op = REMEMBER
+        self._pool: str | None = None
+        self._first = 0
+        self.waiting: dict[tuple[int, int], OutgoingBody] = {}
+        """The large bodies that wait for their credit."""
+        self.sending: deque[OutgoingBody] = deque()
+        """The large bodies that have their credit."""
+
+    def send_hello(self) -> None:
+        self._queue(frame(FrameKind.HELLO, 0, pack_hello(self.hello)))
+
+    def request(self, envelope: bytes, buffers: Sequence[Buffer] = ()) -> int:
+        """Queue a request; returns its id."""
+        if self.newest >= MAX_REQUEST_ID:
+            raise ProtocolError("this link has used up its request ids; open another")
+        if self._items:
+            self._close_batch()
+        self.newest += 1
+        self._message(_REQUEST, self.newest, envelope, buffers)
+        return self.newest
+
+    def collect(self, op: Opcode, pool: str | None, item: Any, size: int) -> int:
+        """Queue a request as an item of a batch; return its id, or 0 if it must be queued by `request`.
+
+        `size`: the bytes of the item's id and head, at most 16 KiB. The id must be ASCII, so that packing cannot fail.
+        """
+        items = self._items
+        if not items or op is not self._op or pool != self._pool or self.out_bytes >= MAX_INLINE:
+            if self.newest > _LAST_BATCH or not (
+                pool is None or (len(pool) <= MAX_BATCH_POOL and pool.isascii())
+            ):
+                return 0
+            if items:
+                self._close_batch()
+                items = self._items
+            self._op, self._pool, self._first = op, pool, self.newest + 1
+        self.out_bytes += size + _ITEM
+        # The id follows from the position, so a signal between two lines cannot give a call the answer of another.
+        self.newest = request_id = self._first + len(items)
+        items.append(item)
+        return request_id
+
+    def reply_batch(self, request_id: int, values: list[Any]) -> None:
+        """Answer the requests from `request_id` on, one for each value. The values have at most MAX_INLINE bytes."""
+        payload = self._packer.pack(values)
+        self._out.append(HEADER.pack(len(payload), _BATCH_REPLY, 0, 0, request_id) + payload)
+        self.out_bytes += HEADER_SIZE + len(payload)
+
+    def reply(self, request_id: int, envelope: bytes, buffers: Sequence[Buffer] = ()) -> None:
+        self._message(_REPLY, request_id, envelope, buffers)
+
+    def error(self, request_id: int, envelope: bytes) -> None:
+        self._queue(frame(FrameKind.ERROR, request_id, envelope[:MAX_FRAME]))
+
+    def ping(self, token: bytes) -> None:
+        self._queue(frame(FrameKind.PING, 0, token))
+
+    def goodbye(self, code: str, text: str = "") -> None:
+        """Say goodbye: this side sends no more requests."""
+        if not self.said_goodbye:
+            self.said_goodbye = True
+            self._queue(frame(FrameKind.GOODBYE, 0, pack_goodbye(code, text)))
+
+    @property
+    def unsent(self) -> int:
+        """Bytes of bodies that are still to be sent."""
+        return sum(body.left for body in (*self.waiting.values(), *self.sending))
+
+    @property
+    def has_output(self) -> bool:
+        return bool(self.out_bytes or self.sending)
+
+    def drop_bodies(self) -> None:
+        """Free the bodies that will never be sent: the connection is closed, and their memory is needed."""
+        self.waiting.clear()
+        self.sending.clear()
+
+    def output(self) -> list[Buffer]:
+        """The next bytes to send: all small frames together, else a chunk of the next body."""
+        if self.out_bytes:
+            if self._items:
+                self._close_batch()
+            data = b"".join(self._out)
+            self._out.clear()
+            self.out_bytes = 0
+            self.sent_up_to = self.newest
+            return [data]
+        if not self.sending:
+            return []
+        body = self.sending.popleft()
+        piece = body.take(CHUNK)
+        if body.left:
+            self.sending.append(body)
+        return [HEADER.pack(piece.nbytes, body.kind, 0, 0, body.request_id), piece]
+
+    def _close_batch(self) -> None:
+        payload = self._packer.pack((self._op, self._pool, self._items))
+        data = HEADER.pack(len(payload), _BATCH, 0, 0, self._first) + payload
+        self._items = []  # Python handles no signal between this line and the end of the next
+        self._out.append(data)
+
+    def _queue(self, data: bytes) -> None:
+        if self._items:  # a cancel or a goodbye must not overtake requests
+            self._close_batch()
+        self._out.append(data)
+        self.out_bytes += len(data)
+
+    def _message(self, kind: int, request_id: int, envelope: bytes, buffers: Sequence[Buffer]) -> None:
+        size = len(envelope)
+        if not buffers and size <= MAX_INLINE:
+            self._out.append(HEADER.pack(size, kind, 0, 0, request_id) + envelope)
+            self.out_bytes += HEADER_SIZE + size
+            return
+        if len(buffers) > MAX_BUFFERS:
+            raise LimitExceeded(
+                f"{len(buffers)} large values in one call; at most {MAX_BUFFERS} fit: use several calls",
+                limit="max_buffers",
+                allowed=MAX_BUFFERS,
+                got=len(buffers),
+            )
+        sizes = [memoryview(buffer).nbytes for buffer in buffers]
+        head, total = table(envelope, sizes), sum(sizes)
+        if len(head) + total <= MAX_INLINE:
+            self._queue(frame(kind, request_id, b"".join([head, *buffers]), Flag.BODY | Flag.INLINE))
+            return
+        most = 2 * self.hello.max_requests
+        if kind == _REPLY and len(self.waiting) + len(self.sending) >= most:
+            raise LimitExceeded(
+                f"{most} large answers or calls wait for you already: take them first",
+                limit="max_requests",
+                allowed=most,
+                got=most + 1,
+            )
+        body_kind = _BODY_OF[FrameKind(kind)]
+        if len(head) <= MAX_INLINE:
+            self._queue(frame(kind, request_id, head, Flag.BODY))
+            body = OutgoingBody(body_kind, request_id, buffers)
+        else:
+            self._queue(frame(kind, request_id, TABLE_FRAME.pack(len(head), total), Flag.BODY | Flag.TABLE))
+            body = OutgoingBody(body_kind, request_id, [head, *buffers])
+        self.waiting[(body_kind, request_id)] = body
+
+    def _start_outgoing(self, kind: FrameKind, request_id: int) -> None:
+        # A credit and this side's cancel may cross on the way: a credit for a dropped body is ignored.
+        body = self.waiting.pop((kind, request_id), None)
+        if body is not None and body.left:
+            self.sending.append(body)
+
+    def _drop_outgoing(self, kind: FrameKind, request_id: int) -> bool:
+        if self.waiting.pop((kind, request_id), None) is not None:
+            return True
+        for body in self.sending:
+            if body.kind == kind and body.request_id == request_id:
+                self.sending.remove(body)
+                return True
+        return False

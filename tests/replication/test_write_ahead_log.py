@@ -1,0 +1,494 @@
+"""A busy node acknowledges small versions when they are in its log. Their files follow, also after a crash."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila import ReplicatedStore
+from laila.artifacts import TrustSet
+from laila.errors import ArtifactError, MembershipStale, StorageError
+from laila.maif import create_maif, load_maif
+from laila.peering.transport.identity import Identity
+from laila.stores.replicated import directory_replica, logged_replica, stored_replica, write_ahead_log
+from laila.stores.replicated.directory_replica import DirectoryReplica
+from laila.stores.replicated.logged_replica import LoggedReplica
+from laila.stores.replicated.replica import RESTORED, SHARED, Replica
+from laila.stores.replicated.version_file import VersionFile
+from laila.stores.replicated.versions import Suspect, VersionInfo
+from tests.effort import amount
+from tests.peering.support import until
+from tests.replication import test_directory_replica
+from tests.replication.replica_conformance import found, held
+from tests.replication.versions import ME, STAMP, Author, bytes_of, clear_suspect, trust_of
+
+pytestmark = pytest.mark.real
+
+Opener = Callable[..., LoggedReplica]
+
+
+@pytest.fixture(autouse=True)
+def always_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A checkpoint comes only when the test asks for it."""
+    monkeypatch.setattr(logged_replica, "BUSY", 0)
+    monkeypatch.setattr(logged_replica, "QUIET", 600.0)
+    monkeypatch.setattr(logged_replica, "_PATIENCE", 120.0)
+
+
+class Served(LoggedReplica):
+    """As on a node, to which each version comes from its writer."""
+
+    def __init__(self, path: str | Path, trust: TrustSet) -> None:
+        super().__init__(path, trust, logs=True)
+
+    def _remember_mount(self) -> None:
+        DirectoryReplica._remember_mount(self)  # it logs on whatever file system the tests run
+
+    def put_many(self, copies: Any, number: int) -> list[VersionInfo]:
+        for copy in copies:
+            with contextlib.suppress(ArtifactError):
+                copy.require(self._trust)
+                copy.require_digest(self._trust)
+        return super().put_many(copies, number)
+
+
+def opened(place: str, trust: TrustSet) -> Replica:
+    logged_replica.BUSY = 0  # in another process
+    return Served(place, trust)
+
+
+class TestLogged(test_directory_replica.TestDirectory):
+    """The suite for all replicas, with every small version in the log until a test touches the files."""
+
+    opener = "tests.replication.test_write_ahead_log:opened"
+
+    @pytest.fixture(autouse=True)
+    def _replicas(self) -> None:
+        self.replicas: list[Served] = []
+
+    def opened(self, place: str, trust: TrustSet) -> Replica:
+        self.replicas.append(Served(place, trust))
+        return self.replicas[-1]
+
+    def _file(self, place: str, name: str) -> Path:
+        for replica in self.replicas:
+            with contextlib.suppress(StorageError):  # it was closed
+                replica.checkpoint()
+        return super()._file(place, name)
+
+
+@pytest.fixture
+def without_zeros(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A segment ends with its last record."""
+    monkeypatch.setattr(write_ahead_log, "AHEAD", 0)
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "replica"
+
+
+@pytest.fixture
+def node(path: Path, trust: TrustSet) -> Iterator[Served]:
+    with contextlib.closing(Served(path, trust)) as replica:
+        replica.mark(STAMP)
+        yield replica
+
+
+@pytest.fixture
+def other(path: Path, trust: TrustSet) -> Iterator[Opener]:
+    """Opens a directory as another program would."""
+    with contextlib.ExitStack() as stack:
+        yield lambda at=path, by=trust: stack.enter_context(contextlib.closing(LoggedReplica(at, by)))
+
+
+def segments(path: Path) -> list[Path]:
+    return list((path / ".laila" / "log").iterdir())
+
+
+def files(path: Path) -> dict[str, int]:
+    return {file.stem: load_maif(file).sequence for file in path.glob("*.maif")}
+
+
+def crashed(path: Path, name: str = "crashed") -> Path:
+    """The directory as a node leaves it that is killed now."""
+    return Path(shutil.copytree(path, path.with_name(name)))
+
+
+def sequences(replica: Replica, names: str) -> list[object]:
+    return [one.sequence if isinstance(one, VersionInfo) else one for one in replica.stat(names, 0)]
+
+
+def full_disk(monkeypatch: pytest.MonkeyPatch, module: Any) -> None:
+    class Full(module.AtomicWrite):
+        def write(self, data: Any) -> None:
+            super().write(data[: len(data) // 2])
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(module, "AtomicWrite", Full)
+
+
+def test_a_put_is_one_fsync_and_the_files_are_on_disk_before_the_log_goes(
+    node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sync, steps = os.fsync, []
+
+    def synced(descriptor: int) -> None:
+        place = Path(f"/proc/self/fd/{descriptor}").readlink()
+        if place.is_relative_to(path) and "locks" not in place.parts:
+            steps.append((place.name if place.is_dir() else f"in {place.parent.name}", len(segments(path))))
+        sync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", synced)
+    monkeypatch.setattr(os, "fdatasync", synced)
+    node.put(author.version("a", 1), 0)
+    assert steps == [("in incoming", 0), ("log", 1), ("in log", 1)]
+    steps.clear()
+    node.put_many([author.version(name, 2) for name in "ab"], 0)
+    assert (steps, files(path)) == ([("in log", 1)], {})
+    steps.clear()
+    node.checkpoint()
+    assert steps == [("in incoming", 1), ("in incoming", 1), ("replica", 1), ("log", 0)]
+    assert files(path) == {"a": 2, "b": 2}
+
+
+def test_threads_that_wait_share_one_record(
+    node: Served, author: Author, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.put(author.version("a", 1), 0)
+    records, write, go = [], node._log._write, threading.Event()
+    monkeypatch.setattr(
+        node._log, "_write", lambda copies: records.append(len(copies)) or (go.wait(60) and write(copies))
+    )
+    with ThreadPoolExecutor(4) as pool:
+        puts = [pool.submit(node.put, author.version("b", 1), 0)]
+        until(lambda: records, 60)
+        puts += [pool.submit(node.put, author.version(name, 1), 0) for name in "cde"]
+        until(lambda: len(node._log._waiting.copies) == 3, 60)
+        go.set()
+    assert ([put.result().sequence for put in puts], records) == ([1] * 4, [1, 3])
+
+
+def test_files_follow_by_themselves_and_at_the_end(
+    node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logged_replica, "QUIET", 0.01)
+    node.put(author.version("a", 1), 0)
+    until(lambda: node._thread is None, 60)
+    assert (files(path), segments(path)) == ({"a": 1}, [])
+    monkeypatch.setattr(logged_replica, "QUIET", 600.0)
+    node.put(author.version("a", 2), 0)
+    node.close()
+    assert (files(path), segments(path)) == ({"a": 2}, [])
+
+
+def test_only_a_busy_node_logs_and_only_small_versions_from_their_writer(
+    node: Served, path: Path, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logged_replica, "BUSY", 2)
+    node.put_many([author.version(name, 1) for name in "ab"], 0)
+    node.put_many([author.version(name, 1) for name in "cde"], 0)
+    node.put(author.version("large", 1, size=SHARED), 0)
+    LoggedReplica.put_many(node, [author.version("repaired", 1)], 0)
+    program, direct = other(), [author.version(name, 1) for name in "xyz"]
+    for copy in direct:
+        copy.require_digest(program._trust)
+    program.put_many(direct, 0)
+    assert sorted(files(path)) == ["a", "b", "large", "repaired", "x", "y", "z"]
+
+
+def test_another_program_sees_the_log_and_leaves_it_to_its_writer(
+    node: Served, path: Path, author: Author, other: Opener
+) -> None:
+    program = other()
+    for sequence in (1, 2):
+        node.put(copy := author.version("a", sequence), 0)
+        assert (found(program, "a"), held(program, "a")) == (copy.stand, bytes_of(copy))
+        assert program.names(0).live == ["a"]
+        assert program.branches([""])[0].entries == (("a", copy.stand),)
+    assert files(path) == {}
+    node.put(copy := author.version("a", 3), 0)
+    node.checkpoint()
+    (part,) = program.branches([""])
+    assert (part.entries, program._log.segments) == ((("a", copy.stand),), {})
+
+
+def test_a_comparison_does_not_lose_a_name_whose_checkpoint_comes_in_between(
+    node: Served, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stored_replica, "FRESH", 600.0)
+    program = other()
+    node.put(author.version("a", 1), 0)
+    program.branches([""])
+    node.checkpoint()
+    assert sum(part.count for part in program.branches([f"{byte:02x}" for byte in range(256)])) == 1
+
+
+def test_the_next_program_writes_the_files_of_a_dead_writer(
+    node: Served, path: Path, author: Author, other: Opener
+) -> None:
+    node.put_many([author.version(name, 1) for name in "abc"], 0)
+    node.put(author.version("a", 2), 0)
+    node.put(author.version("b", 2, gone=True), 0)
+    left = crashed(path)
+    program = other(left)
+    assert program.names(0).live == ["a", "c"]
+    program.close()
+    assert (files(left), segments(left)) == ({"a": 2, "c": 1}, [])
+
+
+@pytest.mark.usefixtures("without_zeros")
+def test_a_record_that_a_power_failure_tore_is_left_out(
+    node: Served, path: Path, author: Author, other: Opener
+) -> None:
+    node.put(author.version("a", 1), 0)
+    (segment,) = segments(path)
+    first = segment.read_bytes()
+    node.put(author.version("a", 2), 0)
+    second = segment.read_bytes()[len(first) :]
+    torn = [second[:size] for size in (0, 3, 8, 9, len(second) - 1)]
+    torn += [bytes(len(second)), second[:512] + bytes(512) + second[1024:], os.urandom(len(second))]
+    for number, tail in enumerate([*torn, second]):
+        left = crashed(path, str(number))
+        segments(left)[0].write_bytes(first + tail)
+        program = other(left)
+        assert sequences(program, "a") == [1 + (tail is second)], number
+        program.close()
+        assert (segments(left), other(left).stamp().rebuilding) == ([], False)
+
+
+def flipped(at: int) -> Callable[[bytes], bytes]:
+    return lambda data: data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+
+
+DAMAGE: dict[str, Callable[[bytes], bytes]] = {
+    **{f"a bit of byte {at}": flipped(at) for at in (0, 15, 16, 21, 700, -99)},
+    "the last sector": lambda data: data[:-512] + bytes(512),
+    "all zeros": lambda data: bytes(len(data)),
+    "cut after a record": lambda data: data[: 8 + len(data) // 2],
+    "empty": lambda data: b"",
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGE)
+@pytest.mark.usefixtures("without_zeros")
+def test_after_damage_to_the_log_the_replica_does_not_count(
+    node: Served, path: Path, author: Author, other: Opener, damage: str
+) -> None:
+    for name in "ab":
+        node.put(author.version(name, 1), 0)
+    (segment,) = segments(left := crashed(path))
+    segment.write_bytes(data := DAMAGE[damage](segment.read_bytes()))
+    for _ in "before", "after it was set aside":
+        with contextlib.closing(other(left)) as program:
+            assert [type(one) for one in program.stat("abc", 0)] == [Suspect] * 3
+    assert other(left).stamp().rebuilding
+    assert (left / ".laila" / "quarantine" / f"{segment.name}.log").read_bytes() == data
+
+
+@pytest.mark.parametrize("make", [Path.mkdir, os.mkfifo, lambda path: path.symlink_to("nowhere")])
+def test_a_segment_that_cannot_be_read_is_damage(node: Served, path: Path, make: Any) -> None:
+    make(path / ".laila" / "log" / ("0" * 32))
+    node.checkpoint()
+    assert (node.stamp().rebuilding, segments(path)) == (True, [])
+
+
+@pytest.mark.parametrize("on_purpose", [False, True])
+def test_a_program_that_saw_a_logged_version_misses_it(
+    node: Served, path: Path, author: Author, other: Opener, on_purpose: bool
+) -> None:
+    node.put(author.version("a", 1), 0)
+    program = other(left := crashed(path))
+    program._start_checkpoints = lambda: None  # type: ignore[method-assign]
+    assert sequences(program, "a") == [1]
+    segments(left)[0].unlink()
+    if on_purpose:
+        other(left).mark(replace(STAMP, incarnation=f"{RESTORED}1"))
+        program.stamp()
+    assert type(found(program, "a")) is (type(None) if on_purpose else Suspect)
+
+
+def test_a_read_does_not_wait_for_a_checkpoint(
+    node: Served, path: Path, author: Author, other: Opener
+) -> None:
+    node.put(author.version("a", 1), 0)
+    program = other(crashed(path))
+    with ThreadPoolExecutor(1) as pool, program._checkpointing:
+        assert pool.submit(sequences, program, "a").result(60) == [1]
+
+
+@pytest.mark.usefixtures("without_zeros")
+def test_a_damaged_log_that_cannot_be_set_aside_makes_the_replica_suspect(
+    node: Served, path: Path, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "ab":
+        node.put(author.version(name, 1), 0)
+    (segment,) = segments(left := crashed(path))
+    segment.write_bytes(flipped(-99)(segment.read_bytes()))
+    full_disk(monkeypatch, directory_replica)
+    program = other(left)
+    program.checkpoint()
+    assert [type(one) for one in program.stat("ab", 0)] == [Suspect] * 2
+    with pytest.raises(StorageError, match="log"):
+        program.names(0)
+    with pytest.raises(StorageError, match="log"):
+        program.branches([""])
+
+
+def test_a_store_rebuilds_a_replica_whose_log_was_damaged(tmp_path: Path) -> None:
+    identity = Identity.ephemeral()
+    places, trust = [tmp_path / name for name in "xyz"], TrustSet([identity])
+    options: dict[str, Any] = {"identity": identity, "background": False, "write_quorum": 3}
+    with ReplicatedStore([Served(places[0], trust), *places[1:]], **options) as store:
+        store.save("a", create_maif("writer"))
+        (segment,) = segments(places[0])
+        data = segment.read_bytes()
+    (places[0] / "a.maif").unlink()
+    segment.write_bytes(flipped(99)(data))
+    with contextlib.closing(LoggedReplica(places[0], trust)) as replica:
+        replica.checkpoint()
+    with ReplicatedStore(places, **options) as store:
+        assert store.repair().rebuilt == [str(places[0])]
+    assert files(places[0]) == {"a": 1}
+
+
+def test_a_program_that_does_not_trust_the_writer_leaves_its_versions_in_the_log(
+    node: Served, path: Path, author: Author, another: Author, other: Opener
+) -> None:
+    node.put_many([author.version("a", 1), another.version("b", 1)], 0)
+    left = crashed(path)
+    careful = other(left, trust_of(ME))
+    assert [type(one) for one in careful.stat("ab", 0)] == [VersionInfo, Suspect]
+    with pytest.raises(ArtifactError):
+        careful.fetch("b", 0)
+    careful.checkpoint()
+    assert (files(left), careful.check("b", 0).valid) == ({"a": 1}, False)
+    other(left).checkpoint()
+    assert (files(left), segments(left)) == ({"a": 1, "b": 1}, [])
+
+
+def test_a_forged_version_in_the_log_does_not_count(
+    node: Served, path: Path, author: Author, other: Opener
+) -> None:
+    good = author.version("a", 1)
+    assert node._log.append([VersionFile("b", good.stand, bytes_of(good))])
+    left = crashed(path)
+    program = other(left)
+    assert isinstance(found(program, "b"), Suspect)
+    program.checkpoint()
+    assert (files(left), segments(left)) == ({}, [])
+    clear_suspect(program, None, "b")
+    assert found(program, "b") is None
+
+
+def test_on_a_full_disk_logged_versions_stay_and_can_be_read(
+    node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        full_disk(patch, directory_replica)
+        for sequence in (1, 2):
+            node.put(copy := author.version("a", sequence), 0)
+            node.checkpoint()
+        with pytest.raises(StorageError, match="ENOSPC"):  # the log does not grow without a limit
+            node.put(author.version("a", 3), 0)
+        assert (held(node, "a"), node.names(0).live, len(segments(path))) == (bytes_of(copy), ["a"], 2)
+        assert node.check("a", 0).found == copy.stand
+    node.checkpoint()
+    assert (files(path), segments(path)) == ({"a": 2}, [])
+
+
+@pytest.mark.parametrize("full", [True, False], ids=["full disk", "too long"])
+def test_a_put_that_the_log_cannot_take_is_written_to_its_file(
+    node: Served, path: Path, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch, full: bool
+) -> None:
+    if full:
+        full_disk(monkeypatch, write_ahead_log)
+    else:
+        monkeypatch.setattr(write_ahead_log, "_LONGEST", 1000)
+    node.put(author.version("a", 1), 0)
+    assert files(path) == {"a": 1}
+    assert sequences(other(crashed(path)), "a") == [1]
+
+
+def test_a_full_segment_is_followed_by_another(
+    node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_ahead_log, "FULL", 1)
+    for name in "abc":
+        node.put(author.version(name, 1), 0)
+    assert (len(segments(path)), files(path), sequences(node, "abc")) == (2, {"c": 1}, [1, 1, 1])
+
+
+def test_nothing_is_acknowledged_into_a_segment_that_was_replaced(
+    node: Served, path: Path, author: Author, other: Opener
+) -> None:
+    """A backup was put back while the node ran."""
+    node.put(author.version("a", 1), 0)
+    backup = crashed(path)
+    shutil.move(segments(backup)[0], segments(path)[0])
+    node.put(author.version("b", 1), 0)
+    assert sequences(other(crashed(path, "later")), "ab") == [1, 1]
+
+
+def test_the_log_of_an_exchanged_disk_is_not_written_to_the_new_one(
+    node: Served, path: Path, author: Author
+) -> None:
+    node.put(author.version("a", 1), 0)
+    path.rename(path.with_name("old"))
+    path.mkdir()
+    node.close()
+    assert files(path) == {}
+
+
+def test_a_membership_that_comes_while_a_put_is_logged_refuses_it(
+    node: Served, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    append = node._log.append
+    monkeypatch.setattr(
+        node._log, "append", lambda copies: other().learn(author.membership(1)) or append(copies)
+    )
+    with pytest.raises(MembershipStale):
+        node.put(author.version("a", 1), 0)
+
+
+def test_a_version_is_never_missing_during_its_checkpoint(
+    node: Served, author: Author, other: Opener
+) -> None:
+    acknowledged, over = [0], threading.Event()
+
+    def read(replica: Replica) -> None:
+        while not over.is_set():
+            floor, (now,) = acknowledged[0], sequences(replica, "a")
+            assert (now or 0) >= floor  # type: ignore[operator]
+
+    with ThreadPoolExecutor(2) as pool:
+        readers = [pool.submit(read, replica) for replica in (node, other())]
+        try:
+            for sequence in range(1, amount(20, 300)):
+                acknowledged[0] = node.put(author.version("a", sequence), 0).sequence
+                if sequence % 2:
+                    node.checkpoint()
+        finally:
+            over.set()
+    assert [reader.result() for reader in readers] == [None, None]
+
+
+def test_killed_at_every_line_of_logged_puts_and_their_checkpoint(path: Path) -> None:
+    """Each name has an old version or its new one, whole; all have the new one if the put was acknowledged."""
+    before, taken = 2, 0
+    for one in test_directory_replica.kills("logged", path, amount(50, 200)):
+        (sequence,) = set(one["witness"])
+        assert sequence in ((one["number"],) if one["acknowledged"] else (before, one["number"])), one
+        taken += one["killed"] and one["acknowledged"]
+        before = sequence
+    assert taken, "some kills came during the checkpoint"
