@@ -188,8 +188,9 @@ class DriverConformance:
             driver.stop(node)
 
     def test_logs_are_of_all_starts(self, driver: Driver, node: str) -> None:
+        driver.stop(node)  # first: a running node is healthy before its "ready" is in the log
+        until(lambda: b'"ready"' in driver.logs(node), "a ready in its log")
         before = driver.logs(node).count(b'"ready"')
-        driver.stop(node)
         driver.start(node)
         self.healthy(driver, node)
         until(lambda: driver.logs(node).count(b'"ready"') == before + 1, "another ready in its log")
