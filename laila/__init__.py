@@ -12,6 +12,7 @@ See also README.md, docs/design.md, and `laila --help`.
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 from types import ModuleType
@@ -122,3 +123,6 @@ class _Laila(ModuleType):
 
 
 sys.modules[__name__].__class__ = _Laila
+
+if os.uname().sysname == "Darwin":
+    import_module(".common.macos", __name__).raise_file_limit()

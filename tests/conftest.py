@@ -104,6 +104,8 @@ def _refuse(program: subprocess.Popen[bytes], words: object, *more: object, **op
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("linux") and os.uname().sysname != "Linux":
+        pytest.skip("needs Linux")
     if item.get_closest_marker("container"):
         _prepared(fcntl.LOCK_SH)
 

@@ -74,6 +74,10 @@ class Forked(subprocess.Popen):
             return None
 
 
+if os.uname().sysname != "Linux":  # the server needs pidfd and SOCK_SEQPACKET: start a new interpreter
+    del Forked._execute_child, Forked._try_wait, Forked._internal_poll
+
+
 def run(
     args: Sequence[Any], *, stdin: bytes | None = None, timeout: float, **options: Any
 ) -> subprocess.CompletedProcess[Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import socket
 
@@ -16,7 +17,8 @@ def free_port() -> int:
         port = random.randint(_FIRST, _LAST)  # noqa: S311  no secret
         name = socket.socket(socket.AF_UNIX)
         try:
-            name.bind(f"\0laila-test-port-{port}")
+            if os.uname().sysname == "Linux":  # other systems have no names without a file
+                name.bind(f"\0laila-test-port-{port}")
             with socket.create_server(("127.0.0.1", port)):
                 _taken.append(name)
                 return port

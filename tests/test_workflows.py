@@ -137,8 +137,20 @@ def test_images_are_for_two_processors_with_sbom_provenance_and_labels() -> None
 
 def test_every_supported_python_is_tested() -> None:
     matrix = WORKFLOWS["tests"]["jobs"]["tests"]["strategy"]["matrix"]["python"]
-    assert matrix == ["3.11", "3.12", "3.13"]
-    assert 'requires-python = ">=3.11"' in (ROOT / "pyproject.toml").read_text()
+    assert matrix == ["3.11", "3.12", "3.13", "3.14"]
+    project = (ROOT / "pyproject.toml").read_text()
+    assert 'requires-python = ">=3.11"' in project
+    assert re.findall(r"Python :: (3\.\d+)", project) == matrix
+
+
+def test_the_job_on_macos_runs_tests_that_are_here_and_no_script() -> None:
+    job = WORKFLOWS["tests"]["jobs"]["macos"]
+    words = " ".join(step.get("run", "") for step in job["steps"]).split()
+    assert job["runs-on"].startswith("macos-")
+    assert {"tests/peering", "tests/platforms/macos_checks.py"} <= set(words)
+    assert [
+        word for word in words if "/" in word and not (word.startswith("tests/") and (ROOT / word).exists())
+    ] == []
 
 
 @pytest.mark.parametrize("workflow", WORKFLOWS)

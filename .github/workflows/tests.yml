@@ -29,7 +29,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13"]
+        python: ["3.11", "3.12", "3.13", "3.14"]
     env:
       CI: "true" # container tests must run
       LAILA_TEST_THOROUGH: ${{ github.event_name == 'schedule' && '1' || '' }} # as ./tools/test --thorough
@@ -57,3 +57,29 @@ jobs:
           path: .build/logs
           include-hidden-files: true
           retention-days: 7
+
+  # The scripts in tools/ need Linux, and these runners have no container engine: so pip and pytest, without the lab.
+  macos:
+    name: macOS, Python ${{ matrix.python }}
+    runs-on: macos-15
+    timeout-minutes: 30
+    permissions:
+      contents: read
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Install
+        run: python -m pip install --editable '.[test]'
+      - name: Tests
+        run: >-
+          python -m pytest tests/platforms/macos_checks.py tests/platforms/test_pollers.py tests/peering tests/wire
+          tests/artifacts tests/test_codec.py tests/test_codec_arrays.py tests/test_entries.py tests/test_futures.py
+          tests/pools/test_memory_pool.py tests/pools/test_filesystem_pool.py tests/pools/test_sqlite_pool.py

@@ -26,7 +26,7 @@ from typing import Any
 
 from ..codec import Buffer
 from ..common import buffers
-from ..common.durable_files import TEMPORARY, reported, sync_directory
+from ..common.durable_files import TEMPORARY, fsync, reported, sync_directory
 from ..common.mounts import mount_of
 from ..errors import ArtifactCorrupt, BadValue
 from . import layout
@@ -94,7 +94,9 @@ class FileOutput:
 
     def _write(self, at: int, views: list[memoryview]) -> int:
         while views:
-            head = [views[0][:_CHUNK]] if len(views[0]) > _CHUNK else views
+            # macOS refuses a write of 2 GiB or more.
+            alone = len(views[0]) > _CHUNK or sum(map(len, views)) >= 1 << 31
+            head = [views[0][:_CHUNK]] if alone else views
             count = os.pwritev(self._descriptor, head, at)
             at += count
             while views and count >= len(views[0]):
@@ -128,7 +130,7 @@ class FileOutput:
         """Make it the file at `path`. If `before` raises, the old file stays."""
         with reported(f"write {self.path}"):
             if durable:
-                os.fsync(self._descriptor)
+                fsync(self._descriptor)
         if before is not None:
             before()
         with reported(f"publish {self.path}"):

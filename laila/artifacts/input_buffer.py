@@ -22,6 +22,7 @@ from contextlib import contextmanager
 
 from ..common import buffers
 from ..common.durable_files import reported
+from ..common.macos import IS_MACOS
 from ..common.mounts import mount_of
 from ..errors import ArtifactCorrupt, NotAnArtifact
 
@@ -67,9 +68,10 @@ class InputBuffer:
                     f"{name} has {size} bytes; at most {most} are read: check its origin", path=name
                 )
             if size > read_up_to:
-                source = cls(_mapped(descriptor, size, name), name)
-                if mount_of(name).one_kernel:
-                    source._descriptor, descriptor = descriptor, -1
+                if not mount_of(descriptor).one_kernel:
+                    return cls(_mapped_copy(descriptor, size, name), name)
+                source = cls(private_map(descriptor, size), name)
+                source._descriptor, descriptor = descriptor, -1
                 return source
             memory = buffers.read(descriptor, size)
             if len(memory) < size:
@@ -158,17 +160,17 @@ class InputBuffer:
                 self._map.madvise(mmap.MADV_DONTNEED, at, len(self._map) - at)
 
 
-def _mapped(descriptor: int, size: int, name: str) -> mmap.mmap:
-    """A private map of the file. On a network volume, a map of a private copy of it.
-
-    Access to a map of a file on a network volume ends the process when the server is away.
+def _mapped_copy(descriptor: int, size: int, name: str) -> mmap.mmap:
+    """A map of a private copy of the file. Access to a map of a file on a network volume ends the process when the
+    server is away.
     """
-    if mount_of(name).one_kernel:
-        return private_map(descriptor, size)
     with tempfile.TemporaryFile() as copy:
         done = 0
         while done < size:
-            count = os.sendfile(copy.fileno(), descriptor, done, min(size - done, 64 << 20))
+            if IS_MACOS:  # its sendfile writes only to sockets
+                count = os.write(copy.fileno(), os.pread(descriptor, min(size - done, 4 << 20), done))
+            else:
+                count = os.sendfile(copy.fileno(), descriptor, done, min(size - done, 64 << 20))
             if not count:
                 raise _shortened(name)
             done += count

@@ -18,6 +18,7 @@ from ..codec import Buffer, Encoded
 
 MAP_FROM = 1024 * 1024
 _PIECE = 4 << 20
+_MOST_READ = 1 << 30  # macOS refuses a read or a write of 2 GiB or more
 _HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
 _counts: ContextVar[tuple[Callable[[int], None], Callable[[mmap.mmap], None]] | None] = ContextVar(
     "laila_counts", default=None
@@ -49,10 +50,9 @@ def allocate(size: int) -> memoryview:
     before, after = _counts.get() or (None, None)
     if before is not None:
         before(size)
-    if _HUGE_PAGES is None:
-        area = mmap.mmap(-1, size)
-    else:  # Private, because Linux keeps shared anonymous memory in a file system without huge pages.
-        area = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    # Private: a forked child would write into shared memory, and Linux keeps that without huge pages.
+    area = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if _HUGE_PAGES is not None:
         with contextlib.suppress(OSError):  # a kernel without huge pages uses ordinary ones
             area.madvise(_HUGE_PAGES)
     if after is not None:
@@ -75,7 +75,7 @@ def read(descriptor: int, size: int) -> memoryview:
     """
     memory = allocate(size)
     done = 0
-    while done < size and (count := os.preadv(descriptor, [memory[done:]], done)):
+    while done < size and (count := os.preadv(descriptor, [memory[done : done + _MOST_READ]], done)):
         done += count
     return memory[:done]
 

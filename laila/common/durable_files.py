@@ -27,6 +27,8 @@ OLD = 60.0
 """Seconds after which an unlocked file counts as left by a dead writer."""
 _TRIES = 3
 _DIRECTORY = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_NO_FLUSH = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+"""Errors of file systems without F_FULLFSYNC, such as network volumes. There fsync is all that can be done."""
 _DISK_FULL = "free space on it; the files there are unchanged"
 _NOT_ALLOWED = "ask its owner for the right to do that, or run as another user"
 _GONE = "the volume was unmounted or its server is away: see to the mount, then try again"
@@ -138,25 +140,54 @@ def inside(path: Path) -> contextlib.AbstractContextManager[int]:
     return closing(open_directory(path))
 
 
+def flush_drive(descriptor: int) -> None:
+    """Make durable all that was fsynced on the drive of this file. Linux has done that already.
+
+    On macOS, fsync leaves the data in the drive's cache, and F_FULLFSYNC empties that cache (fcntl(2) there).
+    """
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in _NO_FLUSH:
+                raise
+
+
+def fsync(descriptor: int) -> None:
+    """Make an open file or directory durable, on every system."""
+    os.fsync(descriptor)
+    flush_drive(descriptor)
+
+
+def fdatasync(descriptor: int) -> None:
+    """As `fsync`, without the file's times where the system can leave them out."""
+    getattr(os, "fdatasync", os.fsync)(descriptor)
+    flush_drive(descriptor)
+
+
+def drop_cached(descriptor: int, at: int = 0, size: int = 0) -> None:
+    """Drop these bytes of a file from the page cache, by default all. macOS has no call for that."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, at, size, os.POSIX_FADV_DONTNEED)
+
+
 def sync_file(path: Path | str) -> None:
     """Make the file's bytes durable (fsync)."""
     with closing(os.open(path, os.O_RDONLY | os.O_CLOEXEC)) as descriptor:
-        os.fsync(descriptor)
+        fsync(descriptor)
 
 
 def start_writing(descriptor: int, at: int = 0, size: int = 0) -> None:
     """Let the system begin to write these new bytes of a file, by default all, so that a later fsync waits less."""
-    with contextlib.suppress(OSError, AttributeError):  # macOS has no such call
-        os.posix_fadvise(
-            descriptor, at, size, os.POSIX_FADV_DONTNEED
-        )  # Linux writes dirty pages, and keeps them
+    with contextlib.suppress(OSError):
+        drop_cached(descriptor, at, size)  # Linux writes dirty pages, and keeps them
 
 
 def sync_directory(path: Path) -> None:
     """Make the directory's entries durable (fsync)."""
     with closing(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
         try:
-            os.fsync(descriptor)
+            fsync(descriptor)
         except OSError as error:
             if error.errno != errno.EINVAL:  # some file systems cannot sync directories, and need not
                 raise
@@ -220,11 +251,11 @@ class AtomicWrite:
         start_writing(self._descriptor)
 
     def sync(self) -> None:
-        os.fsync(self._descriptor)
+        fsync(self._descriptor)
 
     def sync_data(self) -> None:
-        """As `sync`, without the file's times. Linux only."""
-        os.fdatasync(self._descriptor)
+        """As `sync`, without the file's times."""
+        fdatasync(self._descriptor)
 
     def publish(self, target: str | os.PathLike[str], *, durably: bool = True) -> os.stat_result:
         """Rename the file to `target`. Return its status there. Without `durably`, the caller syncs the directory."""

@@ -183,16 +183,20 @@ class LocalProgram(Program):
     def end(self) -> None:
         """SIGKILL it and its children in the same session."""
         if self.process.poll() is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.process.pid, signal.SIGKILL)
+            self._kill_session()
         self.process.wait()
 
     def end_children(self) -> None:
         """After its end, SIGKILL the rest of its session, unless both outputs were read to their end."""
         if self._open:
             self._open = set()
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.process.pid, signal.SIGKILL)
+            self._kill_session()
+
+    def _kill_session(self) -> None:
+        with contextlib.suppress(
+            ProcessLookupError, PermissionError
+        ):  # macOS: EPERM if only zombies are left
+            os.killpg(self.process.pid, signal.SIGKILL)
 
     def cut(self) -> None:
         self._cut.set()

@@ -5,7 +5,7 @@ guessing by prefix; /proc/self/mountinfo describes it. The identity omits everyt
 mount point, the read-only flag, and for network volumes the device number, which every machine chooses itself. A FUSE
 file system does not show its cache options there; they are read from the command line of its process, if that is
 visible. GlusterFS lists its active caches below each mount, because the options of a volume can change while it is
-mounted.
+mounted. On macOS, statfs gives the mount, without options.
 
 `require_mounted` detects an empty directory whose disk is not mounted, so that no store begins in an unused mount
 point. There are two signs: /etc/fstab names a mount point at or above the directory, or a store of this user was on a
@@ -23,13 +23,18 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ..errors import BadConfig, LailaError, StorageError
+from . import macos
 from .durable_files import cache_home, closing, private_directory, replace_durably, reported
 
-ONE_KERNEL = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "f2fs"})
+ONE_KERNEL = frozenset(
+    {"ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "f2fs", "apfs", "hfs"}
+)
 """File systems that only one kernel uses at a time: all locks on them go through that kernel."""
 
 MOUNTINFO = Path("/proc/self/mountinfo")
 _PROC = Path("/proc")
+_MACOS_DATA = "/System/Volumes/Data"
+"""macOS shows the directories of this volume below `/`, as /Users and /private."""
 _ESCAPE = re.compile(r"\\([0-7]{3})")
 _MATTERS = {
     "nfs": {
@@ -86,8 +91,12 @@ class Mount:
         return f"{self.fstype} {self.source}{options}"
 
 
-def mount_of(path: str | os.PathLike[str]) -> Mount:
-    """The mount of `path`, or of its nearest parent that exists. Raises StorageError."""
+def mount_of(path: str | os.PathLike[str] | int) -> Mount:
+    """The mount of an open file, of `path`, or of its nearest parent that exists. Raises StorageError."""
+    if macos.IS_MACOS:
+        return _by_statfs(path)
+    if isinstance(path, int):
+        path = _PROC / "self/fd" / str(path)
     try:
         where = _existing(Path(path))
         number, table = _mount_number(where), MOUNTINFO.read_bytes().decode("utf-8", "backslashreplace")
@@ -149,6 +158,17 @@ def _mount_number(path: Path) -> int:
     with closing(os.open(f"{path}/." if path.is_dir() else path, os.O_PATH | os.O_CLOEXEC)) as descriptor:
         facts = (_PROC / "self/fdinfo" / str(descriptor)).read_bytes().decode()
     return next((int(line[7:]) for line in facts.splitlines() if line.startswith("mnt_id:")), -1)
+
+
+def _by_statfs(path: str | os.PathLike[str] | int) -> Mount:
+    with reported(f"find the mount of {path}"):
+        where = path if isinstance(path, int) else _existing(Path(path))
+        fstype, point, source = macos.file_system(where)
+        device = os.stat(where).st_dev  # noqa: PTH116  # it may be a descriptor
+    point = "/" if point == _MACOS_DATA else point
+    # The number of a disk, as in /dev/disk3s5, can change with each boot.
+    source = point if source.startswith("/dev/disk") else source
+    return Mount(fstype, source, (), f"{os.major(device)}:{os.minor(device)}", point=point)
 
 
 def _by_prefix(mounts: Mapping[int, Mount], path: str) -> Mount | None:

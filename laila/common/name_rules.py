@@ -1,13 +1,15 @@
 """Rules for the names of artifacts, agents, tasks and locks. People type them, and they are file names.
 
 A name is one path component on every supported file system: it cannot leave its directory, is not hidden, and has the
-same meaning everywhere.
+same meaning everywhere. Only two names that differ in case may be one file (`refuse_case_clash`).
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 import unicodedata
+from pathlib import Path
 
 from ..errors import BadName
 
@@ -39,6 +41,20 @@ def check_name(kind: str, name: object) -> str:
 def is_name(text: str) -> bool:
     """Whether `check_name` accepts it."""
     return not _problem(text)
+
+
+def refuse_case_clash(path: Path, name: str, other: str) -> None:
+    """Raise BadName if the file of `name` at `path` is that of `other`, because its file system ignores case, as those
+    of macOS do by default.
+    """
+    if name == other or name.casefold() != other.casefold():
+        return
+    with contextlib.suppress(OSError):
+        if path.samefile(path.with_name(other + path.name.removeprefix(name))):
+            raise BadName(
+                f"{name!r} and {other!r} are one file in {path.parent}, whose file system ignores case; choose "
+                "another name, or a case-sensitive volume"
+            )
 
 
 def _problem(name: str) -> str:

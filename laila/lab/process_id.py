@@ -48,8 +48,10 @@ class ProcessId:
 def _start_time(pid: int) -> str:
     if (supervisor.PROC / "self" / "stat").exists():
         return (supervisor.stat_of(pid) or ("", ""))[1]
-    shown = supervisor.run_program(["ps", "-o", "lstart=", "-p", str(pid)], 60)
-    return shown.stdout.strip().replace(" ", "-")
+    # Another command must get the same text, whatever its language and time zone: else `gc` would end a living run.
+    words = ["env", "LC_ALL=C", "TZ=UTC", "ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)]
+    state, *started = supervisor.run_program(words, 60).stdout.split() or ["Z"]
+    return "" if state.startswith("Z") else "-".join(started)
 
 
 def _host() -> str:

@@ -23,6 +23,7 @@ from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 from time import monotonic
 
+from laila.common.durable_files import fdatasync
 from laila.errors import LockUnavailable
 
 from .callers import Deadline, Holder, told
@@ -245,7 +246,7 @@ class LockFileState:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             if file.networked:
                 # MooseFS 3.0 takes up to 30 s to unlock a file that two nodes wrote without fdatasync
-                os.fdatasync(file.fd)
+                fdatasync(file.fd)
         except OSError as error:
             raise self._failed(file, error) from error
         except LockUnavailable:

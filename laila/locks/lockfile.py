@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from laila.common import forks
-from laila.common.durable_files import identity, open_or_create, share
+from laila.common.durable_files import drop_cached, identity, open_or_create, share
 from laila.common.mounts import mount_of
 from laila.errors import LockUnavailable, StorageError
 
@@ -40,6 +40,7 @@ READ_ONLY = (errno.EROFS, errno.EACCES, errno.EPERM)
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
 # O_NONBLOCK: opening a pipe of that name would wait for its other end
 _FLAGS = os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
+_NO_ATIME = getattr(os, "O_NOATIME", 0)  # only Linux has it
 
 RECORD_SIZE = 512
 _HEAD = b"laila lock, last taken with token "
@@ -54,7 +55,7 @@ _WORD = 100
 def _open_quietly(path: str, flags: int) -> int:
     """Open a file with O_NOATIME where that is allowed: updating the access time costs more than reading."""
     try:
-        return os.open(path, flags | _FLAGS | os.O_NOATIME, 0o666)
+        return os.open(path, flags | _FLAGS | _NO_ATIME, 0o666)
     except PermissionError:  # only the file's owner may use O_NOATIME
         return os.open(path, flags | _FLAGS, 0o666)
     except FileExistsError:  # open_or_create explains this error
@@ -128,7 +129,7 @@ class LockFile:
         of file servers (GlusterFS, measured) return older pages from their cache.
         """
         if self.networked:
-            os.posix_fadvise(self.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            drop_cached(self.fd)
         return os.pread(self.fd, RECORD_SIZE, 0)
 
     def close(self) -> None:

@@ -105,14 +105,13 @@ BEATS = 3
 AGAIN = 0.2
 """Seconds until the first retry of a failed release."""
 
-if hasattr(time, "CLOCK_BOOTTIME"):
+# On macOS, CLOCK_MONOTONIC goes on while the machine sleeps; `time.monotonic` does not.
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-    def now() -> float:
-        """Return seconds that never go back and that include time in suspension."""
-        return time.clock_gettime(time.CLOCK_BOOTTIME)
 
-else:
-    now = time.monotonic
+def now() -> float:
+    """Return seconds that never go back and that include time in suspension."""
+    return time.clock_gettime(_CLOCK)
 
 
 class Lease:

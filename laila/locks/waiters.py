@@ -24,6 +24,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
+from laila.common.durable_files import fdatasync
 from laila.errors import LockError, LockUnavailable
 
 from .lockfile import LockFile, unavailable
@@ -95,7 +96,7 @@ class WaitersFile:
                         raise OSError(file.refused, os.strerror(file.refused))
                     os.pwrite(file.fd, b"%b%0*d\n" % (_CEILING, _DIGITS, token + RESERVE), 0)
                     if file.networked:  # as for the lock file: MooseFS unlocks it late otherwise
-                        os.fdatasync(file.fd)
+                        fdatasync(file.fd)
                 except OSError as error:
                     raise unavailable(self._path, error) from error
                 self.ceiling = token + RESERVE

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from laila.codec import Encoded
-from laila.common.durable_files import TEMPORARY, make_directory, refuse_links, share
+from laila.common.durable_files import TEMPORARY, flush_drive, make_directory, refuse_links, share
 from laila.pools.record_format import pack
 
 _OPEN = 128  # files that are open at once
@@ -52,6 +52,8 @@ def _finish(files: list[int], fsync: bool) -> None:
     while files:
         if fsync:
             os.fsync(files[-1])
+        if fsync and len(files) == 1:
+            flush_drive(files[0])  # once for all files
         os.close(files.pop())
 
 

@@ -17,7 +17,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..common.durable_files import closing, open_or_create, reported
+from ..common import macos
+from ..common.durable_files import closing, fsync, open_or_create, reported
 from ..errors import BadValue, Denied, StorageError
 
 LAILA = ".laila"
@@ -45,7 +46,8 @@ def open_place(path: str, roots: Sequence[Path] | None = None) -> int:
     with reported(f"use the directory {path}"):
         place = os.open(path, _DIRECTORY)
     if roots is not None:
-        real = Path(f"/proc/self/fd/{place}").readlink()  # of the opened directory, even if `path` changed
+        # The path of the opened directory, even if `path` changed.
+        real = Path(macos.path_of(place)) if macos.IS_MACOS else Path(f"/proc/self/fd/{place}").readlink()
         if not any(real.is_relative_to(root.resolve()) for root in roots):
             os.close(place)
             raise Denied(f"{path} is not below a volume that this node offers; list it under `volumes` there")
@@ -76,7 +78,7 @@ def _make(name: str, parent: int, mode: int) -> int:
 def sync_names(directory: int) -> None:
     """Make the names in a directory durable, where the file system supports that. Raises OSError."""
     try:
-        os.fsync(directory)
+        fsync(directory)
     except OSError as error:
         if error.errno not in _NO_SYNC:
             raise
@@ -88,7 +90,7 @@ def put_in_place(descriptor: int, fresh: str, name: str, directory: int, data: b
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(descriptor)
+            fsync(descriptor)
         os.rename(fresh, name, src_dir_fd=directory, dst_dir_fd=directory)
     except BaseException:
         with contextlib.suppress(OSError):

@@ -29,6 +29,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from ..common import macos
 from ..common.durable_files import closing, reported
 from ..common.mounts import mount_of
 from ..errors import BadValue
@@ -148,7 +149,7 @@ class StepRunner:
             boot = boot_id()
         return {
             "boot": boot,
-            "space": str(Path("/proc/self/ns/pid").readlink()),
+            "space": "" if macos.IS_MACOS else str(Path("/proc/self/ns/pid").readlink()),
             "pid": os.getpid(),
             "host": socket.gethostname(),
         }
@@ -407,6 +408,8 @@ STEPS: Mapping[str, Callable[..., Answer]] = {
 
 
 def boot_id() -> str:
+    if macos.IS_MACOS:
+        return macos.boot_id()
     return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
 
 

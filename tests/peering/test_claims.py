@@ -86,10 +86,13 @@ def test_a_peer_that_has_asked_once_is_answered_without_a_patrol(pair: Pair) -> 
 
 
 @pytest.mark.usefixtures("no_patrol")
-def test_the_end_of_a_claimed_link_is_seen_and_the_next_call_is_not_sent(pair: Pair) -> None:
+def test_the_end_of_a_claimed_link_is_seen_and_the_next_call_is_not_sent(pair: Pair, poller: str) -> None:
     _, b, peer = pair
     claim(peer)
+    link = peer.link
     b.close()
+    if poller == "selectors":  # they cannot watch for the end alone, so it takes the patrol
+        until(lambda: link.patrol() is not Patrol.BUSY)
     until(lambda: not peer.connected)
     error = peer.keys("store").exception
     assert isinstance(error, PeerLost)

@@ -9,7 +9,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.transport.reactor import READ, Patrol, Reactor
+from laila.peering.transport.pollers import READ
+from laila.peering.transport.reactor import Patrol, Reactor
 from tests.peering.support import FAST, SECRET, node
 
 CROWD = 60

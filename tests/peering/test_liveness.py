@@ -25,11 +25,7 @@ pytestmark = pytest.mark.real
 def freeze(pid: int) -> None:
     """Stop a process, and see that all of it stands still."""
     os.kill(pid, signal.SIGSTOP)
-    until(
-        lambda: all(
-            "T" in (task / "stat").read_text().split()[2] for task in Path(f"/proc/{pid}/task").iterdir()
-        )
-    )
+    assert os.WIFSTOPPED(os.waitpid(pid, os.WUNTRACED)[1])  # it is reported when its last thread has stopped
 
 
 def test_a_killed_peer_is_seen_at_once_and_calls_in_flight_fail() -> None:

@@ -26,6 +26,8 @@ def mounts() -> Iterator[Callable[..., None]]:
     with contextlib.ExitStack() as stack:
 
         def mount(*arguments: str | Path) -> None:
+            if os.uname().sysname != "Linux":
+                pytest.skip("needs Linux")
             absent = pytest.fail if os.environ.get("CI") else pytest.skip  # what CI must run does not vanish
             if os.geteuid() != 0:
                 absent("mounting a file system needs root")

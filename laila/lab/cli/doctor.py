@@ -6,13 +6,13 @@ import argparse
 import os
 import platform
 import shutil
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from importlib import util
 
 from laila.cli.output import table, tell
+from laila.common.macos import IS_MACOS
 from laila.errors import LailaError
 from laila.lab import drivers, faults, run_registry, topology_file
 from laila.lab.drivers.compose_project import SHIPPED_FILES
@@ -66,15 +66,18 @@ def doctor(options: argparse.Namespace) -> int:
 
 
 def _machine() -> Iterator[Diagnosis]:
-    yield Diagnosis("machine", "system", sys.platform == "linux", platform.platform(), "faults need Linux")
+    lacking = "the process driver and faults of disks, mounts and clocks need Linux (docs/platforms.md)"
+    yield Diagnosis("machine", "system", platform.system() == "Linux", platform.platform(), lacking)
     root = os.geteuid() == 0
-    yield Diagnosis(
-        "machine",
-        "root",
-        root,
-        "yes" if root else f"no, uid {os.geteuid()}",
-        "faults inside containers need root here, or a side container (tools/faults-image); disks and mounts need root",
-    )
+    if not IS_MACOS:  # there root can do no more for the lab than any user
+        yield Diagnosis(
+            "machine",
+            "root",
+            root,
+            "yes" if root else f"no, uid {os.geteuid()}",
+            "faults inside containers need root here, or a side container (tools/faults-image); disks and mounts "
+            "need root",
+        )
     yield Diagnosis(
         "machine", "processors", (os.cpu_count() or 1) >= 2, str(os.cpu_count()), "timing will be coarse"
     )
@@ -82,7 +85,7 @@ def _machine() -> Iterator[Diagnosis]:
 
 def _tools() -> Iterator[Diagnosis]:
     path = os.environ.get("PATH", "") + os.pathsep + "/usr/sbin:/sbin"
-    for program, purpose in PROGRAMS.items():
+    for program, purpose in () if IS_MACOS else PROGRAMS.items():
         found = shutil.which(program, path=path)
         yield Diagnosis("program", program, found is not None, found or "absent", f"needed for {purpose}")
     for module, (purpose, extra) in MODULES.items():

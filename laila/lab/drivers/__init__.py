@@ -1,8 +1,8 @@
 """The drivers by name, and the choice between them.
 
 With `auto` the topology decides: compose when it names a compose file, ssh when it names machines. For other topologies
-`auto` takes docker when a container engine answers and has the node image, else process. The choice includes its
-reason.
+`auto` takes docker when a container engine answers and has the node image, else process, which macOS cannot have.
+The choice includes its reason.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from laila.common.macos import IS_MACOS
 from laila.errors import BadConfig, LabError
 
 if TYPE_CHECKING:  # the proxy imports this package too, and must start soon
@@ -70,7 +71,7 @@ def choose(wanted: str, topology: Topology) -> Choice:
     if hindrance is None:
         has = " and ".join(topology.images)
         return Choice("docker", "asked for" if wanted == "docker" else f"an engine answers and has {has}")
-    if wanted == "docker" or _without_volumes("process", topology):
+    if wanted == "docker" or IS_MACOS or _without_volumes("process", topology):
         raise LabError(f"the docker driver cannot work here: {hindrance}")
     return Choice("process", f"no containers: {hindrance}")
 

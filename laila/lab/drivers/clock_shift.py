@@ -13,7 +13,6 @@ import functools
 import platform
 import shutil
 import struct
-import sys
 import tempfile
 from importlib.resources import as_file, files
 from pathlib import Path
@@ -46,9 +45,10 @@ def pack(seconds: float = 0.0, ppm: float = 0.0, since: float = 0.0) -> bytes:
 
 def missing() -> str:
     """Why the library cannot be made on this machine, and what to do about it; empty when it can."""
-    if not sys.platform.startswith("linux") or platform.machine() not in MACHINES:
+    system, machine = platform.system(), platform.machine()
+    if system != "Linux" or machine not in MACHINES:
         known = " or ".join(MACHINES)
-        return f"clocks are shifted by a library for Linux on {known}; this is {sys.platform} on {platform.machine()}"
+        return f"clocks are shifted by a library that is built on Linux on {known}; this is {system} on {machine}"
     if _compiler() is None:
         return "there is no C compiler here to build the library that shifts clocks; install gcc"
     return ""

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 import laila.lab.drivers.podman as podman
+from laila.common.macos import IS_MACOS
 from laila.errors import LabError
 from laila.lab.drivers.endpoint import EngineEndpoint
 
@@ -37,9 +38,8 @@ def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
         return _client(docker, endpoint, timeout)
     except Exception as error:  # the SDK lets errors of requests, urllib3 and paramiko through
         reason = f"{endpoint}: {getattr(error, 'strerror', None) or short(error)}"
-        raise LabError(
-            f"no container engine answers ({reason}); start one, or use --driver process"
-        ) from error
+        advice = "start one, such as Docker Desktop" if IS_MACOS else "start one, or use --driver process"
+        raise LabError(f"no container engine answers ({reason}); {advice}") from error
 
 
 def _client(docker: Any, endpoint: EngineEndpoint, timeout: int) -> Any:
@@ -114,12 +114,11 @@ def has_start_interval(client: Any) -> bool:
 
 
 def absent(image: str) -> str:
-    tools = {
-        "laila-volumes": "tools/volumes-image",
-        "laila-faults": "tools/faults-image",
-        "laila-sshd": "tools/sshd-image",
-    }
-    tool = tools.get(image.partition(":")[0], "tools/node-image")
+    """Say that an image is missing, and how to build it. The scripts in tools/ need Linux."""
+    kind = image.partition(":")[0].removeprefix("laila-")
+    kind = kind if kind in ("volumes", "faults", "sshd") else "node"
+    context = "-f images/node/Dockerfile ." if kind == "node" else f"images/{kind}"
+    tool = f"`docker build -t {image} {context}` in a clone of laila" if IS_MACOS else f"tools/{kind}-image"
     return f"the engine has no image {image}; build it with {tool}"
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import platform
 import socket
 import subprocess
 import sys
@@ -55,8 +56,8 @@ def trial() -> Mapping[str, str]:
 
 def no_rights() -> str:
     """Why this process cannot enter a container of this machine; empty when it can."""
-    if sys.platform != "linux":
-        return f"containers are not processes of this machine ({sys.platform})"
+    if platform.system() != "Linux":
+        return f"containers are not processes of this machine ({platform.system()})"
     if os.geteuid() != 0:
         return "you are not root here"
     status = Path("/proc/self/status").read_text(encoding="ascii", errors="replace")

@@ -59,6 +59,13 @@ class ProcessDriver(HostedDriver):
 
     # -- the run
 
+    @classmethod
+    def check(cls, topology: Topology) -> None:
+        if not supervisor.PROC.exists():
+            raise LabError(
+                "the process driver needs Linux, because it finds its nodes in /proc; use --driver docker or ssh"
+            )
+
     def prepare(self) -> None:
         names, root = list(self.topology.all_names), self._nodes.root
         self._nodes.make(programs(), names, self._new_secrets())

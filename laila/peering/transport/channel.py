@@ -8,7 +8,7 @@ over, or until its patrol finds that no thread waited.
 
 A claim and its end are a system call each. So the claim outlasts the wait when nothing else needs the I/O thread: the
 other side has never sent a request, no body is in flight, and no other thread or task waits for an answer. The patrol
-ends such a claim, and so does the end of the connection, at once.
+ends such a claim, and with epoll so does the end of the connection, at once.
 
 Every thread may write: frames are queued in the session and flushed under the lock. The rest, when the socket does not
 take everything at once, is flushed by the reading thread, else by the I/O thread.
@@ -34,7 +34,8 @@ from ...futures import Future
 from ..wire.frames import Event
 from ..wire.messages import Hello
 from ..wire.session import Session
-from .reactor import END, READ, WRITE, Patrol, Reactor, Spinner
+from .pollers import END, READ, READABLE, WRITE
+from .reactor import Patrol, Reactor, Spinner
 from .tls import TlsStream
 
 RECEIVE = 64 * 1024
@@ -42,7 +43,6 @@ RECEIVE = 64 * 1024
 _HANDSHAKE_RECEIVE = 16 * 1024
 _READ_ROUNDS = 16
 """Number of reads that the I/O thread does for one large body before it serves other links."""
-_READABLE = select.EPOLLIN
 _BLOCK = 0.2
 """Seconds after which a blocked reading thread checks for changes by other threads."""
 
@@ -258,7 +258,7 @@ class Channel(ABC):
 
     def ready(self, mask: int) -> None:
         """The I/O thread found the socket readable, writable, or broken."""
-        if mask != _READABLE:
+        if mask != READABLE:
             if mask & WRITE:
                 if self._connecting and not self._connected():
                     return

@@ -26,11 +26,10 @@ class Identity:
     def __repr__(self) -> str:
         return f"Identity({self.node_id})"
 
-    def pem(self) -> bytes:
-        """The private key, not encrypted."""
-        return self.key.private_bytes(
-            serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-        )
+    def pem(self, password: bytes = b"") -> bytes:
+        """The private key; not encrypted without a password."""
+        cipher = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
+        return self.key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, cipher)
 
     @classmethod
     def ephemeral(cls) -> Identity:

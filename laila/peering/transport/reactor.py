@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import heapq
 import itertools
-import os
-import select
 import threading
 import time
 from collections import deque
@@ -19,10 +17,8 @@ from enum import Enum
 from functools import partial
 from typing import Protocol
 
-READ = select.EPOLLIN | select.EPOLLRDHUP
-WRITE = select.EPOLLOUT
-END = select.EPOLLRDHUP | select.EPOLLONESHOT
-"""Watches only for the end of the connection, and reports it once."""
+from .pollers import new_poller
+
 _MOST_SKIPS = 256
 _FEW = 3
 _LAST_ROUNDS = 5
@@ -95,12 +91,10 @@ class Spinner:
 
 
 class Reactor:
-    """One thread with an epoll set and timers. `close` ends the thread and waits for it."""
+    """One thread with a poller and timers. `close` ends the thread and waits for it."""
 
     def __init__(self, name: str, *, spin: float = 0.0, failed: Callable[[BaseException], None]) -> None:
-        self._poll = select.epoll()
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._poll.register(self._wake, select.EPOLLIN)
+        self._poll = new_poller()
         self._handlers: dict[int, Handler] = {}
         self._calls: deque[Callable[[], object]] = deque()
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
@@ -141,7 +135,7 @@ class Reactor:
         first = not self._calls
         self._calls.append(call)
         if first and not self.stopping:
-            os.eventfd_write(self._wake, 1)
+            self._poll.wake()
 
     def call_later(self, delay: float, call: Callable[[], object]) -> None:
         """Run `call` in the I/O thread after `delay` seconds."""
@@ -164,11 +158,10 @@ class Reactor:
         if self.stopping:
             return
         self.stopping = True
-        os.eventfd_write(self._wake, 1)
+        self._poll.wake()
         if not self.inside:
             self._thread.join()
             self._poll.close()
-            os.close(self._wake)
 
     # ---- the thread ----
 
@@ -205,8 +198,8 @@ class Reactor:
         for descriptor, mask in events:
             handler = self._handlers.get(descriptor)
             if handler is None:
-                if descriptor == self._wake:
-                    os.eventfd_read(self._wake)
+                if descriptor == self._poll.wake_descriptor:
+                    self._poll.clear()
                 continue
             busy = True
             self._busy.add(descriptor)

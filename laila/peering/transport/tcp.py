@@ -16,7 +16,8 @@ from ...common.host_port import format_address
 from ...common.secret import check_secret, new_secret
 from ...errors import BadConfig, Unreachable
 from .identity import Identity
-from .reactor import READ, Patrol, Reactor
+from .pollers import READ
+from .reactor import Patrol, Reactor
 from .tls import make_context
 
 _ACCEPTS = 8
@@ -124,6 +125,9 @@ class Listener:
                     self._pause(_PAUSE)
                     return
                 continue  # that client has disconnected already
+            if not address:  # macOS gives none for a connection that was reset while it waited
+                sock.close()
+                continue
             with contextlib.suppress(OSError):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._accepted(sock, format_address(address[0], address[1]), self)

@@ -25,6 +25,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from ...common.ids import node_id
 from ...errors import AuthenticationFailed
 from .identity import Identity
+from .pollers import forced
 
 if TYPE_CHECKING:
     from ..wire.frames import Event
@@ -36,6 +37,7 @@ BACKDATE = datetime.timedelta(hours=1)
 """The largest difference between the clocks of two nodes."""
 _CA_FROM = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 _CA_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
+_DESCRIPTORS = "/proc/self/fd"
 _SEND_ROUNDS = 64
 """Number of writes to the socket before the thread turns to other work."""
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "laila peers")])
@@ -130,12 +132,32 @@ def make_context(
     context.load_verify_locations(
         cadata="".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in authorities)
     )
-    # The ssl module loads keys only from files. This file is in memory: the key is never on a disk, and no writable
-    # file system is needed.
-    with os.fdopen(_memory_file(), "wb", buffering=0) as file:
-        file.write(leaf.public_bytes(serialization.Encoding.PEM) + identity.pem())
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    load = _load_from_memory if os.access(_DESCRIPTORS, os.F_OK) and not forced() else _load_encrypted
+    load(context, leaf.public_bytes(serialization.Encoding.PEM), identity)
     return context
+
+
+def _load_from_memory(context: ssl.SSLContext, certificate: bytes, identity: Identity) -> None:
+    """Load the key, which the ssl module takes only from a file, from one in memory. That needs no writable disk."""
+    with os.fdopen(_memory_file(), "wb", buffering=0) as file:
+        file.write(certificate + identity.pem())
+        context.load_cert_chain(f"{_DESCRIPTORS}/{file.fileno()}")
+
+
+def _load_encrypted(context: ssl.SSLContext, certificate: bytes, identity: Identity) -> None:
+    """Load the key from a temporary file. Its random password is never on a disk. Raises StorageError."""
+    import tempfile
+
+    from ...common.durable_files import reported
+
+    password = os.urandom(32).hex().encode()
+    with (
+        reported("write a temporary file for TLS (TMPDIR says where)", (ssl.SSLError,)),
+        tempfile.NamedTemporaryFile(prefix="laila-") as file,
+    ):
+        file.write(certificate + identity.pem(password))
+        file.flush()
+        context.load_cert_chain(file.name, password=password)
 
 
 def _memory_file() -> int:

@@ -20,6 +20,7 @@ from typing import Any
 from ...artifacts import create_maif
 from ...artifacts.signing import agent_id_of
 from ...common.durable_files import reported, sync_directory
+from ...common.name_rules import refuse_case_clash
 from ...errors import (
     ArtifactCorrupt,
     ArtifactError,
@@ -89,6 +90,7 @@ class AgentRegistry:
         if signed is None:
             return None
         registration, version = signed.record(Registration.parse, path), signed.version
+        refuse_case_clash(path, agent_id, registration.agent_id)
         if version is None or (version.name, version.sequence) != (agent_id, registration.sequence):
             raise ArtifactCorrupt(
                 f"{path} holds another file than the registration of {agent_id!r}", path=str(path)

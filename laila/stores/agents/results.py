@@ -18,6 +18,7 @@ from typing import Any
 from ...artifacts import create_maif
 from ...artifacts.signing import agent_id_of
 from ...common.durable_files import reported, sync_directory, told
+from ...common.name_rules import refuse_case_clash
 from ...errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -138,6 +139,8 @@ class Results:
     def _verified(self, signed: SignedFile, path: Path, task_id: str, agent_id: str) -> ResultFile:
         result = signed.record(Result.parse, path)
         if result.task_id != task_id or result.agent_id != (agent_id or result.agent_id):
+            refuse_case_clash(path, task_id, result.task_id)
+            refuse_case_clash(path, agent_id, result.agent_id)
             raise ArtifactCorrupt(
                 f"{path} holds the result of agent {result.agent_id!r} for task {result.task_id!r}; it was put there",
                 path=str(path),

@@ -32,6 +32,7 @@ from pathlib import Path
 
 from ...common.durable_files import (
     closing,
+    fsync,
     identity,
     make_directory,
     move_durably,
@@ -40,6 +41,7 @@ from ...common.durable_files import (
     storage_error,
     sync_directory,
 )
+from ...common.macos import IS_MACOS
 from ...common.name_rules import is_name
 from ...errors import LockTimeout, LockUnavailable, StorageError
 from ...locks import LockService, connect
@@ -170,7 +172,7 @@ class DirectoryLayout:
             with contextlib.suppress(OSError):  # on a full disk the empty file is the mark
                 os.truncate(descriptor, 0)
                 os.write(descriptor, f"{secrets.token_hex(8)}\n{reason}".encode()[:_MOST])
-            os.fsync(descriptor)
+            fsync(descriptor)
         sync_directory(self.suspect)
 
     def clear_mark(self, name: str) -> None:
@@ -196,9 +198,14 @@ class Stripes:
         self._service: LockService | None = None
         self._closed = False
 
-    def name(self, name: str, patience: float | None = None) -> contextlib.AbstractContextManager[None]:
+    def name(self, name: str, patience: float | None = None) -> contextlib.AbstractContextManager[object]:
         """Hold the lock of a name against all other writers. Raises StorageError."""
-        return self.record(f"{zlib.crc32(name.encode()) % COUNT:02}", patience)
+        if not IS_MACOS:
+            return self.record(_stripe(name), patience)
+        with contextlib.ExitStack() as held:  # names that differ only in case may have one file
+            for stripe in sorted({_stripe(name), _stripe(name.casefold())}):
+                held.enter_context(self.record(stripe, patience))
+            return held.pop_all()
 
     @contextlib.contextmanager
     def record(self, record: str, patience: float | None = None) -> Iterator[None]:
@@ -237,6 +244,10 @@ class Stripes:
             if self._service is None:
                 self._service = connect(f"flock:{self._directory}", create=False)
             return self._service
+
+
+def _stripe(name: str) -> str:
+    return f"{zlib.crc32(name.encode()) % COUNT:02}"
 
 
 def contents(path: str | os.PathLike[str]) -> bytes:

@@ -31,6 +31,7 @@ from ...artifacts.signing import in_threads
 from ...common.durable_files import (
     AtomicWrite,
     closing,
+    drop_cached,
     make_directory,
     replace_durably,
     reported,
@@ -40,7 +41,15 @@ from ...common.durable_files import (
     told,
 )
 from ...common.mounts import Disk, mount_of, remember, require_mounted
-from ...errors import ArtifactCorrupt, ArtifactError, Corrupt, StorageError, UnsafeVolume, UntrustedSigner
+from ...errors import (
+    ArtifactCorrupt,
+    ArtifactError,
+    BadName,
+    Corrupt,
+    StorageError,
+    UnsafeVolume,
+    UntrustedSigner,
+)
 from ..shared.store_directory import Fingerprint, admit
 from .directory_layout import READING, UNREADABLE, DirectoryLayout, Stripes, contents
 from .index import File, Index, IndexEntry
@@ -389,6 +398,8 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         """Raise the error for a file that only this process cannot verify, and so must not touch."""
         if not slot.ours:
             return
+        if any(file.ours is BadName for _, file in self._files(name, slot)):
+            raise BadName(slot.trouble)
         if all(file.ours is not UntrustedSigner for _, file in self._files(name, slot)):
             raise StorageError(f"{slot.trouble}; try again", reason="EAGAIN")
         raise UntrustedSigner(
@@ -464,4 +475,4 @@ def _remove(path: str) -> None:
 def _forget_cached(path: str) -> None:
     """Drop the file from the page cache, where the system can do that, so that it is read from the disk."""
     with closing(os.open(path, READING)) as descriptor, contextlib.suppress(OSError):
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        drop_cached(descriptor)

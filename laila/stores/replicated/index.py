@@ -21,8 +21,8 @@ from typing import Self
 from ...artifacts import TrustSet, read_head
 from ...artifacts.layout import unpack_file_header
 from ...common.durable_files import sync_directory, sync_file
-from ...common.name_rules import is_name
-from ...errors import ArtifactError, LailaError, StorageError, UntrustedSigner
+from ...common.name_rules import is_name, refuse_case_clash
+from ...errors import ArtifactError, BadName, LailaError, StorageError, UntrustedSigner
 from ..shared.store_directory import SUFFIX, Fingerprint
 from . import saved_index
 from .directory_layout import DirectoryLayout
@@ -214,6 +214,10 @@ class Index:
         except ArtifactError as error:
             return Suspect(str(error)), None, None
         if head.version is not None and head.version.name != name:
+            try:
+                refuse_case_clash(Path(path), name, head.version.name)
+            except BadName as clash:  # the file is intact, so it must not go to quarantine
+                return Suspect(str(clash)), BadName, None
             reason = f"{path} is version {head.sequence} of {head.version.name!r}, not one of {name!r}"
             return Suspect(reason), None, None
         if head.version is None:  # written in place by a program that does not sync

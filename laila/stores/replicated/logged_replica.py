@@ -25,6 +25,7 @@ from pathlib import Path
 
 from ...artifacts import TrustSet
 from ...common.durable_files import reported, storage_error
+from ...common.macos import IS_MACOS
 from ...common.mounts import mount_of
 from ...errors import LailaError, StorageError
 from .directory_replica import DirectoryReplica, follows
@@ -64,7 +65,8 @@ class LoggedReplica(DirectoryReplica):
         logs: bool = False,
     ) -> None:
         super().__init__(path, trust, where=where, create=create, state=state)
-        self._logs = logs
+        # On macOS two names may have one file, and the log would acknowledge both.
+        self._logs = logs and not IS_MACOS
         self._mutex, self._checkpointing = threading.Lock(), threading.Lock()
         self._thread: threading.Thread | None = None
         self._over = threading.Event()

@@ -21,6 +21,7 @@ from ...artifacts.layout import FOOTER, pack_footer
 from ...codec import Buffer
 from ...common.closable import Closable
 from ...common.durable_files import start_writing
+from ...common.macos import IS_MACOS
 from ...common.name_rules import check_name
 from ...errors import ArtifactCorrupt, RolledBack, Unsigned, UntrustedSigner
 from .upload_order import UploadOrder
@@ -32,6 +33,7 @@ SMALL = 4 << 20
 """Maximum bytes of a copy that is kept in memory."""
 READ_BACK = 16 << 20
 """Maximum bytes of a saved artifact that keeps its version in memory. A larger one maps the file of the copy."""
+_DESCRIPTORS = "/dev/fd" if IS_MACOS else "/proc/self/fd"
 
 
 @dataclass(eq=False, repr=False)
@@ -273,13 +275,13 @@ def _load(descriptor: int, trust: TrustSet | None = None) -> Artifact:
     """Map a large file if no other process can shorten it: verifying it then needs little memory."""
     private = os.fstat(descriptor).st_nlink == 0
     limit = SMALL if private else READ_UP_TO
-    return Artifact.load(f"/proc/self/fd/{descriptor}", trust=trust, read_up_to=limit)
+    return Artifact.load(f"{_DESCRIPTORS}/{descriptor}", trust=trust, read_up_to=limit)
 
 
 def _unnamed(home: Path | None) -> int:
     """Open a new file without a name. Unlike a `TemporaryFile` it can get one later, where O_TMPFILE is supported."""
     try:
         return os.open(home or tempfile.gettempdir(), os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o666)
-    except OSError:  # not every file system supports O_TMPFILE
+    except (OSError, AttributeError):  # only Linux has O_TMPFILE, and not on every file system
         with tempfile.TemporaryFile(prefix="laila-", dir=home) as file:
             return os.dup(file.fileno())

@@ -31,7 +31,7 @@ from pathlib import Path
 import msgpack
 
 from ...artifacts import TrustSet
-from ...common.durable_files import AtomicWrite, closing, identity, move_durably, sync_directory
+from ...common.durable_files import AtomicWrite, closing, fsync, identity, move_durably, sync_directory
 from ...common.name_rules import check_name
 from ...errors import ArtifactError, LailaError, UntrustedSigner
 from .directory_layout import READING, UNREADABLE, DirectoryLayout
@@ -305,7 +305,7 @@ def _is_unlocked(descriptor: int) -> bool:
 
 def _sync(descriptor: int) -> None:
     try:
-        os.fsync(descriptor)
+        fsync(descriptor)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.EROFS):  # a read-only file system has nothing to write
             raise

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...common.durable_files import reported, storage_error
+from ...common.macos import IS_MACOS
 from ...errors import RolledBack, StorageError
 
 log = logging.getLogger("laila.stores.shared")
@@ -96,14 +97,19 @@ class RollbackGuard:
     def names(self) -> list[str]:
         """The names of artifacts of which a version was seen. Raises StorageError."""
         with reported(f"read {self.directory}"):
-            return os.listdir(self.directory)  # noqa: PTH208  names are wanted
+            return [name.replace("|", "") for name in os.listdir(self.directory)]  # noqa: PTH208  names are wanted
+
+    def _place(self, name: str) -> Path:
+        if IS_MACOS:  # its disks ignore case, while the store's volume may not; no name has a `|`
+            name = "".join(one if one == one.casefold() else f"|{one}" for one in name)
+        return self.directory / name
 
     def _file(self, name: str, mark: HighWaterMark) -> Path:
-        return self.directory / name / f"{mark.sequence}.{mark.root}"
+        return self._place(name) / f"{mark.sequence}.{mark.root}"
 
     def _kept(self, name: str) -> list[HighWaterMark]:
         try:
-            files = os.listdir(self.directory / name)  # noqa: PTH208  # names are wanted, and often
+            files = os.listdir(self._place(name))  # noqa: PTH208  # names are wanted, and often
         except FileNotFoundError:
             return []
         except OSError as error:

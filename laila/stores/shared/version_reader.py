@@ -24,6 +24,7 @@ from typing import TypeVar
 from ...artifacts import Artifact, Head, TrustSet, Version, read_head
 from ...artifacts.input_buffer import READ_UP_TO
 from ...common.durable_files import storage_error, sync_directory, told
+from ...common.name_rules import refuse_case_clash
 from ...errors import (
     ArtifactCorrupt,
     ArtifactError,
@@ -135,9 +136,10 @@ class VersionReader:
         return head
 
     def _admit(self, name: str, floor: HighWaterMark | None, found: Artifact | Head) -> None:
-        """Raise RolledBack for a version below `floor`, ArtifactCorrupt for another artifact's version."""
+        """Raise RolledBack for a version below `floor`, ArtifactCorrupt or BadName for another artifact's."""
         path, version = self._place.artifact(name), found.version
         if version is not None and version.name != name:
+            refuse_case_clash(path, name, version.name)
             raise ArtifactCorrupt(
                 f"{path} holds {version.name!r}: a file was renamed or copied over this one; put it back, and restore "
                 f"{name!r} from a replica or a copy",

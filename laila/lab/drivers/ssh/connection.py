@@ -89,6 +89,7 @@ def _watch(sock: socket.socket) -> None:
     options = (
         ("TCP_USER_TIMEOUT", SILENCE * 1000),
         ("TCP_KEEPIDLE", 5),
+        ("TCP_KEEPALIVE", 5),  # the same on macOS
         ("TCP_KEEPINTVL", 2),
         ("TCP_KEEPCNT", 3),
     )

@@ -1,0 +1,80 @@
+"""The facts that Linux has in /proc, as macOS gives them, and its small limit of open files.
+
+The layouts and names are those of `sys/mount.h`, fcntl(2) and sysctl(3) of macOS 11 and later.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import os
+import struct
+from typing import Any
+
+IS_MACOS = os.uname().sysname == "Darwin"
+_STATFS = struct.Struct("72x 16s 1024s 1024s 32x")
+"""`struct statfs` with 64-bit inodes: only f_fstypename, f_mntonname and f_mntfromname."""
+_PATH = 1024
+_DEFAULT_FILES, _MOST_FILES = 256, 10240
+
+
+def file_system(place: str | os.PathLike[str] | int) -> tuple[str, str, str]:
+    """Return the type, the mount point and the source of the file system of a path or a descriptor. Raises OSError."""
+    import ctypes
+
+    name, argument = ("fstatfs", place) if isinstance(place, int) else ("statfs", os.fsencode(place))
+    # On Intel processors the plain name is the function for the layout with 32-bit inodes.
+    function = _function(f"{name}$INODE64") or _function(name)
+    found = ctypes.create_string_buffer(_STATFS.size)
+    _require(function(argument, found))
+    fstype, point, source = map(_text, _STATFS.unpack(found.raw))
+    return fstype, point, source
+
+
+def boot_id() -> str:
+    """Return the id of this boot. Raises OSError."""
+    import ctypes
+
+    found = ctypes.create_string_buffer(64)
+    size = ctypes.pointer(ctypes.c_size_t(len(found)))
+    _require(_function("sysctlbyname")(b"kern.bootsessionuuid", found, size, None, ctypes.c_size_t(0)))
+    return _text(found.raw)
+
+
+def path_of(descriptor: int) -> str:
+    """Return the path of an open file, without symbolic links. Raises OSError."""
+    return _text(fcntl.fcntl(descriptor, vars(fcntl)["F_GETPATH"], bytes(_PATH)))
+
+
+def raise_file_limit() -> None:
+    """Raise the default limit of macOS, 256 open files, to 10,240 (OPEN_MAX). Any other limit was chosen, and stays.
+
+    Three directory replicas keep up to 384 lock files open, and a node takes 4,096 links.
+    """
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == _DEFAULT_FILES:
+        most = _MOST_FILES if hard == resource.RLIM_INFINITY else min(hard, _MOST_FILES)
+        with contextlib.suppress(OSError, ValueError):  # a sandbox may refuse it
+            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+
+
+@functools.cache
+def _function(name: str) -> Any:
+    """Return a function of the C library; None when it has none of this name."""
+    import ctypes
+
+    return getattr(ctypes.CDLL(None, use_errno=True), name, None)
+
+
+def _require(result: int) -> None:
+    if result:
+        import ctypes
+
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
+def _text(field: bytes) -> str:
+    return os.fsdecode(field.partition(b"\0")[0])

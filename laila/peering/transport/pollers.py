@@ -1,0 +1,178 @@
+"""The two ways in which the I/O thread waits for sockets: epoll with an eventfd on Linux, and the standard `selectors`
+with a pair of sockets elsewhere (kqueue on macOS). LAILA_PORTABLE_LINKS=1 forces the second one.
+
+Any thread may change what is watched, and wake the I/O thread. Only that thread calls `poll`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import selectors
+import socket
+import threading
+import time
+
+from ...common import forks
+from ...errors import BadConfig
+
+FORCE = "LAILA_PORTABLE_LINKS"
+
+# The bits of masks are those of epoll, so that they go to Linux unchanged.
+READABLE, WRITE, _HANG_UP, _ONCE = 0x1, 0x4, 0x2000, 1 << 30
+READ = READABLE | _HANG_UP
+END = _HANG_UP | _ONCE
+"""Watches only for the end of the connection, and reports it once. With selectors it watches nothing."""
+_RETRY = 0.01
+_EVENTS = {0: 0, READABLE: selectors.EVENT_READ, WRITE: selectors.EVENT_WRITE}
+_EVENTS[READABLE | WRITE] = selectors.EVENT_READ | selectors.EVENT_WRITE
+_MASKS = {events: mask for mask, events in _EVENTS.items()}
+
+
+def forced() -> bool:
+    """Whether links must use only what every POSIX system has. Raises BadConfig for a bad value of the variable."""
+    value = os.environ.get(FORCE, "")
+    if value not in ("", "0", "1"):
+        raise BadConfig(f"{FORCE} must be 1 or 0, not {value!r}")
+    return value == "1"
+
+
+def new_poller() -> EpollPoller | SelectorPoller:
+    """Make the fastest poller that this system has. Raises BadConfig."""
+    fast = not forced() and hasattr(select, "epoll") and hasattr(os, "eventfd")
+    return EpollPoller() if fast else SelectorPoller()
+
+
+class EpollPoller:
+    """An epoll set. A change takes effect at once, also while the I/O thread waits.
+
+    `poll` reports `wake_descriptor` after a `wake`, until `clear`.
+    """
+
+    def __init__(self) -> None:
+        self._epoll = epoll = select.epoll()
+        self.wake_descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        epoll.register(self.wake_descriptor, READABLE)
+        # The methods of epoll itself, so that this class adds no call.
+        self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
+        self.poll = epoll.poll
+
+    def wake(self) -> None:
+        os.eventfd_write(self.wake_descriptor, 1)
+
+    def clear(self) -> None:
+        os.eventfd_read(self.wake_descriptor)
+
+    def close(self) -> None:
+        self._epoll.close()
+        os.close(self.wake_descriptor)
+
+
+class SelectorPoller:
+    """The same with a selector of the standard library: kqueue where the system has it, else poll.
+
+    A selector is not thread safe, and poll misses a change while it waits. So threads only note a change, and `poll`
+    applies it. They wake the I/O thread only if it waits, and must watch more than it does.
+    """
+
+    def __init__(self) -> None:
+        # Not the default one: epoll goes on reporting a closed socket while a child process has it open.
+        self._selector: selectors.BaseSelector = getattr(
+            selectors, "KqueueSelector", selectors.PollSelector
+        )()
+        self._waiting = False
+        self._woken, self._waker = socket.socketpair()
+        self._woken.setblocking(False)
+        self._waker.setblocking(False)
+        self.wake_descriptor = self._woken.fileno()
+        self._lock = threading.Lock()
+        self._wanted: dict[int, int] = {}
+        """The events of `selectors` to watch, by descriptor."""
+        self._applied: dict[int, int] = {}
+        """The same as the selector has them; without the descriptors that were unregistered since."""
+        self._changed: set[int] = set()
+        self.register(self.wake_descriptor, READ)
+        forks.connected.add(self)
+
+    def register(self, descriptor: int, mask: int) -> None:
+        self._wanted[descriptor] = 0
+        self.modify(descriptor, mask)
+
+    def modify(self, descriptor: int, mask: int) -> None:
+        events = _EVENTS[mask & (READABLE | WRITE)]
+        with self._lock:
+            if descriptor not in self._wanted:
+                raise ValueError(f"descriptor {descriptor} is not registered")
+            self._changed.add(descriptor)
+            self._wanted[descriptor] = events
+            more = events & ~self._applied.get(descriptor, 0)
+        if more and self._waiting:
+            self.wake()
+
+    def unregister(self, descriptor: int) -> None:
+        with self._lock:
+            self._changed.add(descriptor)
+            self._wanted.pop(descriptor, None)
+            self._applied.pop(descriptor, None)  # a new socket may get the number before the next `poll`
+
+    def poll(self, timeout: float) -> list[tuple[int, int]]:
+        """Wait for at most `timeout` seconds. Return the ready descriptors, each with a mask."""
+        self._waiting = True  # first, so that a change is either applied now or wakes this thread
+        broken = self._apply() if self._changed else []
+        try:
+            found = self._selector.select(0 if broken else timeout)
+        except OSError:  # poll refuses more sockets than the limit of open files: then try to read them all
+            time.sleep(_RETRY)
+            found = [(key, selectors.EVENT_READ) for key in self._selector.get_map().values()]
+        self._waiting = False
+        ready = ((key.fd, events & self._wanted.get(key.fd, 0)) for key, events in found)
+        return broken + [(descriptor, _MASKS[events]) for descriptor, events in ready if events]
+
+    def _apply(self) -> list[tuple[int, int]]:
+        """Pass the changes to the selector. A descriptor that it refuses counts as ready, and is tried again: its
+        handler gets the error from the socket.
+        """
+        broken = []
+        with self._lock:
+            changed, self._changed = self._changed, set()
+            for descriptor in changed:
+                events = self._wanted.get(descriptor, 0)
+                if events and events == self._applied.get(descriptor):
+                    continue
+                self._applied.pop(descriptor, None)
+                with contextlib.suppress(KeyError):
+                    self._selector.unregister(descriptor)
+                if not events:
+                    continue
+                try:
+                    self._selector.register(descriptor, events)
+                    self._applied[descriptor] = events
+                except OSError:
+                    self._changed.add(descriptor)
+                    broken.append((descriptor, _MASKS[events]))
+        return broken
+
+    def wake(self) -> None:
+        with contextlib.suppress(
+            OSError
+        ):  # a full socket wakes the thread too; a closed one has none to wake
+            self._waker.send(b"!")
+
+    def clear(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            self._woken.recv(4096)
+
+    def close(self) -> None:
+        forks.connected.discard(self)
+        self._selector.close()
+        self._woken.close()
+        self._waker.close()
+
+    def leave_to_parent(self) -> None:
+        """A forked child does not inherit a kqueue. Python 3.11 would close its number, which may be another file's."""
+        forks.connected.discard(self)
+        forks.inherited.append(self._selector)
+        self._lock = threading.Lock()  # another thread of the parent may have held the old one
+        self._woken.close()
+        self._waker.close()

@@ -1,0 +1,160 @@
+"""laila on a system that is like macOS (like_macos/), as a user who is not root; and its wheel."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import zipfile
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from laila.lab.drivers import engine, fault_agents
+from laila.lab.drivers.endpoint import EngineEndpoint
+from laila.lab.topology import replicated
+from tests.effort import amount
+
+pytestmark = [pytest.mark.real, pytest.mark.linux]
+ROOT = Path(__file__).parents[2]
+LIKE_MACOS = Path(__file__).parent / "like_macos"
+NOBODY = 65534
+
+
+@dataclass
+class Mac:
+    """A user's home on that system."""
+
+    home: Path
+    user: dict[str, Any] = field(default_factory=dict)
+    """The arguments of `subprocess.run` that choose the user."""
+
+    def python(self, *words: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
+        environment = {
+            "PATH": os.environ["PATH"],
+            "HOME": str(self.home),
+            "TMPDIR": str(self.home),
+            "PYTHONPATH": str(LIKE_MACOS),
+            "LAILA_TEST_IGNORES_CASE": str(self.home),
+            "HYPOTHESIS_STORAGE_DIRECTORY": str(self.home / "hypothesis"),
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "OPENBLAS_NUM_THREADS": "1",
+        }
+        options = {"env": environment, "cwd": cwd or self.home, "timeout": 1800, **self.user}
+        return subprocess.run([sys.executable, *words], capture_output=True, text=True, **options)
+
+    def pytest(self, *words: str) -> None:
+        done = self.python("-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", *words, cwd=ROOT)
+        assert done.returncode == 0, done.stdout[-8000:] + done.stderr[-2000:]
+
+    def lab(self, *words: str) -> Any:
+        done = self.python("-m", "laila.cli.main", "lab", *words, "--json")
+        assert done.returncode == 0, done.stdout[-8000:] + done.stderr[-8000:]
+        return json.loads(done.stdout)
+
+
+@pytest.fixture
+def mac() -> Iterator[Mac]:
+    """Root becomes another user, if that user can read Python and this checkout."""
+    with tempfile.TemporaryDirectory(prefix="laila-mac-") as home:
+        made = Mac(Path(home))
+        places = (ROOT, Path(sys.executable).resolve(), Path(sys.prefix))
+        if os.geteuid() == 0 and all(one.stat().st_mode & 0o001 for place in places for one in place.parents):
+            os.chown(home, NOBODY, NOBODY)
+            made.user = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
+        yield made
+
+
+@pytest.fixture
+def desktop(mac: Mac) -> Mac:
+    """The same with an engine where Docker Desktop has it: a socket in the home, named by a docker context."""
+    socket = EngineEndpoint.current().socket
+    if why := engine.hindrance(replicated().image, fault_agents.IMAGE) or (not socket and "no local engine"):
+        (pytest.fail if os.environ.get("CI") else pytest.skip)(why)
+    docker = mac.home / ".docker"
+    meta = docker / "contexts/meta" / hashlib.sha256(b"desktop-linux").hexdigest()
+    meta.mkdir(parents=True)
+    (docker / "docker.sock").symlink_to(socket)
+    (docker / "config.json").write_text('{"currentContext": "desktop-linux"}')
+    context = {"Name": "desktop-linux", "Endpoints": {"docker": {"Host": f"unix://{docker}/docker.sock"}}}
+    (meta / "meta.json").write_text(json.dumps(context))
+    if mac.user:
+        mac.user["extra_groups"] = [Path(socket).stat().st_gid]
+    return mac
+
+
+def test_the_system_lacks_what_macos_lacks(mac: Mac) -> None:
+    program = """
+import os, pathlib, select, selectors, socket
+print(os.path.exists("/proc/self"), hasattr(select, "epoll"), selectors.DefaultSelector.__name__)
+for attempt in (pathlib.Path("/proc/meminfo").read_text, lambda: socket.create_connection(("172.17.0.2", 80))):
+    try:
+        attempt()
+    except OSError as error:
+        print(error.strerror)
+pathlib.Path.home().joinpath("a").write_text("one file")
+print(pathlib.Path.home().joinpath("A").read_text())
+"""
+    said = mac.python("-c", program).stdout.splitlines()
+    assert said == ["False False PollSelector", "No such file or directory", "No route to host", "one file"]
+
+
+def test_links_pools_a_node_commands_and_stores_work(mac: Mac) -> None:
+    mac.pytest("tests/platforms/macos_checks.py")
+
+
+@pytest.mark.thorough
+@pytest.mark.long
+def test_the_tests_of_the_workflow_for_macos_pass(mac: Mac) -> None:
+    job = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]["macos"]
+    mac.pytest(*job["steps"][-1]["run"].removeprefix("python -m pytest").split())
+
+
+@pytest.mark.container
+@pytest.mark.long
+def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desktop: Mac) -> None:
+    found = {(one["about"], one["what"]): one for one in desktop.lab("doctor")["findings"]}
+    lacking = {
+        what: one["detail"] for (about, what), one in found.items() if about == "docker" and not one["fine"]
+    }
+    assert sorted(lacking) == ["clock", "power-loss", "read-only", "slow-fsync", "volume-gone"]
+    assert "needs Linux" in found["driver", "process"]["detail"]
+    page = (ROOT / "docs/platforms.md").read_text()
+    assert [kind for kind in lacking if f"`{kind}`" not in page] == []
+
+    trial = ("--nodes", "2", "--workloads", "register", "--faults", "isolate", "--duration", "1")
+    result = desktop.lab("check", "replicated", "--driver", "docker", *amount(trial, ()))
+    assert (result["verdict"], result["left_behind"]) == ("ok", [])
+    assert {step["state"] for step in result["steps"]} == {"ok"}
+
+
+def test_the_scripts_say_that_they_need_linux(tmp_path: Path) -> None:
+    (tmp_path / "uname").write_text("#!/bin/sh\necho Darwin\n")
+    (tmp_path / "uname").chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    done = subprocess.run(
+        [ROOT / "tools/lab", "--help"], env=environment, capture_output=True, text=True, timeout=60
+    )
+    assert (done.returncode, "docs/platforms.md" in done.stderr) == (3, True)
+
+
+def test_the_wheel_is_pure_python_and_has_every_file(tmp_path: Path) -> None:
+    pytest.importorskip("setuptools", minversion="77")
+    shutil.copytree(ROOT / "laila", tmp_path / "laila", ignore=shutil.ignore_patterns("__pycache__"))
+    files = {str(file.relative_to(tmp_path)) for file in tmp_path.rglob("*") if file.is_file()}
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, tmp_path)
+    build = "from setuptools import build_meta; build_meta.build_wheel('dist')"
+    subprocess.run([sys.executable, "-c", build], cwd=tmp_path, check=True, capture_output=True, timeout=300)
+    (wheel,) = (tmp_path / "dist").iterdir()
+    assert wheel.name.endswith("-py3-none-any.whl")
+    with zipfile.ZipFile(wheel) as packed:
+        assert {name for name in packed.namelist() if name.startswith("laila/")} == files
