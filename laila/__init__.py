@@ -21,23 +21,39 @@ TYPE_CHECKING = False
 
 _MODULES = {
     "codec": "register",
+    "common.ids": "resolve_global_id",
     "common.limits": "Limits",
     "common.secret": "new_secret",
     "entries": "Entry constant variable",
     "errors": "LailaError",
     "futures": "Future FutureGroup guarantee guarantee_async",
-    "peering.policy": "exists forget keys local_policies memorize remember terminate universe using",
+    "macros.arguments": "args read_args",
+    "manifests": "Manifest manifest",
+    "peering.policy": "activate_policy add_peer exists forget keys local_policies memorize remember "
+    "remote_policies terminate universe using",
     "stores.agents": "DistributedAgent",
     "stores.replicated.store": "ReplicatedStore",
     "stores.shared": "SharedArtifactStore",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
+_LEFT_OUT = (
+    "build",
+    "command",
+    "enable_logging",
+    "get_logger",
+    "logger",
+    "set_default_directory",
+    "TaskForce",
+)
+"""Names of the public LAILA library whose errors say what to do instead."""
 
 if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from collections.abc import Mapping
     from typing import Any
 
+    from . import runtime as runtime
     from .codec import register as register
+    from .common.ids import resolve_global_id as resolve_global_id
     from .common.limits import Limits as Limits
     from .common.secret import new_secret as new_secret
     from .entries import Entry as Entry
@@ -48,14 +64,21 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from .futures import FutureGroup as FutureGroup
     from .futures import guarantee as guarantee
     from .futures import guarantee_async as guarantee_async
+    from .macros.arguments import args as args
+    from .macros.arguments import read_args as read_args
+    from .manifests import Manifest as Manifest
+    from .manifests import manifest as manifest
     from .peering.communication import Communication
     from .peering.memory_api import MemoryApi
+    from .peering.policy import activate_policy as activate_policy
+    from .peering.policy import add_peer as add_peer
     from .peering.policy import exists as exists
     from .peering.policy import forget as forget
     from .peering.policy import keys as keys
     from .peering.policy import local_policies as local_policies
     from .peering.policy import memorize as memorize
     from .peering.policy import remember as remember
+    from .peering.policy import remote_policies as remote_policies
     from .peering.policy import terminate as terminate
     from .peering.policy import universe as universe
     from .peering.policy import using as using
@@ -81,10 +104,11 @@ def __getattr__(name: str) -> Any:
         value = import_module(".version", __name__).VERSION
     elif name in _MODULE_OF:
         value = getattr(import_module(f".{_MODULE_OF[name]}", __name__), name)
-    elif name in ("codec", "common", "entries", "errors", "futures", "peering", "version"):
+    elif name in ("codec", "common", "entries", "errors", "futures", "peering", "runtime", "version"):
         return import_module(f".{name}", __name__)
     else:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        why = import_module(".macros.modules", __name__).left_out(name) if name in _LEFT_OUT else ""
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}{why}")
     globals()[name] = value
     return value
 
@@ -109,7 +133,7 @@ class _Laila(ModuleType):
 
     @active_policy.setter
     def active_policy(self, policy: MemoryApi) -> None:
-        _policy().assign(policy)
+        _policy().activate_policy(policy)
 
     memory = property(
         lambda _: _policy().local().memory, doc="The pools of this process's policy, by nickname."
@@ -118,7 +142,18 @@ class _Laila(ModuleType):
     communication = property(
         lambda _: _policy().local().communication, doc="The policy's listeners and links."
     )
-    peers = property(lambda _: _policy().local().peers, doc="Other nodes by id.")
+    peers = property(lambda _: _policy().get() and _policy().local().peers, doc="Other nodes by id.")
+
+
+class _PublicModules:
+    """Finds the modules that exist only in the public LAILA library, such as `laila.data.schema.base`."""
+
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> Any:
+        if name.split(".")[:2] in (["laila", top] for top in ("basics", "data", "entry", "policy")):
+            return import_module(".macros.modules", __name__).find_spec(name)
+        return None
 
 
 sys.modules[__name__].__class__ = _Laila
+sys.meta_path.append(_PublicModules)

@@ -1,22 +1,32 @@
 """Entries: a payload with an id. Pools keep an entry's record, and links carry it.
 
 An entry encodes its data when it is made. Later changes to the original object, or to an object that `data` returned,
-do not change the entry. A record is the codec's encoding of `[kind, nickname, evolution, data]`.
+do not change the entry. A record is the codec's encoding of `[kind, nickname, evolution, data]`; a variable with a
+history has its timestamp before the data.
 """
 
 from __future__ import annotations
 
+import io
+import time
 from enum import Enum
-from typing import Any, Final, final
+from typing import Any, Final, NamedTuple
+
+import msgpack
 
 from . import codec
 from .codec import Encoded
 from .common import buffers
-from .common.ids import nickname_id, random_id
-from .errors import BadValue, Corrupt, UnsupportedType
+from .common.ids import EVOLUTION, nickname_id, random_id, resolve_global_id, split_reference, without_scope
+from .errors import BadValue, Corrupt, Immutable, UnsupportedType
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
 _MISSING: Final = object()
+_NO_RECORD = "these bytes are a value, but not an entry's record"
+NO_CODE = (
+    "laila runs no code from a pool or a peer, because every writer could then take over this process; "
+    "compute the value in your program and memorize the result, or offer the function as a service"
+)
 
 
 class Kind(Enum):
@@ -32,101 +42,181 @@ class EntryState(Enum):
 
 
 _KINDS = {kind.value: kind for kind in Kind}
-_CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
+
+
+class RecordHeader(NamedTuple):
+    """The fields of a record before the payload. Only a variable with a history has a timestamp."""
+
+    kind: Kind
+    nickname: str | None
+    evolution: int
+    timestamp: str | None = None
 
 
 class _Fields:
     """An entry while it is made. Setting its fields takes a fifth of the time of `object.__setattr__` on an entry."""
 
-    __slots__ = ("_data", "evolution", "global_id", "kind", "nickname", "record")
+    __slots__ = ("_data", "_made", "evolution", "global_id", "kind", "locally_modified", "nickname", "record")
 
     global_id: str
     kind: Kind
     nickname: str | None
     evolution: int
+    locally_modified: bool
+    """Whether `data` was assigned since this object was last given to `memorize`."""
     record: Encoded
     """The encoded entry, as pools keep it."""
     _data: Any
+    _made: float | str | None
+    """The timestamp in the record; else the time at which this process made the entry, or None."""
 
 
-@final
 class Entry(_Fields):
-    """A payload, its id, and for a variable how often it has evolved. Immutable; made by `constant` and `variable`."""
+    """A payload, its id, and for a variable how often it has evolved. Made by `constant` and `variable`.
+
+    Nothing in an entry can be assigned, except the `data` of a variable.
+    """
 
     __slots__ = ()
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         raise TypeError("entries are made by laila.constant(data), laila.variable(data) and remember")
 
-    @classmethod
-    def _make(
-        cls,
-        kind: Kind,
-        data: Any,
-        nickname: str | None,
-        evolution: int,
-        global_id: str | None,
-        copy: bool = True,
-    ) -> Entry:
+    @staticmethod
+    def _make(header: list[Any], data: Any, global_id: str | None, copy: bool = True) -> Entry:
+        """Encode `data` behind the fields of a `RecordHeader`."""
+        nickname = header[1]
         if nickname is not None and (not isinstance(nickname, str) or not nickname):
             raise BadValue(f"a nickname is a text with at least one character, not {nickname!r}")
         try:
-            encoded = codec.encode([kind._value_, nickname, evolution, data])
+            encoded = codec.encode([*header, data])
         except UnsupportedType as error:
-            # The user's value is the fourth part of what is encoded.
-            path = error.path.replace("value[3]", "value", 1)
+            # The user's value is the last part of what is encoded.
+            path = error.path.replace(f"value[{len(header)}]", "value", 1)
             raise UnsupportedType(
                 error.message.replace(error.path, path), path=path, type_name=error.type_name
             ) from None
+        if global_id is None:
+            global_id = nickname_id(nickname) if nickname is not None else random_id()
+        else:
+            _check_id(global_id, nickname)
         if not copy:
             _freeze(data)
         record = buffers.private(encoded) if copy and encoded.buffers else encoded
-        if global_id is None:
-            global_id = nickname_id(nickname) if nickname is not None else random_id()
-        return cls._build(global_id, kind, nickname, evolution, record, data)
+        made = header[3] if len(header) > 3 else time.time()
+        return Entry._build(global_id, _KINDS[header[0]], nickname, header[2], made, record, data)
 
-    @classmethod
+    @staticmethod
     def _build(
-        cls, global_id: str, kind: Kind, nickname: str | None, evolution: int, record: Encoded, data: Any
+        global_id: str,
+        kind: Kind,
+        nickname: str | None,
+        evolution: int,
+        made: float | str | None,
+        record: Encoded,
+        data: Any,
     ) -> Entry:
         entry = _Fields()
         entry.global_id = global_id
         entry.kind = kind
         entry.nickname = nickname
         entry.evolution = evolution
+        entry.locally_modified = False
         entry.record = record
+        entry._made = made
         entry._data = data if type(data) in _SCALARS else _MISSING
-        entry.__class__ = cls
+        entry.__class__ = Entry
         return entry  # type: ignore[return-value]  # it is an entry now
 
-    @classmethod
-    def from_record(cls, global_id: str, record: Encoded) -> Entry:
-        """The entry that this record holds. Raises Corrupt. The buffers must not be written to afterwards."""
-        kind, nickname, evolution, data = unpack_record(buffers.readonly(record))
-        return cls._build(global_id, _KINDS[kind], nickname, evolution, record, data)
+    def _assign(self, other: Entry) -> None:
+        """Take all fields of another entry."""
+        for name in _Fields.__slots__:
+            object.__setattr__(self, name, getattr(other, name))
+
+    @staticmethod
+    def from_record(reference: str, record: Encoded) -> Entry:
+        """The entry in a record that was found under this id or nickname. Its payload is not decoded yet.
+
+        Raises Corrupt. The buffers must not be written to afterwards.
+        """
+        header = record_header(record)
+        name = split_reference(reference)[0]
+        if (bare := without_scope(name)) == header.nickname:
+            name = resolve_global_id(name)
+        elif bare != name and resolve_global_id(name) == bare:
+            name = bare
+        return Entry._build(name, *header, buffers.readonly(record), _MISSING)
 
     @property
     def data(self) -> Any:
-        """The payload: a fresh copy each time, but arrays are read-only views of the entry's own memory."""
+        """The payload: a fresh copy each time, but arrays are read-only views of the entry's own memory.
+
+        Assigning it makes a variable its own next version. Further assignments before `memorize` replace that version.
+        """
         if self._data is not _MISSING:
             return self._data
-        return unpack_record(buffers.readonly(self.record))[3]
+        return payload(buffers.readonly(self.record))
+
+    @data.setter
+    def data(self, data: Any) -> None:
+        self._assign(self._next(data, self.evolution + (not self.locally_modified)))
+        object.__setattr__(self, "locally_modified", True)
 
     @property
     def state(self) -> EntryState:
         return EntryState.READY
 
+    @property
+    def uuid(self) -> str:
+        """The `global_id`, under its other name in the public library."""
+        return self.global_id
+
+    @property
+    def scopes(self) -> list[str]:
+        """`["ENTRY"]` or `["MANIFEST"]`, as in the public library."""
+        return [type(self).__name__.upper()]
+
+    @property
+    def creation_timestamp(self) -> str | None:
+        """When this version was made, such as "2026-01-31T12:00:00.123+00:00".
+
+        Only a variable with a history stores it. Other entries have None after they were remembered.
+        """
+        return _timestamp(self._made) if isinstance(self._made, float) else self._made
+
+    @property
+    def reference(self) -> str:
+        """The text for `remember` that names exactly this version: `ID@evolution=N` with a history, else the id."""
+        return f"{self.global_id}{EVOLUTION}{self.evolution}" if type(self._made) is str else self.global_id
+
     def evolve(self, data: Any) -> Entry:
-        """The next state of a variable: the same id, `evolution` one higher. Raises BadValue for a constant."""
+        """The next version of a variable: the same id, `evolution` one higher. Raises Immutable for a constant."""
+        return self._next(data, self.evolution + 1)
+
+    def _next(self, data: Any, evolution: int) -> Entry:
         if self.kind is not Kind.VARIABLE:
-            raise BadValue("a constant does not evolve; make a laila.variable")
-        return Entry._make(Kind.VARIABLE, data, self.nickname, self.evolution + 1, self.global_id)
+            raise Immutable("a constant is immutable and does not evolve; make a laila.variable")
+        return _variable(data, self.nickname, evolution, self.global_id, type(self._made) is str)
+
+    def _to_store(self) -> list[tuple[str, Encoded]]:
+        """The keys and records for `memorize`."""
+        object.__setattr__(self, "locally_modified", False)
+        return [(key, self.record) for key in dict.fromkeys((self.global_id, self.reference))]
+
+    def _members(self) -> list[str] | None:
+        """The ids of the entries that `remember` fetches in place of this one, and `forget` removes with it."""
+        return None
+
+    def _remembered(self, future: Any) -> None:
+        """Take note of the call that fetches the members."""
 
     def __setattr__(self, name: str, value: object) -> None:
-        raise AttributeError(f"an entry is immutable: {name} cannot be set")
+        if name != "data":
+            raise Immutable(f"an entry is immutable: {name} cannot be set")
+        object.__setattr__(self, name, value)
 
     def __delattr__(self, name: str) -> None:
-        raise AttributeError(f"an entry is immutable: {name} cannot be deleted")
+        raise Immutable(f"an entry is immutable: {name} cannot be deleted")
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Entry):
@@ -155,20 +245,79 @@ def constant(
     write to its memory through a view that was made before.
     Raises: UnsupportedType for a value that the codec does not know, LimitExceeded for one that is too large.
     """
-    return Entry._make(_CONSTANT, data, nickname, 0, global_id, copy)
+    return Entry._make(["constant", nickname, 0], data, global_id, copy)
 
 
-def variable(data: Any, *, nickname: str | None = None, global_id: str | None = None) -> Entry:
-    """An entry that can change: `evolve` returns its next state. Arguments and errors as for `constant`."""
-    return Entry._make(Kind.VARIABLE, data, nickname, 0, global_id)
+def variable(
+    data: Any = _MISSING,
+    *,
+    nickname: str | None = None,
+    global_id: str | None = None,
+    history: bool = True,
+    constitution: None = None,
+    manifest: None = None,
+) -> Entry:
+    """An entry that can change: assign its `data`, or get its next version from `evolve`.
+
+    `remember` gives the version that was memorized last. With `history`, a pool also keeps every memorized version
+    until the variable is forgotten: `remember(nickname=…, evolution=2)`. Each `memorize` then sends and writes the
+    payload twice. Other arguments and errors as for `constant`.
+
+    `constitution` and `manifest` of the public library raise BadValue, because laila runs no code from a pool.
+    """
+    if constitution is not None or manifest is not None:
+        raise BadValue(NO_CODE)
+    if data is _MISSING:
+        raise BadValue("a variable needs its first value: laila.variable(data)")
+    return _variable(data, nickname, 0, global_id, history)
 
 
-def unpack_record(record: Encoded) -> list[Any]:
-    """Kind, nickname, evolution and payload of a record; arrays use its buffers as they are. Raises Corrupt."""
+def _variable(data: Any, nickname: str | None, evolution: int, global_id: str | None, history: bool) -> Entry:
+    stamp = [_timestamp(time.time())] if history else []
+    return Entry._make(["variable", nickname, evolution, *stamp], data, global_id)
+
+
+def _timestamp(seconds: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{int(seconds % 1 * 1000):03}+00:00"
+
+
+def _check_id(global_id: object, nickname: str | None) -> None:
+    if not isinstance(global_id, str) or not global_id or split_reference(global_id)[1]:
+        raise BadValue(f"{global_id!r} cannot be a global_id: it is a text that selects no version")
+    if without_scope(global_id) == nickname != resolve_global_id(global_id):
+        raise BadValue(
+            f"{nickname!r} cannot be both the id and the nickname of an entry; give only the nickname"
+        )
+
+
+def record_header(record: Encoded) -> RecordHeader:
+    """Read the fields before the payload, but not the payload. Raises Corrupt."""
+    size = len(record.head)
+    reader = msgpack.Unpacker(
+        io.BytesIO(record.head),
+        read_size=min(size + 1, 256),
+        max_buffer_size=size + 1,
+        unicode_errors="surrogatepass",
+    )
+    try:
+        count = reader.read_array_header()
+        fields = [reader.unpack() for _ in range(count - 1)] if count in (4, 5) else []
+    except (ValueError, msgpack.UnpackException):
+        fields = []
+    match fields:
+        case [str(kind), None | str() as nickname, int(evolution)] if kind in _KINDS and evolution >= 0:
+            return RecordHeader(_KINDS[kind], nickname, evolution)
+        case ["variable", None | str() as nickname, int(evolution), str(stamp)] if evolution >= 0:
+            return RecordHeader(Kind.VARIABLE, nickname, evolution, stamp)
+    raise Corrupt(_NO_RECORD)
+
+
+def payload(record: Encoded) -> Any:
+    """Decode the payload of a record; arrays use its buffers as they are. Raises Corrupt."""
     value = codec.decode(record)
-    if type(value) is not list or len(value) != 4 or value[0] not in _KINDS:
-        raise Corrupt("these bytes are a value, but not an entry's record")
-    return value
+    if type(value) is not list or len(value) not in (4, 5) or value[0] not in ("constant", "variable"):
+        raise Corrupt(_NO_RECORD)
+    return value[-1]
 
 
 def _freeze(data: Any) -> None:

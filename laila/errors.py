@@ -3,6 +3,7 @@
 LailaError
 ├── BadValue (also ValueError)          the caller's value cannot be used
 │   ├── UnsupportedType (also TypeError)    no codec for a type; says where it is in the value
+│   ├── Immutable (also AttributeError)     a constant, or a field of an entry, cannot change
 │   ├── LimitExceeded                   a named limit was crossed
 │   ├── WeakSecret                      a secret that could be guessed
 │   ├── BadName                         an invalid name for an artifact, agent, task or lock
@@ -22,9 +23,9 @@ LailaError
 │   ├── LockReentered                       the holder asked for it again, which would wait for ever
 │   └── LockUnavailable                     the lock service, or the volume, cannot lock now
 ├── NotFound (also LookupError)
-│   ├── EntryNotFound (also KeyError)
+│   ├── EntryNotFound (also KeyError, and RuntimeError as in the public library)
 │   ├── UnknownPool (also KeyError)
-│   ├── UnknownPeer (also KeyError)
+│   ├── UnknownPeer (also KeyError, and ConnectionError as in the public library)
 │   ├── UnknownService (also KeyError)
 │   └── ArtifactNotFound (also FileNotFoundError)
 ├── Denied (also PermissionError)
@@ -90,6 +91,10 @@ class UnsupportedType(BadValue, TypeError):
         super().__init__(message)
         self.path = path
         self.type_name = type_name
+
+
+class Immutable(BadValue, AttributeError):
+    """A constant, or a field of an entry, cannot change."""
 
 
 class LimitExceeded(BadValue):
@@ -166,7 +171,7 @@ class NotFound(LailaError, LookupError):
     """The requested thing does not exist."""
 
 
-class EntryNotFound(NotFound, KeyError):
+class EntryNotFound(NotFound, KeyError, RuntimeError):
     """No entry has this id; `missing` lists the ids (the first few), `pool` is where they were sought."""
 
     def __init__(self, message: str, *, missing: tuple[str, ...] = (), pool: str = "") -> None:
@@ -179,7 +184,7 @@ class UnknownPool(NotFound, KeyError):
     """No pool has this nickname."""
 
 
-class UnknownPeer(NotFound, KeyError):
+class UnknownPeer(NotFound, KeyError, ConnectionError):
     """No peer has this id or name."""
 
 

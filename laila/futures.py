@@ -70,12 +70,12 @@ class Future:
     # ---- for the waiting caller ----
 
     def wait(self, timeout: float | None = None) -> Any:
-        """Wait for the end, at most `timeout` seconds, and return `data`.
+        """Wait for the end, at most `timeout` seconds, and return `result`.
 
         Raises: DeadlineExceeded when it takes longer (the call itself goes on), else the call's own error.
         """
         self.finish(timeout)
-        return self.data
+        return self.result
 
     @property
     def data(self) -> Any:
@@ -168,7 +168,7 @@ class Future:
             self.add_done_callback(wake)
             self.detach()
             yield from waiter
-        return self.data
+        return self.result
 
     def __len__(self) -> int:
         return self.count
@@ -221,9 +221,9 @@ class FutureGroup(Sequence[Future]):
         self._futures = list(futures)
 
     def wait(self, timeout: float | None = None) -> list[Any]:
-        """Wait for all of them, at most `timeout` seconds in all, and return `data`."""
+        """Wait for all of them, at most `timeout` seconds in all, and return `result`."""
         self.finish(timeout)
-        return self.data
+        return self.result
 
     def finish(self, timeout: float | None) -> None:
         """Wait until each has ended, with or without an error. Raises DeadlineExceeded."""
@@ -256,7 +256,7 @@ class FutureGroup(Sequence[Future]):
                 yield from future.__await__()
             except Exception:  # noqa: S112  # all are awaited first; `data` raises it below
                 continue
-        return self.data
+        return self.result
 
     def __len__(self) -> int:
         return len(self._futures)
@@ -317,7 +317,12 @@ class Guarantee:
     async def __aexit__(self, kind: object, *error: object) -> None:
         futures = _close()
         if kind is None:
-            await futures
+            for future in futures:
+                if not future.done:
+                    with contextlib.suppress(Exception):
+                        await future
+            if futures.exception is not None:
+                raise futures.exception
 
 
 _PENDING: Any = object()

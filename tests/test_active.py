@@ -32,10 +32,10 @@ def run(code: str, **environment: str) -> str:
 def test_public_names() -> None:
     """Adding a name is a decision: it is pinned here."""
     assert sorted(laila.__all__) == [
-        "DistributedAgent", "Entry", "Future", "FutureGroup", "LailaError", "Limits", "ReplicatedStore",
-        "SharedArtifactStore", "__version__", "constant", "exists", "forget",
-        "guarantee", "guarantee_async", "keys", "local_policies",
-        "memorize", "new_secret", "register", "remember", "terminate", "universe", "using", "variable",
+        "DistributedAgent", "Entry", "Future", "FutureGroup", "LailaError", "Limits", "Manifest", "ReplicatedStore",
+        "SharedArtifactStore", "__version__", "activate_policy", "add_peer", "args", "constant", "exists", "forget",
+        "guarantee", "guarantee_async", "keys", "local_policies", "manifest", "memorize", "new_secret", "read_args",
+        "register", "remember", "remote_policies", "resolve_global_id", "terminate", "universe", "using", "variable",
     ]  # fmt: skip
     for name in [*laila.__all__, "active_policy", "memory", "communication", "peers", "alpha_pool"]:
         assert hasattr(laila, name), name

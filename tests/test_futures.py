@@ -113,7 +113,7 @@ def test_futures_are_awaited() -> None:
             with pytest.raises(EntryNotFound):
                 async with laila.guarantee_async:
                     laila.remember("nothing")
-            assert await FutureGroup([laila.remember(entry), laila.exists(entry)]) == [[1, 2], True]
+            assert await FutureGroup([laila.remember(entry), laila.exists(entry)]) == [entry, True]
 
     asyncio.run(main())
 

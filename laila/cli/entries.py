@@ -177,8 +177,8 @@ def memorize(arguments: argparse.Namespace) -> None:
 )
 def remember(arguments: argparse.Namespace) -> None:
     with _peer(arguments) as peer:
-        data = peer.remember(**_chosen(arguments)).wait(arguments.timeout)
-    value = data[0] if isinstance(data, list) and not arguments.nickname else data
+        found = peer.remember(**_chosen(arguments)).wait(arguments.timeout)
+    value = (found if arguments.nickname else found[0]).data
     if arguments.bytes:
         _write_raw(value)
     else:

@@ -6,7 +6,9 @@ Nicknames use the scheme of the public LAILA library, so that existing data keep
 from __future__ import annotations
 
 import os
+import re
 import uuid
+from collections.abc import Sequence
 
 NICKNAME_NAMESPACE = uuid.UUID("6c8dcd4c-d490-58bc-81a7-6afbe8d17594")
 """uuid5(NAMESPACE_DNS, "laila"), as a constant because computing it would import hashlib."""
@@ -16,6 +18,11 @@ _VARIANT = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 def nickname_id(nickname: str) -> str:
     """The id for a nickname, the same in every process: `nickname_id("remote-entry")[:8] == "f69bf63a"`."""
     return str(uuid.uuid5(NICKNAME_NAMESPACE, nickname))
+
+
+def has_name(node_name: str, name: str) -> bool:
+    """Whether a node is called `name`: by that text, or by its id, which the public library assigns to `uuid`."""
+    return node_name == name or (len(node_name) == 36 and node_name == resolve_global_id(name))
 
 
 def random_id() -> str:
@@ -33,3 +40,41 @@ def node_id(public_key: bytes) -> str:
     digest[6] = digest[6] & 0x0F | 0x80
     digest[8] = digest[8] & 0x3F | 0x80
     return str(uuid.UUID(bytes=bytes(digest)))
+
+
+# ---- references: the texts by which a caller names an entry ----
+
+EVOLUTION, TIMESTAMP, INDEX = "@evolution=", "@creation_timestamp=", "@index"
+_UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_SELECTOR = r"@(?:evolution=-?[0-9]{1,18}|creation_timestamp=[0-9T:.+-]{1,40}|index)\Z"
+
+
+def split_reference(reference: str) -> tuple[str, str]:
+    """The name in a reference, and the part that selects from a variable's history, such as "@evolution=2", or ""."""
+    found = "@" in reference and re.search(_SELECTOR, reference)
+    return (reference[: found.start()], found[0]) if found else (reference, "")
+
+
+def without_scope(name: str) -> str:
+    """The id or nickname in a name of the public library, such as "LAILA:ENTRY:weights"."""
+    return re.sub(r"\A(?:LAILA:)?(?:ENTRY|MANIFEST):(?=.)", "", name) if ":" in name else name
+
+
+def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
+    """The id for a nickname or an id, with the selected version if there is one: `"f69bf63a-…@evolution=2"`.
+
+    The text may have a scope of the public library in front, as in "ENTRY:weights@evolution=2".
+    """
+    name, selector = split_reference(reference)
+    name = without_scope(name)
+    if not re.fullmatch(_UUID, name):
+        name = nickname_id(name.encode(errors="replace").decode())
+    return name + (selector if evolution is None else f"{EVOLUTION}{evolution}")
+
+
+def ids_meant(references: Sequence[str]) -> Sequence[str]:
+    """The references, and the ids that they may stand for: calls keep their order if they share one of these."""
+    if len(references) > 10_000:  # the I/O thread calls this, and a nickname takes some microseconds
+        return references
+    names = [split_reference(one)[0] for one in references if not re.fullmatch(_UUID, one)]
+    return list({*references, *names, *map(resolve_global_id, names)}) if names else references

@@ -1,9 +1,30 @@
-"""The defaults: a policy, a pool in memory, a listener over TCP with mutual TLS."""
+"""The defaults: a policy, a pool in memory, a listener over TCP with mutual TLS.
+
+The public library has a class for each transport. Those for a link between programs over IP are names for the one
+listener here.
+"""
 
 from __future__ import annotations
 
 from ..peering.policy import DefaultPolicy
 from ..peering.transport.tcp import DefaultTCPIPProtocol
 from ..pools.memory import MemoryPool as DefaultPool
+from .modules import refuse
 
-__all__ = ["DefaultPolicy", "DefaultPool", "DefaultTCPIPProtocol"]
+DefaultTCPProtocol = DefaultTLSProtocol = DefaultWebSocketProtocol = DefaultLoopbackProtocol = (
+    DefaultTCPIPProtocol
+)
+
+__all__ = [
+    "DefaultLoopbackProtocol",
+    "DefaultPolicy",
+    "DefaultPool",
+    "DefaultTCPIPProtocol",
+    "DefaultTCPProtocol",
+    "DefaultTLSProtocol",
+    "DefaultWebSocketProtocol",
+]
+
+
+def __getattr__(name: str) -> None:
+    refuse(__name__, name)

@@ -10,17 +10,20 @@ import secrets
 import socket
 import threading
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from ..codec import Encoded
 from ..common.buffers import ReceiveBudget, private
+from ..common.host_port import split_address
 from ..common.limits import Limits
 from ..common.secret import check_secret
 from ..common.stats import Stats
 from ..errors import (
     AuthenticationFailed,
     BadConfig,
+    BadValue,
     Busy,
     Closed,
     DeadlineExceeded,
@@ -31,10 +34,12 @@ from ..errors import (
 from ..futures import Future
 from ..pools.pool_registry import PoolRegistry
 from ..version import VERSION
+from .call_future import CallFuture
 from .dialer import Dialer
 from .keyed_executor import KeyedExecutor
-from .memory_api import CallFuture
+from .memory_api import FORKED
 from .peer import Events, LinkInfo, Peer, PeerTable
+from .pool_operations import persist
 from .request_handler import AnswerBudget, RequestHandler
 from .services import AccessRules, Services
 from .transport.identity import Identity
@@ -50,6 +55,8 @@ _LAST_READS = 2.0
 """Seconds, within the grace, that peers have to read what the system still buffers for them."""
 _HANDSHAKE = 1.0
 """Seconds that a connection has to prove the secret; after that it may be closed when there are too many of them."""
+_listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueDictionary()
+"""The nodes of this process that have listened, by id."""
 
 
 class Communication:
@@ -95,6 +102,8 @@ class Communication:
         self._dialers: list[Dialer] = []
         self._links: dict[Link, Dialer | Listener | None] = {}
         self._closed = False
+        self.forked = False
+        """Whether this is the copy in a forked child."""
 
     # ---- for users ----
 
@@ -102,6 +111,18 @@ class Communication:
     def connections(self) -> list[DefaultTCPIPProtocol]:
         """The addresses on which this node listens."""
         return list(self._listeners)
+
+    @property
+    def policy_id(self) -> str:
+        """The node's id. Assigning another one raises BadValue."""
+        return self.identity.node_id
+
+    @policy_id.setter
+    def policy_id(self, value: str) -> None:
+        if value != self.identity.node_id:
+            raise BadValue(
+                "a node's id comes from its key, so that no other node can claim it; give it a name="
+            )
 
     def add_connection(self, protocol: DefaultTCPIPProtocol) -> DefaultTCPIPProtocol:
         """Listen on an address. Afterwards `protocol.port` is the bound port.
@@ -113,6 +134,7 @@ class Communication:
         self._listeners[protocol] = Listener(
             protocol, self.identity, self.reactor, self._accepted, self._has_room
         )
+        _listening[self.identity.node_id] = self
         return protocol
 
     def remove_connection(self, protocol: DefaultTCPIPProtocol) -> None:
@@ -124,6 +146,31 @@ class Communication:
         for link, source in list(self._links.items()):
             if source is listener:
                 self._part(link)
+
+    def add_peer(self, uri: str, secret: str, *, timeout: float | None = None) -> str:
+        """Connect to the node at `tcp://host:port` or `host:port`, as `add_tcpip_peer` does, and return its id.
+
+        `tls://`, `ws://` and `wss://` mean the same: a link is always laila's protocol over TLS. `loopback://ID` is a
+        policy of this process that listens. Raises BadConfig for another address, and the errors of `add_tcpip_peer`.
+        """
+        if not isinstance(uri, str) or ":" not in uri:  # not shown, because it may be the secret
+            raise BadConfig("add_peer takes an address like 'tcp://host:7400', and then the secret")
+        scheme, _, address = uri.rpartition("://")
+        if scheme == "loopback":
+            other = _listening.get(address)
+            listeners = sorted(
+                other.connections if other else (), key=lambda one: one.peer_secret_key != secret
+            )
+            if not listeners:
+                raise BadConfig(f"no policy of this process listens as {address}; give it a connection first")
+            host, port = listeners[0].host, listeners[0].port
+        elif scheme in ("", "tcp", "tls", "ws", "wss"):
+            host, port = split_address(address.removesuffix("/"), "tcp://host:7400")
+        else:
+            raise BadConfig(
+                f"laila has one kind of link, TCP with mutual TLS; write tcp://host:port, not {scheme}://"
+            )
+        return self.add_tcpip_peer(host, port, secret, timeout=timeout)
 
     def add_tcpip_peer(
         self,
@@ -233,7 +280,7 @@ class Communication:
 
     def abandon(self) -> None:
         """Release all links in a forked child: it has no I/O thread, and the links belong to the parent."""
-        self._closed = True
+        self._closed = self.forked = True
         self._reactor = None
         for listener in self._listeners.values():
             listener.abandon()
@@ -247,7 +294,7 @@ class Communication:
         """The I/O thread, started at the first use."""
         with self._starting:
             if self._closed:
-                raise Closed("this node was closed; make another policy")
+                raise Closed(FORKED if self.forked else "this node was closed; make another policy")
             if self._reactor is None:
                 self._reactor = Reactor(
                     f"laila-io-{self.name}", spin=self.limits.spin, failed=self.events.crashed
@@ -293,9 +340,7 @@ class Communication:
 
         def work() -> None:
             try:
-                self._memory.alpha_pool.put_many(
-                    [(key, private(record)) for key, record in zip(future.ids, records, strict=True)]
-                )
+                persist(self._memory.alpha_pool, future.ids, list(map(private, records)))
                 future.resolve(records)
             except Exception as error:  # the waiting caller gets the error
                 future.reject(error)

@@ -29,7 +29,7 @@ from ..errors import Busy, Closed, LailaError
 
 if TYPE_CHECKING:
     from ..pools.base import Pool
-    from .memory_api import Put
+    from .pool_operations import Put
 
 MAX_GROUP = 2048
 """Most puts that are committed together."""

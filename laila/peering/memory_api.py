@@ -7,34 +7,22 @@ public library. A batch is one call with one future.
 
 from __future__ import annotations
 
-import atexit
-import contextlib
-import os
-import sys
-import threading
-import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
-from ..codec import Buffer, Encoded
-from ..common import buffers
-from ..common.ids import nickname_id
-from ..entries import Entry, unpack_record
-from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
-from ..futures import Future, collect
+from ..common.ids import EVOLUTION, nickname_id, split_reference
+from ..entries import Entry, Kind
+from ..errors import BadValue, LailaError, UnsupportedType
+from ..futures import collect
+from .call_future import CallFuture, CopyFuture
 from .wire.messages import (
     EXISTS,
     FORGET,
-    INVOKE,
     KEYS,
     MEMORIZE,
     REMEMBER,
     Opcode,
-    ServiceAnswer,
-    join_records,
-    new_tuple,
-    unpack,
 )
 
 if TYPE_CHECKING:
@@ -42,254 +30,184 @@ if TYPE_CHECKING:
 
 Ids = str | Entry | Iterable[str | Entry]
 Entries = Entry | Iterable[Entry]
+FORKED = (
+    "this process was forked, and the memory and the links of laila stay with its parent; "
+    "make a DefaultPolicy() here, and connect it with laila.add_peer(address, secret)"
+)
+_CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 
 
-_told = ""
-_quiet = False
+class Spellings(TypedDict, total=False):
+    """The other names of `pool` and `policy` in the public library, and the source of a copy."""
+
+    dst_pool: Pool | str | None
+    pool_id: str | None
+    dst_policy: MemoryApi | str | None
+    policy_id: str | None
+    src_pool: Pool | str | None
+    src_policy: MemoryApi | str | None
 
 
-def _tell(what: str, error: BaseException, others: int = 0) -> None:
-    """Log the failure of a call whose future was never read, and how many `others` failed like it. The same failure is
-    not logged twice in a row.
-    """
-    global _told
-    text = f"{type(error).__name__}: {error}"
-    if text != _told and not _quiet and not sys.is_finalizing():
-        import logging  # imported only after a failure
+class Target(Spellings, total=False):
+    """The pool and the node that a verb works on."""
 
-        _told = text
-        more = f" ({others} more calls failed like it)" if others else ""
-        logging.getLogger("laila").error("%s failed, and its result was never read: %s%s", what, text, more)
-
-
-_unread: set[weakref.ref[CallFuture]] = set()
-"""The failed futures that still exist."""
-_watching = 0
-"""The process that logs them at its end."""
-
-
-def tell_unread() -> None:
-    """Log the failures that were never read, one line for each kind of error. For the end of a process: futures that
-    are held until then are deleted too late to log anything.
-    """
-    found: dict[type, list[CallFuture]] = {}
-    for reference in list(_unread):
-        future = reference()
-        if future is not None and future._error is not None and not future._looked:
-            future._looked = True
-            found.setdefault(type(future._error), []).append(future)
-    for first, *others in found.values():
-        assert first._error is not None
-        _tell(first.what, first._error, len(others))
-
-
-@contextlib.contextmanager
-def left_to_parent() -> Iterator[None]:
-    """Log no failure of an earlier call in a forked child, also none of the block: the parent gets the answers."""
-    global _quiet
-    _quiet = True
-    yield
-    _quiet = False
-    for reference in list(_unread):
-        if (future := reference()) is not None:
-            future._looked = True
-    _unread.clear()
-
-
-class CallFuture(Future):
-    """The future of one call."""
-
-    __slots__ = ("ids", "keep", "op", "persist", "plural")
-
-    def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
-        Future.__init__(self, "", len(ids) if plural else 1)
-        self.op = op
-        self.ids = ids
-        self.plural = plural
-        self.persist = persist
-        self.keep: Callable[[CallFuture, list[Encoded]], None] | None = None
-        """Stores what a peer answered in this node's default pool, and then completes the future."""
-
-    def __del__(self) -> None:
-        if self._error is not None and not self._looked:
-            _tell(self.what, self._error)
-
-    def reject(self, error: BaseException, callbacks: bool = True) -> None:
-        global _watching
-        _unread.add(weakref.ref(self, _unread.discard))
-        if _watching != os.getpid():
-            _watching = os.getpid()
-            at_exit(tell_unread)
-        super().reject(error, callbacks)
-
-    @property
-    def what(self) -> str:
-        """The name of the call for messages."""
-        verb = self.op.name.lower()
-        return f"{verb} {self.ids[0]}" if len(self.ids) == 1 else verb
-
-    def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
-        """Complete the future with a peer's reply."""
-        try:
-            value = self.read(envelope, buffers)
-        except LailaError as error:
-            self.reject(error)
-        else:
-            (self.keep or CallFuture.resolve)(self, value)
-
-    def answered_in_batch(self, value: Any) -> None:
-        """Complete the future with its value in a peer's reply to a batch: a head, or for a memorize 1."""
-        if self.op is REMEMBER and type(value) is bytes and len(self.ids) == 1:
-            records = [new_tuple(Encoded, (value, ()))]
-            if self.keep is None:
-                self.resolve(records)
-            else:
-                self.keep(self, records)
-        elif len(self.ids) == 1 and self.op is MEMORIZE and type(value) is int and value == 1:
-            self.resolve(1)
-        else:
-            self.reject(ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid"))
-
-    def stored(self, error: Exception | None) -> Callable[[], None] | None:
-        """Complete a memorize after its group commit. Return the function that runs its callbacks, if it has any."""
-        if error is None:
-            self.resolve(1, False)
-        else:
-            self.reject(error, False)
-        return self._run_callbacks if self._callbacks else None
-
-    def failed(self, error: LailaError) -> None:
-        self.reject(error)
-
-    def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
-        """The value in the reply, still encoded. Raises ProtocolError."""
-        value = unpack(envelope)
-        if self.op is REMEMBER:
-            if type(value) is not list or len(value) != 2:
-                raise ProtocolError("the other side's answer to remember cannot be read")
-            records = join_records(value[0], value[1], buffers)
-            if len(records) != len(self.ids):
-                raise ProtocolError("the other side answered with more entries than were asked for, or fewer")
-            return records
-        if not _believable(self.op, value, len(self.ids)):
-            raise ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid")
-        return ServiceAnswer(value, buffers) if self.op is INVOKE else value
-
-    def _to_data(self, value: Any) -> Any:
-        if self.op is REMEMBER:
-            if self.plural:
-                data = [unpack_record(record)[3] for record in value]
-                large = any(record.buffers for record in value)
-            else:
-                data, large = unpack_record(value[0])[3], value[0].buffers
-            if large:
-                self._value = None  # the caller may change this memory from now on
-            return data
-        if self.op is MEMORIZE:
-            return list(self.ids) if self.plural else self.ids[0]
-        if self.op is EXISTS:
-            return value if self.plural else value[0]
-        return value
-
-    def _to_result(self, value: Any) -> Any:
-        if self.op is not REMEMBER:
-            return self.data
-        if value is None:
-            raise BadValue(
-                "`.data` has handed out the large values of this answer, which its holder may have changed since; "
-                "ask for `.result` before `.data`, or for the entry again"
-            )
-        # The caller may change the payload in `data`, but an entry must not change: so the entry gets a copy.
-        entries = [
-            Entry.from_record(key, buffers.private(record))
-            for key, record in zip(self.ids, value, strict=True)
-        ]
-        return entries if self.plural else entries[0]
-
-
-class Put(NamedTuple):
-    """A call that memorizes one entry and may join a group commit."""
-
-    pool: Pool
-    key: str
-    record: Encoded
-    ended: Callable[[Exception | None], Callable[[], None] | None]
-    """Answers the call with the error or None. It runs no code of the caller, but may return a function that does."""
+    pool: Pool | str | None
+    pool_nickname: str | None
+    policy: MemoryApi | str | None
 
 
 class MemoryApi(ABC):
-    """The operations on a memory, of this process or of another node."""
+    """The operations on a memory, of this process or of another node.
+
+    `pool` is a nickname, an id, or a pool object of this process; by default the pool "alpha". `policy` is a policy or
+    a peer, or its id or name. Their other names are `dst_pool`, `pool_nickname`, `pool_id`, and `dst_policy`,
+    `policy_id`. A wrong argument raises BadValue at once, and a `policy` that is not known raises UnknownPeer.
+    """
 
     def memorize(
-        self, *args: Entries, entries: Entries | None = None, pool_nickname: str | None = None
+        self,
+        *args: Entries | Ids,
+        entries: Entries | Ids | None = None,
+        pool: Pool | str | None = None,
+        policy: MemoryApi | str | None = None,
+        pool_nickname: str | None = None,
+        **others: Unpack[Spellings],
     ) -> CallFuture:
         """Store entries, replacing those with the same ids. `.data` is the id, or the list of ids.
 
+        With `src_pool` or `src_policy` it takes ids, and copies these entries from there. The copy passes through this
+        process, and has ended when the call returns; `policy` is then a peer of the source.
         Raises (from the future): UnknownPool, AccessDenied, StorageError, LimitExceeded, PeerLost, DeadlineExceeded.
         """
-        if len(args) == 1 and entries is None and type(entry := args[0]) is Entry:  # the most frequent case
-            future = CallFuture(MEMORIZE, [entry.global_id], False)
-            return self._start(future, pool_nickname, (future.ids, [entry.record]))
+        node, store = self, pool_nickname
+        if pool is not None or policy is not None or others:
+            if source := self._source(others):
+                wanted = _ids(args, entries, None, None, "memorize")
+                return _copy(*wanted, source, source[0]._aim(pool, policy, pool_nickname, others))
+            node, store = self._aim(pool, policy, pool_nickname, others)
+        if len(args) == 1 and entries is None and type(entry := args[0]) is Entry and entry.kind is _CONSTANT:
+            future = CallFuture(MEMORIZE, [entry.global_id], False)  # the most frequent case
+            return node._start(future, store, (future.ids, [entry.record]))
         given, plural = _one_or_many(args, entries, "memorize takes an entry, or a list of entries")
         ids, records = [], []
         for entry in given:
             if not isinstance(entry, Entry):
-                raise BadValue(
-                    f"memorize takes entries, not {type(entry).__name__}: wrap it, laila.constant(value)"
-                )
-            ids.append(entry.global_id)
-            records.append(entry.record)
-        return self._start(CallFuture(MEMORIZE, ids, plural), pool_nickname, (ids, records))
+                raise _no_entry(entry, args[0] if args else entries, given)
+            for key, record in entry._to_store():
+                ids.append(key)
+                records.append(record)
+        future = CallFuture(MEMORIZE, ids, plural)
+        if len(ids) != len(given):
+            future.named, future.count = [entry.global_id for entry in given], len(given)
+        return node._start(future, store, (ids, records))
 
     def remember(
         self,
         *args: Ids,
         entry_ids: Ids | None = None,
         nickname: str | Iterable[str] | None = None,
+        evolution: int | None = None,
+        pool: Pool | str | None = None,
+        policy: MemoryApi | str | None = None,
         pool_nickname: str | None = None,
         persist: bool = False,
+        **others: Unpack[Spellings],
     ) -> CallFuture:
-        """Fetch entries. `.data` is the payload, or the list of payloads; `.result` the entry or entries.
+        """Fetch entries. `.data` is the payload, or the list of payloads; `.wait()` and `await` give the entries.
 
-        `persist=True` also keeps them in this process' default pool.
+        A text that is no id counts as a nickname. `evolution` selects a version of a variable, and -1 is the highest
+        one; so do `@evolution=N` and `@creation_timestamp=…` at the end of a text. A manifest stands for its entries.
+        `persist=True` also keeps them in this process' default pool. With `src_pool` or `src_policy` the entries are
+        copied to there, as by `memorize` in the other direction, and `.data` is their ids.
         Raises (from the future): EntryNotFound, UnknownPool, AccessDenied, Corrupt, PeerLost, DeadlineExceeded.
         """
-        if len(args) == 1 and type(key := args[0]) is str and key and entry_ids is None and nickname is None:
-            ids, plural = [key], False  # the most frequent case
-        else:
-            ids, plural = _ids(args, entry_ids, nickname, "remember")
-        return self._start(CallFuture(REMEMBER, ids, plural, persist), pool_nickname, ids)
+        node, store = self, pool_nickname
+        if pool is not None or policy is not None or others:
+            if source := self._source(others):
+                wanted = _ids(args, entry_ids, nickname, evolution, "remember")
+                return _copy(*wanted, source[0]._aim(pool, policy, pool_nickname, others), source, persist)
+            node, store = self._aim(pool, policy, pool_nickname, others)
+        if (
+            len(args) == 1
+            and type(key := args[0]) is str
+            and key
+            and entry_ids is nickname is None
+            and evolution is None
+        ):
+            future = CallFuture(REMEMBER, [key], False, persist)  # the most frequent case
+            return node._start(future, store, future.ids)
+        future = _future(REMEMBER, args, entry_ids, nickname, evolution)
+        future.persist = persist
+        if isinstance(given := args[0] if args else entry_ids, Entry):
+            given._remembered(future)
+        return node._start(future, store, future.ids)
 
     def forget(
         self,
         *args: Ids,
         entry_ids: Ids | None = None,
         nickname: str | Iterable[str] | None = None,
-        pool_nickname: str | None = None,
+        evolution: int | None = None,
         missing_ok: bool = False,
+        **target: Unpack[Target],
     ) -> CallFuture:
-        """Remove entries. `.data` is how many there were. Raises EntryNotFound unless `missing_ok`."""
-        ids, plural = _ids(args, entry_ids, nickname, "forget")
-        return self._start(CallFuture(FORGET, ids, plural), pool_nickname, [ids, missing_ok])
+        """Remove entries: a variable with its history, a manifest with its entries. `evolution` removes only that
+        version from the history. `.data` is how many there were. Raises EntryNotFound unless `missing_ok`.
+        """
+        node, store = self._target(target)
+        future = _future(FORGET, args, entry_ids, nickname, evolution)
+        return node._start(future, store, [future.ids, missing_ok])
 
     def exists(
         self,
         *args: Ids,
         entry_ids: Ids | None = None,
         nickname: str | Iterable[str] | None = None,
-        pool_nickname: str | None = None,
+        evolution: int | None = None,
+        **target: Unpack[Target],
     ) -> CallFuture:
         """Whether entries are there. `.data` is a bool, or a list of bools."""
-        ids, plural = _ids(args, entry_ids, nickname, "exists")
-        return self._start(CallFuture(EXISTS, ids, plural), pool_nickname, ids)
+        node, store = self._target(target)
+        future = _future(EXISTS, args, entry_ids, nickname, evolution)
+        return node._start(future, store, future.ids)
 
-    def keys(self, pool_nickname: str | None = None) -> CallFuture:
-        """All ids in a pool, sorted, in `.data`."""
-        return self._start(CallFuture(KEYS, (), True), pool_nickname, None)
+    def keys(self, pool: Pool | str | None = None, **target: Any) -> CallFuture:
+        """All ids in a pool, sorted, in `.data`. Takes `policy` like the other verbs."""
+        node, store = self._target({"pool": pool, **target})
+        return node._start(CallFuture(KEYS, (), True), store, None)
 
-    def _start(self, future: CallFuture, pool: str | None, arguments: Any) -> CallFuture:
+    def _target(self, target: Any) -> Place:
+        return self._aim(
+            target.pop("pool", None), target.pop("policy", None), target.pop("pool_nickname", None), target
+        )
+
+    def _aim(self, pool: Any, policy: Any, pool_nickname: str | None, others: Any) -> Place:
+        """The node and the pool that the arguments of a verb name."""
+        if others or pool_nickname is not None:
+            pool = _one(
+                "pool", pool, pool_nickname, others.pop("dst_pool", None), others.pop("pool_id", None)
+            )
+            policy = _one("policy", policy, others.pop("dst_policy", None), others.pop("policy_id", None))
+            if others:
+                raise UnsupportedType(f"this verb has no argument {min(others)}=; it takes pool= and policy=")
+        if policy is None:
+            return self, pool
+        if isinstance(policy, str):
+            return self._reach(policy), pool
+        if not isinstance(policy, MemoryApi):
+            raise BadValue(
+                f"policy= takes a policy or a peer, or its id or name, not {type(policy).__name__}"
+            )
+        return policy, pool
+
+    def _source(self, others: Any) -> Place | None:
+        """The source of a copy; None if the arguments name none."""
+        pool, policy = others.pop("src_pool", None), others.pop("src_policy", None)
+        return None if pool is policy is None else self._aim(pool, policy, None, None)
+
+    def _start(self, future: CallFuture, pool: Any, arguments: Any) -> CallFuture:
         if pool is not None and (type(pool) is not str or not pool):
-            raise BadValue(f"a pool's nickname is a text, not {pool!r}")
+            self._check_pool(pool)
         collect(future)
         try:
             self._call(future, pool, arguments)
@@ -299,116 +217,95 @@ class MemoryApi(ABC):
         return future
 
     @abstractmethod
-    def _call(self, future: CallFuture, pool: str | None, arguments: Any) -> None:
+    def _reach(self, name: str) -> MemoryApi:
+        """The node with this id or name, as seen from here. Raises UnknownPeer."""
+
+    @abstractmethod
+    def _check_pool(self, pool: object) -> None:
+        """Raise BadValue unless calls can work on this object, which is no nickname."""
+
+    @abstractmethod
+    def _call(self, future: CallFuture, pool: Any, arguments: Any) -> None:
         """Start the call. Complete the future now or later, or raise the error."""
 
 
-def _believable(op: Opcode, value: Any, count: int) -> bool:
-    """Whether a peer's answer has the expected type and length."""
-    if op is MEMORIZE:
-        return type(value) is int and value == count
-    if op is FORGET:
-        return type(value) is int and 0 <= value <= count
-    if op is EXISTS:
-        return type(value) is list and len(value) == count and all(type(one) is bool for one in value)
-    if op is INVOKE:
-        return type(value) is dict
-    kind = str if op is KEYS else dict
-    return type(value) is list and all(type(one) is kind for one in value)
+Place = tuple[MemoryApi, Any]
+"""A node, and a pool there."""
 
 
-def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any:
-    """Carry out an operation with encoded records, for a local call or a peer's request.
-
-    `arguments` as `arguments_of` returns them. Raises EntryNotFound, which names the missing entries; then `forget` has
-    removed nothing.
-    """
-    if op is REMEMBER:
-        found = [pool.get(arguments[0])] if len(arguments) == 1 else pool.get_many(arguments)
-        if None in found:
-            raise _not_found(
-                [one for one, record in zip(arguments, found, strict=True) if record is None], nickname
-            )
-        return found
-    if op is MEMORIZE:
-        ids, records = arguments
-        if len(ids) == 1:
-            pool.put(ids[0], records[0])
-        else:
-            pool.put_many(list(zip(ids, records, strict=True)))
-        return len(ids)
-    if op is FORGET:
-        ids, missing_ok = arguments
-        if not missing_ok:
-            missing = [one for one, here in zip(ids, pool.exists_many(ids), strict=True) if not here]
-            if missing:
-                raise _not_found(missing, nickname)
-        return pool.delete_many(ids)
-    return pool.exists_many(arguments) if op is EXISTS else sorted(pool.keys())
+def _copy(ids: list[str], plural: bool, source: Place, goal: Place, persist: bool = False) -> CallFuture:
+    future = CopyFuture(MEMORIZE, ids, plural)
+    collect(future)
+    try:
+        entries = source[0].remember(ids, pool=source[1], persist=persist).result
+        future.named = goal[0].memorize(entries, pool=goal[1]).data
+    except LailaError as error:
+        future.reject(error)
+    else:
+        future.resolve(len(ids))
+    return future
 
 
-def may_block(pool: Pool) -> bool:
-    """Whether an operation on this pool, or on one that it reads through to, may wait."""
-    while not pool.capabilities.blocking:
-        upstream = pool.upstream
-        if upstream is None:
-            return False
-        pool = upstream
-    return True
+def _one(name: str, *spellings: Any) -> Any:
+    given = [one for one in spellings if one is not None]
+    if len(given) > 1:
+        raise BadValue(f"the {name} is named twice; give only {name}=")
+    return given[0] if given else None
 
 
-def _not_found(missing: Sequence[str], nickname: str | None) -> EntryNotFound:
-    from ..pools.pool_registry import ALPHA  # `import laila` needs no pools
-
-    nickname = nickname or ALPHA
-    shown = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
-    return EntryNotFound(
-        f"pool {nickname!r} has no entry {shown}; memorize it first, or name the pool that it is in",
-        missing=tuple(missing[:20]),
-        pool=nickname,
-    )
+def _no_entry(item: object, value: object, items: list[Any]) -> BadValue:
+    if isinstance(value, Mapping) and value and all(isinstance(one, Entry) for one in value.values()):
+        return BadValue("memorize takes no dict; give list(entries.values()), or laila.manifest(entries)")
+    wrong = item if any(isinstance(one, Entry) for one in items) else value
+    return BadValue(f"memorize takes entries, not {type(wrong).__name__}: wrap it, laila.constant(value)")
 
 
 def _one_or_many(args: tuple[Any, ...], keyword: Any, usage: str) -> tuple[list[Any], bool]:
     if (len(args) == 1) == (keyword is not None) or len(args) > 1:
         raise BadValue(f"{usage}; several go in one list")
     value = args[0] if args else keyword
-    if isinstance(value, (Entry, str)) or not isinstance(value, Iterable):
+    if (
+        isinstance(value, Entry | str | bytes)
+        or not isinstance(value, Iterable)
+        or getattr(value, "ndim", 1) != 1
+    ):
         return [value], False
     return list(value), True
 
 
-def _ids(
-    args: tuple[Any, ...], entry_ids: Any, nickname: str | Iterable[str] | None, verb: str
-) -> tuple[list[str], bool]:
-    usage = f"{verb} takes an id, entry_ids=… or nickname=…"
+def _future(
+    op: Opcode, args: tuple[Any, ...], entry_ids: Any, nickname: Any, evolution: int | None
+) -> CallFuture:
+    if isinstance(nickname, Iterable) and not isinstance(nickname, str):
+        nickname = list(nickname)
+    future = CallFuture(op, *_ids(args, entry_ids, nickname, evolution, op.name.lower()))
     if nickname is not None:
-        if args or entry_ids is not None:
-            raise BadValue(f"{usage}, one of them")
-        if isinstance(nickname, str):
-            return [nickname_id(nickname)], False
-        return [nickname_id(one) for one in nickname], True
-    given, plural = _one_or_many(args, entry_ids, usage)
+        future.named = nickname if future.plural else [nickname]
+    return future
+
+
+def _ids(
+    args: tuple[Any, ...], entry_ids: Any, nickname: Any, evolution: int | None, verb: str
+) -> tuple[list[str], bool]:
+    """The references that the arguments of a verb name, and whether its answer is a list."""
+    usage = f"{verb} takes an id, entry_ids=… or nickname=…"
+    if nickname is not None and (args or entry_ids is not None):
+        raise BadValue(f"{usage}, one of them")
+    if evolution is not None and type(evolution) is not int:
+        raise BadValue(f"evolution= is the number of a version, not {evolution!r}")
+    given, plural = _one_or_many(args, entry_ids if nickname is None else nickname, usage)
+    if not plural and isinstance(given[0], Entry) and verb != "exists":
+        members = given[0]._members()
+        if members is not None:
+            return (members if verb == "remember" else [*members, given[0].global_id]), True
     ids = []
     for one in given:
-        if isinstance(one, Entry):
+        if isinstance(one, Entry) and nickname is None:
             ids.append(one.global_id)
         elif isinstance(one, str) and one:
-            ids.append(str(one))
+            ids.append(str(one) if nickname is None else nickname_id(one))
         else:
-            raise BadValue(f"{one!r} is no id; {usage}")
+            raise BadValue(f"{one!r} is no {'id' if nickname is None else 'nickname'}; {usage}")
+    if evolution is not None:
+        ids = [f"{split_reference(one)[0]}{EVOLUTION}{evolution}" for one in ids]
     return ids, plural or entry_ids is not None
-
-
-def at_exit(call: Callable[[], object]) -> None:
-    """Run `call` when this process and its threads have ended, also when multiprocessing has forked it. It may be run
-    twice.
-    """
-    atexit.register(call)
-    process = sys.modules.get("multiprocessing.process")
-    if process is not None and process.parent_process() is not None:
-        # Such a process ends by os._exit, which runs no function of atexit.
-        from multiprocessing.util import Finalize
-
-        # It also runs its finalizers before it waits for threads. `_shutdown` waits for them, and may be called twice.
-        Finalize(None, lambda: (threading._shutdown(), call()), exitpriority=-1)  # type: ignore[attr-defined]

@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
 from ..codec import Buffer, Encoded
+from ..common.ids import has_name, ids_meant
 from ..common.limits import Limits
 from ..errors import (
     BadValue,
@@ -20,9 +21,11 @@ from ..errors import (
     ProtocolError,
     SelfPeer,
     UnknownPeer,
+    UnsupportedType,
     VersionMismatch,
 )
-from .memory_api import CallFuture, MemoryApi
+from .call_future import CallFuture
+from .memory_api import FORKED, MemoryApi
 from .transport.identity import Identity
 from .transport.link import Link
 from .transport.multiplexer import LinkState
@@ -43,6 +46,7 @@ class PeerOwner(Protocol):
 
     identity: Identity
     limits: Limits
+    forked: bool
 
     def keep(self, future: CallFuture, records: list[Encoded]) -> None:
         """Store remembered entries in this node's default pool, and then complete the future."""
@@ -116,6 +120,12 @@ class RemoteMemory(MemoryApi):
     def _route(self) -> tuple[Link, list[str] | None]:
         """The link, and the route for the request's envelope. Raises PeerLost."""
 
+    def _check_pool(self, pool: object) -> None:
+        raise UnsupportedType(
+            f"a pool of another node is named by its nickname or id there, not by {pool!r}; "
+            "a pool object works only with a policy of this process"
+        )
+
     def _call(
         self, future: CallFuture, pool: str | None, arguments: Any, buffers: Sequence[Buffer] = ()
     ) -> None:
@@ -125,15 +135,18 @@ class RemoteMemory(MemoryApi):
         future.driver = link
         if route is None and len(future.ids) == 1 and link.collect(future, pool, arguments):
             return
+        if self.communication.forked:
+            raise PeerLost(FORKED, executed="no")
         if future.op is MEMORIZE:
             heads, counts, buffers = split_records(arguments[1])
             arguments = (future.ids, heads, counts)
+        ids = future.ids if future.op is MEMORIZE else ids_meant(future.ids)
         timeout = self.communication.limits.request_timeout
         while True:
             future.driver = link
             try:
                 envelope = pack_call(future.op, pool, arguments, route)
-                link.submit(envelope, buffers, future, timeout, future.ids)
+                link.submit(envelope, buffers, future, timeout, ids)
             except PeerLost as error:
                 # This link may have been retired in the meantime because it was one of two. Then the other link is
                 # used.
@@ -227,6 +240,9 @@ class Peer(RemoteMemory):
             raise BadValue(f"a peer is named by its id or its name, not by {peer!r}")
         return RelayedPeer(self.communication, self, peer)
 
+    def _reach(self, name: str) -> MemoryApi:
+        return self if name in (self.global_id, self.name) else self.at(name)
+
     def info(self) -> LinkInfo:
         """The current state of the link."""
         link = self.last_link
@@ -271,6 +287,9 @@ class RelayedPeer(RemoteMemory):
     def _route(self) -> tuple[Link, list[str] | None]:
         return self.via._route()[0], ["to", self.target]
 
+    def _reach(self, name: str) -> MemoryApi:
+        return self.via._reach(name)
+
     def __repr__(self) -> str:
         return f"<RelayedPeer {self.target} through {self.via!r}>"
 
@@ -295,7 +314,9 @@ class PeerTable(Mapping[str, Peer]):
             return self._peers[key]
         except KeyError:
             known = ", ".join(f"{peer.name or '?'} ({peer.global_id})" for peer in self.values()) or "none"
-            raise UnknownPeer(f"no peer has the id {key!r}; peers: {known}") from None
+            raise UnknownPeer(
+                f"no peer has the id {key!r}; peers: {known}. laila.add_peer(address, secret) connects to one"
+            ) from None
 
     def __iter__(self) -> Iterator[str]:
         return iter(list(self._peers))
@@ -308,7 +329,7 @@ class PeerTable(Mapping[str, Peer]):
         peer = self._peers.get(target)
         if peer is not None:
             return peer
-        matches = [peer for peer in list(self._peers.values()) if peer.name == target]
+        matches = [peer for peer in list(self._peers.values()) if has_name(peer.name, target)]
         if len(matches) > 1:
             raise UnknownPeer(f"{len(matches)} peers have the name {target!r}; give the id of one")
         return matches[0] if matches else self[target]

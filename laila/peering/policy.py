@@ -13,17 +13,21 @@ from __future__ import annotations
 
 import os
 import threading
+import warnings
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from ..codec import Encoded
 from ..common.buffers import copy
 from ..common.closable import Closable
-from ..errors import BadValue, Closed
-from .memory_api import CallFuture, MemoryApi, Put, at_exit, left_to_parent, may_block, perform, tell_unread
+from ..common.ids import has_name, ids_meant
+from ..errors import BadValue, Closed, UnknownPeer
+from .call_future import CallFuture, at_exit, left_to_parent, tell_unread
+from .memory_api import FORKED, MemoryApi
+from .pool_operations import Put, may_block, perform, persist
 from .wire.messages import Opcode
 
 if TYPE_CHECKING:
@@ -34,6 +38,10 @@ if TYPE_CHECKING:
     from .peer import Peer
     from .services import Services
     from .transport.identity import Identity
+
+Node = TypeVar("Node", bound=MemoryApi)
+NO_TASKS = "laila runs no tasks, since they travel as code; use concurrent.futures, or offer the function as a service"
+_OWN_ID = "a node's id comes from its key, so that no other node can claim it"
 
 
 class DefaultPolicy(MemoryApi, Closable):
@@ -50,7 +58,7 @@ class DefaultPolicy(MemoryApi, Closable):
         identity_dir: str | os.PathLike[str] | None = None,
         limits: Limits | None = None,
     ) -> None:
-        global _active
+        global _active, _why_new
         from ..common.limits import Limits
         from ..pools.pool_registry import PoolRegistry
 
@@ -62,12 +70,15 @@ class DefaultPolicy(MemoryApi, Closable):
         self._communication: Communication | None = None
         self._lanes: KeyedExecutor | None = None
         self._making = threading.RLock()
-        self._closed = False
+        self._closed = ""
+        """Why the policy cannot be used any more."""
+        self._was_active = False
         if identity_dir is not None:
             self.identity  # noqa: B018  # an unusable state directory must fail here, not at the first peer
         with _lock:
             _policies.append(self)
-            _active = _active or self
+            if _active is None:
+                _active, _why_new, self._was_active = self, "", True
 
     @property
     def identity(self) -> Identity:
@@ -93,7 +104,7 @@ class DefaultPolicy(MemoryApi, Closable):
         with self._making:
             if self._communication is None:
                 if self._closed:
-                    raise Closed("this policy was closed; make another")
+                    raise Closed(self._closed)
                 from .communication import Communication
 
                 self._communication = Communication(
@@ -117,6 +128,37 @@ class DefaultPolicy(MemoryApi, Closable):
         """The default pool."""
         return self.memory.alpha_pool
 
+    @property
+    def central(self) -> DefaultPolicy:
+        """The policy itself: the public library has `memory`, `communication` and `command` below this name."""
+        return self
+
+    @property
+    def command(self) -> Command:
+        """The public library's runner of tasks. Here it has only `policy_id`."""
+        return Command(self)
+
+    @property
+    def uuid(self) -> str:
+        """The `global_id`. An id cannot be chosen, so an assigned one becomes the `name`, with a warning."""
+        return self.global_id
+
+    @uuid.setter
+    def uuid(self, value: str) -> None:
+        if self._communication is not None:
+            raise BadValue(f"{_OWN_ID}; give it a name when you make it: DefaultPolicy(name=…)")
+        warnings.warn(
+            f"{_OWN_ID}; this value is its name instead, as with DefaultPolicy(name=…)", stacklevel=2
+        )
+        self.name = str(value)
+
+    @property
+    def future_bank(self) -> dict[int, CallFuture]:
+        """The futures that this process still holds, of all its policies, by `id()`. It searches the whole heap."""
+        import gc
+
+        return {id(one): one for one in gc.get_objects() if issubclass(type(one), CallFuture)}
+
     def lanes(self) -> KeyedExecutor:
         """Worker threads for pools that wait for a disk or a network, started at the first use."""
         with self._making:
@@ -135,7 +177,7 @@ class DefaultPolicy(MemoryApi, Closable):
         with self._making:
             if self._closed:
                 return
-            self._closed = True
+            self._closed = "this policy was closed; make another"
         with _lock:
             if self in _policies:
                 _policies.remove(self)
@@ -151,7 +193,7 @@ class DefaultPolicy(MemoryApi, Closable):
 
     def abandon(self) -> None:
         """Release the parent's policy in a forked child. The links belong to the parent and stay open."""
-        self._closed = True
+        self._closed = FORKED
         if self._communication is not None:
             self._communication.abandon()
 
@@ -167,23 +209,50 @@ class DefaultPolicy(MemoryApi, Closable):
 
     # ---- verbs ----
 
-    def _call(self, future: CallFuture, pool: str | None, arguments: Any) -> None:
+    def _is(self, name: str) -> bool:
+        return (self._identity is not None and name == self.global_id) or has_name(self.name, name)
+
+    def _reach(self, name: str) -> MemoryApi:
+        """This policy, else one of its peers, else another policy of this process that has been active."""
+        if self._communication is not None and name in self.peers:
+            return self.peers[name]
+        if self._is(name):
+            return self
+        try:
+            return self.communication.peers.named(name)
+        except UnknownPeer:
+            others = [policy for policy in policies() if policy._was_active and policy._is(name)]
+            if len(others) != 1:
+                raise
+            return others[0]
+
+    def _check_pool(self, pool: object) -> None:
+        from ..pools.base import Pool
+
+        if not isinstance(pool, Pool):
+            raise BadValue(f"a pool is named by its nickname, its id or itself, not by {pool!r}")
+
+    def _call(self, future: CallFuture, pool: Pool | str | None, arguments: Any) -> None:
         if self._closed:
-            raise Closed("this policy was closed; make another")
-        store = self.memory.pool(pool)
+            raise Closed(self._closed)
+        if pool is None or isinstance(pool, str):
+            nickname, store = self.memory.find(pool)
+        else:
+            nickname, store = pool.nickname or pool.global_id, pool
         if may_block(store) or future.persist:
-            keys = [("", store.global_id, key) for key in future.ids]
+            ids = future.ids if future.op is Opcode.MEMORIZE else ids_meant(future.ids)
+            keys = [("", store.global_id, key) for key in ids]
             grouped = store.commits_groups and future.op is Opcode.MEMORIZE and len(keys) == 1
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None
-            self.lanes().submit(lambda: self._run(future, store, pool, arguments), keys, put)
+            self.lanes().submit(lambda: self._run(future, store, nickname, arguments), keys, put)
         else:
-            self._run(future, store, pool, arguments)
+            self._run(future, store, nickname, arguments)
 
-    def _run(self, future: CallFuture, store: Pool, nickname: str | None, arguments: Any) -> None:
+    def _run(self, future: CallFuture, store: Pool, nickname: str, arguments: Any) -> None:
         try:
             value = perform(future.op, store, nickname, arguments)
             if future.persist and store is not self.memory.alpha_pool:
-                self.memory.alpha_pool.put_many(list(zip(future.ids, value, strict=True)))
+                persist(self.memory.alpha_pool, future.ids, value)
             if future.op is Opcode.REMEMBER:
                 # The caller may change the buffers of the answer, but those of the pool must stay as they are.
                 value = [Encoded(r.head, tuple(map(copy, r.buffers))) if r.buffers else r for r in value]
@@ -193,18 +262,45 @@ class DefaultPolicy(MemoryApi, Closable):
             future.resolve(value)
 
 
+class Command:
+    """The place of the public library's runner of tasks."""
+
+    __slots__ = ("_policy",)
+
+    def __init__(self, policy: DefaultPolicy) -> None:
+        self._policy = policy
+
+    @property
+    def policy_id(self) -> str:
+        """The node's id. Assigning another one raises BadValue."""
+        return self._policy.global_id
+
+    @policy_id.setter
+    def policy_id(self, value: str) -> None:
+        self._policy.communication.policy_id = value
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"laila has no command.{name}: {NO_TASKS}")
+
+
 _lock = threading.RLock()
 _policies: list[DefaultPolicy] = []
 """All policies that are not closed, the oldest first."""
 _active: MemoryApi | None = None
 """The active policy or peer of the process; None while there is no policy."""
 _using: ContextVar[MemoryApi | None] = ContextVar("laila_active", default=None)
+_why_new = ""
+"""The reason why the next verb gets an empty memory, although the program has had one."""
+_blocks: dict[object, set[threading.Thread]] = {}
+"""For each open block of `using`, the threads that are older than it, or were warned."""
 
 
 def _forked() -> None:
     """Start a forked child without a policy: it must not write to the links of its parent."""
-    global _active, _lock
+    global _active, _lock, _why_new
     _lock = threading.RLock()
+    _why_new = FORKED if _policies else _why_new
+    _blocks.clear()
     with left_to_parent():
         for policy in _policies:
             policy.abandon()
@@ -222,38 +318,69 @@ def policies() -> list[DefaultPolicy]:
         return list(_policies)
 
 
-def get() -> MemoryApi:
-    """The active policy. One is created if there is none."""
+def get(*, setting_up: bool = False) -> MemoryApi:
+    """The active policy. One is created if there is none; after `terminate` or a fork the log says so, unless the
+    caller is `setting_up` pools or links.
+    """
     chosen = _using.get() or _active
     if chosen is not None:
         return chosen
+    if _why_new and not setting_up:
+        _warn(f"this call works on a new, empty memory without peers: {_why_new}")
     with _lock:
         return _active or DefaultPolicy()
 
 
-def assign(policy: MemoryApi) -> None:
-    """Make `policy` the active policy of the process, as `laila.active_policy = policy` does."""
+def _warn(text: str) -> None:
+    import logging  # imported only after a mistake
+
+    logging.getLogger("laila").warning("laila: %s", text)
+
+
+def activate_policy(policy: MemoryApi) -> None:
+    """Make a policy or a peer the active one of the process, as `laila.active_policy = policy` does."""
     global _active
+    _active = _chosen(policy, "the active policy is")
+
+
+def _chosen(policy: MemoryApi, rule: str) -> MemoryApi:
     if not isinstance(policy, MemoryApi):
-        raise BadValue(f"the active policy is a policy or a peer, not {type(policy).__name__}")
-    _active = policy
+        raise BadValue(f"{rule} a policy or a peer, not {type(policy).__name__}")
+    if isinstance(policy, DefaultPolicy):
+        policy._was_active = True
+    return policy
 
 
 @contextmanager
 def using(policy: MemoryApi) -> Iterator[MemoryApi]:
-    """Make `policy` the active one in this thread or task, for the block."""
-    if not isinstance(policy, MemoryApi):
-        raise BadValue(f"using takes a policy or a peer, not {type(policy).__name__}")
-    token = _using.set(policy)
+    """Make `policy` the active one in this thread or task, for the block. A new thread does not inherit it."""
+    token = _using.set(_chosen(policy, "using takes"))
+    block = object()
+    if policy is not _active:
+        _blocks[block] = set(threading.enumerate())
     try:
         yield policy
     finally:
+        _blocks.pop(block, None)
         _using.reset(token)
+
+
+def _outside_blocks() -> MemoryApi:
+    """The process's active policy. Logs a warning once for a thread that began while a block of `using` was open."""
+    thread = threading.current_thread()
+    if missed := [older for older in list(_blocks.values()) if thread not in older]:
+        for older in missed:
+            older.add(thread)
+        _warn(
+            f"the thread {thread.name} began during `with laila.using(…)`, but works on laila.active_policy; "
+            "repeat `with laila.using(…)` in the thread, or give its calls policy="
+        )
+    return get()
 
 
 def local() -> DefaultPolicy:
     """The active policy itself if it belongs to this process, else the local policy that the active peer belongs to."""
-    chosen = get()
+    chosen = get(setting_up=True)
     if isinstance(chosen, DefaultPolicy):
         return chosen
     for policy in policies():
@@ -262,31 +389,66 @@ def local() -> DefaultPolicy:
     raise Closed("the active policy belongs to a policy that was closed; assign laila.active_policy")
 
 
-def local_policies() -> dict[str, DefaultPolicy]:
-    """The policies of this process by id."""
-    return {policy.global_id: policy for policy in policies()}
+def add_peer(uri: str, secret: str, *, timeout: float | None = None) -> str:
+    """Connect this process's policy to the node at `tcp://host:port`, and return the node's id.
+
+    Both sides list each other in `peers` when this returns, and a lost link is dialed again. `timeout` is in seconds.
+    Raises: BadConfig, Unreachable, AuthenticationFailed, VersionMismatch, SelfPeer, DuplicateNode, DeadlineExceeded.
+    """
+    return local().communication.add_peer(uri, secret, timeout=timeout)
 
 
-def universe() -> dict[str, MemoryApi]:
-    """All policies of this process and their peers, by id. Each of them can be made active."""
-    known: dict[str, MemoryApi] = {}
-    for policy in policies():
-        known.update(policy.peers)
-    known.update(local_policies())
-    return known
+class Nodes(Mapping[str, Node]):
+    """Policies or peers by id, as they are at each access."""
+
+    def __init__(self, find: Callable[[], dict[str, Node]]) -> None:
+        self._find = find
+
+    def __getitem__(self, key: str) -> Node:
+        return self._find()[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._find())
+
+    def __len__(self) -> int:
+        return len(self._find())
+
+    def __call__(self) -> dict[str, Node]:
+        """A copy that does not change."""
+        return self._find()
+
+    def __repr__(self) -> str:
+        return repr(self._find())
+
+
+local_policies = Nodes(lambda: {policy.global_id: policy for policy in policies()})
+"""The policies of this process by id."""
+remote_policies = Nodes(lambda: {key: peer for policy in policies() for key, peer in policy.peers.items()})
+"""The peers of all policies of this process by id."""
+universe: Nodes[MemoryApi] = Nodes(lambda: {**remote_policies(), **local_policies()})
+"""All policies of this process and their peers, by id. Each of them can be made active."""
 
 
 def terminate(wait: bool = True) -> None:
     """Close every policy of this process; with `wait`, calls under way get up to ten seconds to end."""
+    global _why_new
     for policy in policies():
+        _why_new = "laila.terminate() has closed the earlier one; make a DefaultPolicy() to begin anew"
         policy.close(grace=10.0 if wait else 0.0)
 
 
 class _Active(MemoryApi):
     """The verbs of the policy that is active when they are called."""
 
-    def _call(self, future: CallFuture, pool: str | None, arguments: Any) -> None:
-        (_using.get() or _active or get())._call(future, pool, arguments)
+    def _reach(self, name: str) -> MemoryApi:
+        get()
+        return local()._reach(name)
+
+    def _check_pool(self, pool: object) -> None:
+        get()._check_pool(pool)
+
+    def _call(self, future: CallFuture, pool: Any, arguments: Any) -> None:
+        (_using.get() or (_outside_blocks() if _blocks else _active or get()))._call(future, pool, arguments)
 
 
 _verbs = _Active()

@@ -18,14 +18,15 @@ from typing import Any
 
 from ..codec import Buffer, Encoded
 from ..common.buffers import MAP_FROM, counted
+from ..common.ids import ids_meant
 from ..common.limits import Limits
 from ..common.stats import Stats
 from ..errors import Busy, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
 from ..pools.base import Pool
 from ..pools.pool_registry import ALPHA, PoolRegistry
 from .keyed_executor import KeyedExecutor, Postponed, may_wait
-from .memory_api import Put, may_block, perform
 from .peer import LinkInfo, PeerTable
+from .pool_operations import Put, may_block, perform
 from .services import AccessRules, Caller, Handler, Services
 from .transport.multiplexer import Multiplexer
 from .wire import frames as wire
@@ -145,8 +146,7 @@ class RequestHandler:
                 )
                 return
             else:
-                nickname = name or ALPHA
-                pool = self.memory.pool(nickname)
+                nickname, pool = self.memory.find(name)
                 if self.access.rules:
                     self.access.check(_caller(link, route), nickname, write=op in WRITES)
                 if may_block(pool):
@@ -265,7 +265,9 @@ def _caller(link: Multiplexer, route: list[str] | None) -> Caller:
 def _keys_of(op: Opcode, arguments: Any) -> Sequence[str]:
     if op is MEMORIZE or op is FORGET:
         arguments = arguments[0] if type(arguments) is list and arguments else []
-    return arguments if type(arguments) is list and all(type(key) is str for key in arguments) else ()
+    if type(arguments) is not list or not all(type(key) is str for key in arguments):
+        return ()
+    return arguments if op is MEMORIZE else ids_meant(arguments)
 
 
 class AnswerBudget:

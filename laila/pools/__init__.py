@@ -11,6 +11,7 @@ from laila.pools.memory import DefaultPool, MemoryPool
 
 if TYPE_CHECKING:
     from laila.pools.filesystem import FilesystemPool
+    from laila.pools.key_value import KeyValuePool
     from laila.pools.postgres import PostgresPool
     from laila.pools.redis import RedisPool
     from laila.pools.s3 import S3Pool
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 __all__ = [
     "DefaultPool",
     "FilesystemPool",
+    "KeyValuePool",
     "MemoryPool",
     "Pool",
     "PoolCapabilities",
@@ -35,5 +37,6 @@ def __getattr__(name: str) -> type[Pool | PoolCapabilities]:
         return PoolCapabilities
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    found: type[Pool] = getattr(import_module(f".{name.removesuffix('Pool').lower()}", __name__), name)
+    module = "key_value" if name == "KeyValuePool" else name.removesuffix("Pool").lower()
+    found: type[Pool] = getattr(import_module(f".{module}", __name__), name)
     return found

@@ -7,30 +7,39 @@ and one conformance suite (tests/pools/pool_conformance.py) tests them all.
 Rules
 - A record is immutable after it is put: pools keep and return its buffers without copying them. Entries snapshot their
   data, so `pool[key] = value` follows this rule by itself.
-- Reads (`get`, `get_many`, `exists`, `[]`, `in`) continue upstream. `get` and `get_many` copy the found records into
+- Reads (`get`, `get_many`, `[]`, `in`) continue upstream. `get` and `get_many` copy the found records into
   every pool on the way, and never overwrite a newer write there.
-- Writes, `swap`, deletes, `keys`, `count`, `nbytes` and `empty` are local. So a deleted key comes back from upstream
-  when it is there too: delete it in each pool that has it.
+- Writes, `swap`, deletes, `exists`, `keys`, `count`, `nbytes` and `empty` are local. So a deleted key comes back from
+  upstream when it is there too: delete it in each pool that has it.
 - When such a copy fails (a full disk, a read-only or bounded pool), the read still succeeds. The failure is counted in
   `fill_failures` and kept in `last_fill_failure`.
 """
 
 from __future__ import annotations
 
+import os
+import re
 import threading
 import uuid
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, ClassVar
 
 from laila.codec import Encoded
 from laila.common.closable import Closable
+from laila.common.home import expanded
+from laila.common.ids import split_reference
 from laila.entries import Entry, constant
-from laila.errors import BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
+from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
+from laila.pools.variable_index import VariableIndex
 
 MAX_KEY_BYTES = 65_536
 """Longest key, in bytes of UTF-8."""
+
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+"""A name that is valid in every server and file system."""
 
 _linking = threading.Lock()  # one for all pools: the check for a cycle and the link are one step
 
@@ -63,6 +72,20 @@ def check_key(key: str) -> bytes:
     return encoded
 
 
+def chosen_path(path: str | os.PathLike[str] | None, nickname: str | None, suffix: str = "") -> Path:
+    """The absolute `path`; without one, the place for this nickname in the user's data directory. Raises BadConfig."""
+    if path is not None:
+        return Path(path).absolute()
+    if not isinstance(nickname, str) or not NAME.fullmatch(nickname):
+        raise BadConfig(
+            "a pool on a disk needs a path, or a nickname of up to 63 letters, digits, '.', '_' and '-'"
+        )
+    home = Path(os.environ.get("XDG_DATA_HOME", ""))
+    if not home.is_absolute():
+        home = expanded("~/.local/share", "give the pool a path, or set XDG_DATA_HOME to a directory")
+    return home / "laila" / "pools" / f"{nickname}{suffix}"
+
+
 class Pool(Closable):
     """A store of entries by key.
 
@@ -78,7 +101,9 @@ class Pool(Closable):
     _where = ""
     """The place of the records, such as a path; empty when they are in memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, nickname: str | None = None) -> None:
+        self.nickname = nickname
+        """The name under which `laila.memory.extend` registers the pool, unless it is given another."""
         self.global_id = str(uuid.uuid4())
         self.fill_failures = 0
         self.last_fill_failure: LailaError | None = None
@@ -114,16 +139,16 @@ class Pool(Closable):
         ]
 
     def exists(self, key: str) -> bool:
-        """Whether `get` would find a record, here or upstream. Copies nothing."""
-        return self.exists_many((key,))[0]
+        """Whether this pool itself has a record, as in the public library. `key in pool` also asks upstream."""
+        return self._exists_many((key,))[0]
 
-    def exists_many(self, keys: Sequence[str]) -> list[bool]:
-        """Return `exists` of each key, with one batch per pool of the chain."""
+    def contains_many(self, keys: Sequence[str]) -> list[bool]:
+        """Return for each key whether `get` would find a record, with one batch per pool. Copies nothing."""
         here = self._exists_many(keys)
         if self._upstream is None or all(here):
             return here
         missing = [key for key, there in zip(keys, here, strict=True) if not there]
-        upstream = iter(self._upstream.exists_many(missing))
+        upstream = iter(self._upstream.contains_many(missing))
         return [there or next(upstream) for there in here]
 
     @property
@@ -146,6 +171,8 @@ class Pool(Closable):
                 link = link._upstream
             self._upstream = pool
 
+    proxy_to = upstream  # its name in the public library
+
     def __lshift__(self, other: Pool) -> Pool:
         """`a << b`: a reads through to b. Returns b, so `a << b << c` is the chain a, b, c.
 
@@ -158,6 +185,7 @@ class Pool(Closable):
 
     def _fill(self, items: Sequence[tuple[str, Encoded]]) -> None:
         try:
+            self.index.add([key for key, _ in items])
             self._put_many(items, replace=False)
         except LailaError as error:
             self.fill_failures += 1
@@ -166,11 +194,9 @@ class Pool(Closable):
     # -- user level --------------------------------------------------------------------------------------
 
     def __getitem__(self, key: str) -> Any:
-        """Return the payload. Raises EntryNotFound (a KeyError)."""
+        """Return the payload; None for a missing key, as in the public library. `key in pool` tells the two apart."""
         record = self.get(key)
-        if record is None:
-            raise EntryNotFound(f"no entry {key!r} in {self!r}", missing=(key,), pool=self.global_id)
-        return Entry.from_record(key, record).data
+        return None if record is None else Entry.from_record(key, record).data
 
     def __setitem__(self, key: str, value: Any) -> None:
         """Store an Entry, or any value as a constant."""
@@ -178,18 +204,32 @@ class Pool(Closable):
         self.put(key, entry.record)
 
     def __delitem__(self, key: str) -> None:
-        """Remove the entry here. Raises EntryNotFound (a KeyError) if it is not here."""
+        """Remove the entry here, with its history. Raises EntryNotFound (a KeyError) if it is not here."""
+        check_key(key)
+        self.index.remove([key])
         if not self.delete(key):
             raise EntryNotFound(f"no entry {key!r} in {self!r}", missing=(key,), pool=self.global_id)
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str) and self.exists(key)
+        return isinstance(key, str) and self.contains_many((key,))[0]
 
     def __iter__(self) -> Iterator[str]:
-        return self.keys()
+        return iter(self.keys())
 
     def __len__(self) -> int:
-        return self.count()
+        return len(self.keys())
+
+    def keys(self, *, include_index: bool = False) -> list[str]:
+        """Return the ids of the entries here (not upstream), in no order. Changes made meanwhile may or may not appear.
+
+        `include_index` adds the keys of the records that hold the history of variables.
+        """
+        return [key for key in self._all_keys() if include_index or not split_reference(key)[1]]
+
+    @property
+    def index(self) -> VariableIndex:
+        """The stored versions of variables."""
+        return VariableIndex(self)
 
     def __bool__(self) -> bool:
         return True  # an empty pool is true, so that `if pool:` tests for None
@@ -259,12 +299,12 @@ class Pool(Closable):
         """Remove several records here; return how many there were."""
 
     @abstractmethod
-    def keys(self) -> Iterator[str]:
-        """Return the keys that are here (not upstream), in no order. Changes made meanwhile may or may not appear."""
+    def _all_keys(self) -> Iterator[str]:
+        """Return the keys of all records here."""
 
     @abstractmethod
     def count(self) -> int:
-        """Return the number of records here."""
+        """Return the number of records here, those of histories included."""
 
     @abstractmethod
     def nbytes(self) -> int:

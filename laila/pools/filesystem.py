@@ -48,7 +48,7 @@ from laila.common.durable_files import (
 )
 from laila.common.mounts import Disk, remember, require_mounted
 from laila.errors import LailaError, StorageError
-from laila.pools.base import PoolCapabilities, StoredPool, check_key
+from laila.pools.base import PoolCapabilities, StoredPool, check_key, chosen_path
 from laila.pools.record_format import HASHED_SUFFIX, RECORD_SUFFIX, content, file_name, key_of, unpack
 from laila.pools.unfinished_files import announce, remove_dead, write_records
 
@@ -62,6 +62,7 @@ _UNLOCKABLE = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS)
 
 class FilesystemPool(StoredPool):
     """Entries in the directory `path`, which is created if missing (a read-only one can only be read).
+    Without a path it is `~/.local/share/laila/pools/NICKNAME`, or below `XDG_DATA_HOME`.
 
     Durable: file and directory are on disk before a put returns. Any number of threads and processes may use the
     directory at once. `put_many` is not all or nothing. Each entry is replaced atomically, and all are written before
@@ -74,9 +75,9 @@ class FilesystemPool(StoredPool):
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "filesystem"
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
-        super().__init__()
-        self.path = Path(path).absolute()
+    def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
+        super().__init__(nickname)
+        self.path = chosen_path(path, nickname)
         self._where = str(self.path)
         self._opening = threading.Lock()
         self._alive: BinaryIO | None = None
@@ -110,7 +111,7 @@ class FilesystemPool(StoredPool):
     def empty(self) -> None:
         self._unlink([Path(entry.path) for entry in self._files()])
 
-    def keys(self) -> Iterator[str]:
+    def _all_keys(self) -> Iterator[str]:
         with reported(f"list {self.path}"):
             found = [key_of(Path(entry.path)) for entry in self._files()]
         return iter([key for key in found if key is not None])

@@ -44,8 +44,10 @@ class MemoryPool(Pool):
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=False, shared=False)
     kind: ClassVar[str] = "memory"
 
-    def __init__(self, *, max_entries: int | None = None, max_bytes: int | None = None) -> None:
-        super().__init__()
+    def __init__(
+        self, *, nickname: str | None = None, max_entries: int | None = None, max_bytes: int | None = None
+    ) -> None:
+        super().__init__(nickname)
         self.max_entries = max_entries
         self.max_bytes = max_bytes
         self._records: dict[str, Encoded] = {}
@@ -133,7 +135,7 @@ class MemoryPool(Pool):
             self._records.clear()
             self._nbytes = 0
 
-    def keys(self) -> Iterator[str]:
+    def _all_keys(self) -> Iterator[str]:
         self._check_open()
         return iter(list(self._records))
 

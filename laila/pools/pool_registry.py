@@ -12,6 +12,7 @@ import threading
 from collections.abc import Mapping
 from contextlib import ExitStack
 from types import MappingProxyType
+from typing import NamedTuple
 
 from laila.errors import BadValue, Closed, UnknownPool
 from laila.pools.base import Pool
@@ -22,6 +23,13 @@ ALPHA = "alpha"
 MAX_NICKNAME = 255
 """Longest nickname, in characters."""
 _LISTED = 20  # maximum number of nicknames in an error message
+
+
+class PoolRouter(NamedTuple):
+    """Pools by id, and their ids by nickname. The default pool is also called "_memory"."""
+
+    pools: Mapping[str, Pool]
+    pools_nicknames: Mapping[str, str]
 
 
 class PoolRegistry:
@@ -46,17 +54,27 @@ class PoolRegistry:
         except (KeyError, TypeError):
             raise self._unknown(nickname) from None
 
+    def find(self, name: str | None) -> tuple[str, Pool]:
+        """Return a nickname and the pool for a nickname or a pool's id. Raises UnknownPool."""
+        pools, nickname = self._pools, name or ALPHA
+        if nickname in pools:
+            return nickname, pools[nickname]
+        for nickname, pool in pools.items():
+            if pool.global_id == name:
+                return nickname, pool
+        raise self._unknown(name)
+
     def extend(
         self, pool: Pool, pool_nickname: str | None = None, *, replace: bool = False, own: bool = True
     ) -> Pool:
-        """Add `pool` under a nickname (its global_id if none is given) and return it.
+        """Add `pool` under a nickname and return it. Without one it gets its own `nickname`, else its id.
 
         `close()` closes it too, unless `own` is false (for a pool that several registries share). Raises BadValue if
         the nickname belongs to another pool and `replace` is false.
         """
         if not isinstance(pool, Pool):
             raise BadValue(f"pool must be a pool such as MemoryPool(), not {type(pool).__name__}")
-        nickname = pool.global_id if pool_nickname is None else _checked(pool_nickname)
+        nickname = _checked((pool.nickname or pool.global_id) if pool_nickname is None else pool_nickname)
         with self._changing:
             if self._closed:
                 raise Closed("this memory was closed; no pool can be added")
@@ -88,6 +106,15 @@ class PoolRegistry:
     def pools(self) -> Mapping[str, Pool]:
         """All nicknames and their pools at this moment."""
         return MappingProxyType(self._pools)
+
+    @property
+    def pool_router(self) -> PoolRouter:
+        """The same table in the form of the public library, at this moment."""
+        pools = {**self._pools, "_memory": self._pools.get("_memory", self.alpha_pool)}
+        return PoolRouter(
+            MappingProxyType({pool.global_id: pool for pool in pools.values()}),
+            MappingProxyType({nickname: pool.global_id for nickname, pool in pools.items()}),
+        )
 
     @property
     def alpha_pool(self) -> Pool:

@@ -88,7 +88,7 @@ class PostgresPool(ServerPool):
 
     Options, also in the address as `?pool=kept`: `pool`, its name in the database, and `timeout` of one statement. The
     tables `laila_records` and `laila_chunks` are created when they are missing. Connects when first used, and again
-    after a lost connection.
+    after a lost connection. Without an address it takes `POSTGRES_URL`, else libpq's defaults (`PGHOST` and others).
 
     Durable: `synchronous_commit` is never off, so an acknowledged write is in the server's log on its disk (as long as
     the server runs with `fsync`). `put_many` and `delete_many` are one transaction. Any number of processes and
@@ -100,6 +100,7 @@ class PostgresPool(ServerPool):
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "postgres"
     client: ClassVar[str] = "psycopg"
+    usual: ClassVar[tuple[str, str]] = ("POSTGRES_URL", "postgresql://")
 
     def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
         self._sessions = PostgresSessions(url, (_ALWAYS_SYNC,), timeout=self.timeout, silence=self.timeout)
@@ -155,7 +156,7 @@ class PostgresPool(ServerPool):
         drop = "DELETE FROM laila_records WHERE pool = $1"
         self._change("delete", lambda session: session.ask(drop, self.name))
 
-    def keys(self) -> Iterator[str]:
+    def _all_keys(self) -> Iterator[str]:
         rows = self._look("list", "SELECT key FROM laila_records WHERE pool = $1", self.name)
         return self._decoded(key for (key,) in rows)
 

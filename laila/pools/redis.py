@@ -45,7 +45,7 @@ class RedisPool(ServerPool):
 
     Options, also in the address as `?pool=kept`: `pool`, its name in the server, and `timeout` of one request. The
     address may contain options of redis-py, such as `ssl_ca_certs`. Connects when first used, and again after a lost
-    connection.
+    connection. Without an address it takes `REDIS_URL`, else port 6379 of this machine.
 
     Not durable: Redis keeps data in memory only, unless it is configured with `appendonly yes` and `appendfsync
     always`. Any number of processes and machines may use the pool at once. `put_many` is all or nothing for up to 64
@@ -57,6 +57,7 @@ class RedisPool(ServerPool):
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
     kind: ClassVar[str] = "redis"
     client: ClassVar[str] = "redis"
+    usual: ClassVar[tuple[str, str]] = ("REDIS_URL", "redis://127.0.0.1:6379")
 
     def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
         self._hash = f"laila/pool/{self.name}"
@@ -90,7 +91,7 @@ class RedisPool(ServerPool):
         with self._asking("delete"):
             self._again.unlink(self._hash)
 
-    def keys(self) -> Iterator[str]:
+    def _all_keys(self) -> Iterator[str]:
         with self._asking("list"):
             return self._decoded(self._fields())
 

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote, urlencode, urlsplit
 
 from laila.codec import Encoded
 from laila.common import buffers, forks
@@ -80,7 +80,8 @@ class S3Pool(ServerPool):
 
     Options in the address: `endpoint`, for servers other than AWS; `region`; `profile`; `pool`, a name that is part of
     the object names, and `timeout` of one request (the last two also as arguments). Without a key in the address boto3
-    finds one as usual: environment, `~/.aws`, the machine's role. Connects when first used.
+    finds one as usual: environment, `~/.aws`, the machine's role. Connects when first used. Instead of an address
+    it takes `bucket_name`, `access_key_id`, `secret_access_key`, `region_name` and `endpoint_url`.
 
     The server must support `If-Match` and `If-None-Match`: one that ignores them would lose changes. The pool tests
     this before it uses them, for small and large objects, and raises StorageError (ENOTSUP) if they are ignored;
@@ -97,6 +98,37 @@ class S3Pool(ServerPool):
     kind: ClassVar[str] = "s3"
     client: ClassVar[str] = "boto3"
     options: ClassVar[tuple[str, ...]] = ("pool", "timeout", "endpoint", "region", "profile")
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        nickname: str | None = None,
+        login: tuple[str, str] | None = None,
+        pool: str | None = None,
+        timeout: float | None = None,
+        bucket_name: str | None = None,
+        access_key_id: str | None = None,
+        secret_access_key: str | None = None,
+        region_name: str | None = None,
+        endpoint_url: str | None = None,
+    ) -> None:
+        query = {
+            name: value for name, value in (("region", region_name), ("endpoint", endpoint_url)) if value
+        }
+        if (url is None) == (bucket_name is None) or (url is not None and query):
+            raise BadConfig(
+                f"give an S3 pool either an address, such as {EXAMPLE}, or bucket_name= and its options"
+            )
+        if access_key_id or secret_access_key:
+            if login or not (access_key_id and secret_access_key):
+                raise BadConfig(
+                    "give an S3 pool both access_key_id= and secret_access_key=, and no other login"
+                )
+            login = (access_key_id, secret_access_key)
+        if url is None:
+            url = f"s3://{bucket_name}?{urlencode(query)}"
+        super().__init__(url, nickname=nickname, login=login, pool=pool, timeout=timeout)
 
     def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
         self._options = said
@@ -153,7 +185,7 @@ class S3Pool(ServerPool):
                 some = [{"Key": name} for name in names[start : start + 1000]]
                 self._client().delete_objects(Bucket=self.bucket, Delete={"Objects": some, "Quiet": True})
 
-    def keys(self) -> Iterator[str]:
+    def _all_keys(self) -> Iterator[str]:
         names = [listed["Key"].removeprefix(self._prefix) for listed in self._list()]
         hashed = [name for name in names if name.endswith(HASHED_SUFFIX)]
         spelled = (spelled_key(name, MAX_NAME) for name in names if not name.endswith(HASHED_SUFFIX))

@@ -6,15 +6,14 @@ Connections are opened when they are needed. So a node also starts while its ser
 from __future__ import annotations
 
 import errno
-import re
+import os
 from abc import abstractmethod
 from typing import Any, ClassVar
 
 from laila.common.server_address import ServerAddress, client_library, split
 from laila.errors import BadConfig, StorageError
-from laila.pools.base import StoredPool
+from laila.pools.base import NAME, StoredPool
 
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0
 SEE_LOGIN = "see that it runs and lets this user in"
@@ -26,23 +25,29 @@ class ServerPool(StoredPool):
     `url` is the address; `login`: user and password for an address without them. `pool` is the name of the pool; pools
     with different names in one server do not see each other's entries. `timeout`: seconds that a request may take
     without an answer, or a large one without progress. Both may also be in the address (`...?pool=kept&timeout=5`), but
-    arguments take precedence. Raises BadConfig.
+    arguments take precedence. Without `url` the pool is in the kind's usual server, and `nickname` is also its name
+    there. Raises BadConfig.
     """
 
     client: ClassVar[str]
     """The module of the client library. The extra that installs it is called like the kind of the pool."""
+    usual: ClassVar[tuple[str, str]]
+    """The environment variable with the address of a pool that is given none, and the address without that."""
     options: ClassVar[tuple[str, ...]] = ("pool", "timeout")
     """The options in the address that belong to the pool; all others are for the client library."""
 
     def __init__(
         self,
-        url: str,
+        url: str | None = None,
         *,
+        nickname: str | None = None,
         login: tuple[str, str] | None = None,
         pool: str | None = None,
         timeout: float | None = None,
     ) -> None:
-        super().__init__()
+        super().__init__(nickname)
+        if url is None:
+            url, pool = os.environ.get(self.usual[0]) or self.usual[1], pool or nickname
         client_library(f"a {self.kind} pool", self.client, self.kind)
         said, url = split("a pool", url, self.options, {"pool": pool, "timeout": timeout}, login)
         self.timeout: float = said.get("timeout", DEFAULT_TIMEOUT)

@@ -15,13 +15,12 @@ import sqlite3
 import struct
 import zlib
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, ClassVar, TypeVar
 
 from laila.codec import Encoded
 from laila.common import buffers
 from laila.errors import Corrupt
-from laila.pools.base import PoolCapabilities, StoredPool
+from laila.pools.base import PoolCapabilities, StoredPool, chosen_path
 from laila.pools.record_format import chunks
 from laila.pools.sqlite_database import Database
 
@@ -40,6 +39,7 @@ _Result = TypeVar("_Result")
 
 class SqlitePool(StoredPool):
     """Entries in the SQLite file `path`, created if missing; a file that is not writable can only be read.
+    Without a path it is `~/.local/share/laila/pools/NICKNAME.sqlite`, or below `XDG_DATA_HOME`.
 
     Durable: a commit is fsynced before a put returns. `put_many` and `delete_many` are one transaction. Any number of
     threads and processes of one machine may use the file at once. Several machines may not: network file systems do not
@@ -49,9 +49,9 @@ class SqlitePool(StoredPool):
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "sqlite"
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
-        super().__init__()
-        self.path = Path(path).absolute()
+    def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
+        super().__init__(nickname)
+        self.path = chosen_path(path, nickname, ".sqlite")
         self._where = str(self.path)
         self._database = Database(self.path)
 
@@ -93,7 +93,7 @@ class SqlitePool(StoredPool):
             connection.execute("DELETE FROM chunks")
             connection.execute("DELETE FROM records")
 
-    def keys(self) -> Iterator[str]:
+    def _all_keys(self) -> Iterator[str]:
         return self._decoded(key for (key,) in self._rows("SELECT key FROM records"))
 
     def count(self) -> int:

@@ -99,7 +99,7 @@ def watched(most: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Iterat
         def work() -> None:
             while not stop.is_set():
                 try:
-                    if peer.remember(entry, pool_nickname="store").wait(60) != "fine":
+                    if peer.remember(entry, pool_nickname="store").wait(60).data != "fine":
                         wrong.append("another value")
                 except Exception as error:
                     wrong.append(error)
@@ -392,7 +392,7 @@ def test_large_answers_wait_for_room_and_large_batches_are_refused(tmp_path: Pat
         note = budget._note
         budget._note = lambda area: (note(area), most.append(budget._used))  # type: ignore[assignment]
         answers = [peer.remember(nickname=name, pool_nickname="kept") for name in names]
-        assert all(len(answer.wait(60)) == 3 * MIB for answer in answers)
+        assert all(len(answer.wait(60).data) == 3 * MIB for answer in answers)
         assert 3 * MIB < max(most) <= 12 * MIB  # with what is reserved for the one that is being read
         with pytest.raises(LimitExceeded, match="ask for fewer entries in one call"):
             peer.remember(nickname=names, pool_nickname="kept").wait(60)

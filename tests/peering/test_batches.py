@@ -15,7 +15,7 @@ import laila
 from laila.common.limits import MIB
 from laila.errors import AccessDenied, DeadlineExceeded, EntryNotFound, LimitExceeded, PeerLost, ProtocolError
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.memory_api import CallFuture
+from laila.peering.call_future import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.transport.reactor import Reactor
 from laila.peering.wire import frames as wire

@@ -35,8 +35,8 @@ from laila.errors import (
 )
 from laila.futures import Future
 from laila.macros.defaults import DefaultPolicy
+from laila.peering.call_future import CallFuture
 from laila.peering.keyed_executor import EntryOrder, PendingCall, _Turn
-from laila.peering.memory_api import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.transport import multiplexer
 from laila.peering.transport.reactor import Reactor
@@ -91,7 +91,7 @@ def test_awaited_calls_are_answered_promptly(peer: Peer) -> None:
         took = []
         for _ in range(60):
             started = time.monotonic()
-            assert await ask(peer) == "value"
+            assert (await ask(peer)).data == "value"
             took.append(time.monotonic() - started)
         return took
 
@@ -123,7 +123,7 @@ def test_threads_that_share_a_peer_wait_no_longer_than_they_must(peer: Peer) -> 
         took = []
         for _ in range(100):
             started = time.monotonic()
-            assert ask(peer).wait(60) == "value"
+            assert ask(peer).wait(60).data == "value"
             took.append(time.monotonic() - started)
         return took
 
@@ -304,10 +304,10 @@ def test_interrupts_lose_nothing_for_ever(peer: Peer, monkeypatch: pytest.Monkey
     until(lambda: peer.connected)
     for call in calls:
         try:
-            assert call.wait(60) == "value"
+            assert call.wait(60).data == "value"
         except PeerLost:
             continue
-    assert ask(peer).wait(60) == "value"
+    assert ask(peer).wait(60).data == "value"
 
 
 def test_threads_that_wait_for_one_future_all_wake() -> None:
@@ -328,16 +328,16 @@ def test_a_callback_may_wait_for_an_answer_itself(peer: Peer) -> None:
     for _ in range(20):
         call = ask(peer)
         call.add_done_callback(
-            lambda _: seen.append(threading.current_thread().name[:5] == "laila" or ask(peer).wait(60))
+            lambda _: seen.append(threading.current_thread().name[:5] == "laila" or ask(peer).wait(60).data)
         )
-        assert call.wait(60) == "value"
+        assert call.wait(60).data == "value"
     until(lambda: len(seen) == 20)  # the I/O thread wakes the caller before it runs a callback
 
 
 def test_a_callback_that_raises_harms_nobody_else(peer: Peer, capfd: pytest.CaptureFixture[str]) -> None:
     calls = [ask(peer) for _ in range(20)]
     calls[0].add_done_callback(lambda _: 1 / 0)
-    assert [call.wait(60) for call in calls] == ["value"] * 20
+    assert [call.wait(60).data for call in calls] == ["value"] * 20
     assert "ZeroDivisionError" in capfd.readouterr().err
 
 

@@ -17,7 +17,7 @@ import pytest
 import laila
 from laila.errors import DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.memory_api import CallFuture
+from laila.peering.call_future import CallFuture
 from laila.peering.peer import Peer
 from laila.peering.transport import reactor
 from laila.peering.transport.link import Link

@@ -175,7 +175,7 @@ def test_calls_survive_the_settling_of_duplicates() -> None:
         def ask() -> None:
             while not stop.is_set():
                 try:
-                    value = proxy.remember(nickname="five", pool_nickname="store").wait(60)
+                    value = proxy.remember(nickname="five", pool_nickname="store").wait(60).data
                 except Exception as error:
                     wrong.append(error)
                     return

@@ -152,7 +152,7 @@ def test_a_peer_that_takes_no_answers_does_not_hold_up_the_calls_of_others(tmp_p
                 entry = laila.constant(0, nickname=name).global_id
                 slow.session.request(pack_call(Opcode.REMEMBER, "disk", [entry], None))
             slow.meet()
-            assert peer.remember(nickname="small", pool_nickname="disk").wait(30) == "here"
+            assert peer.remember(nickname="small", pool_nickname="disk").wait(30).data == "here"
 
 
 def test_a_write_whose_time_is_up_is_never_done_and_its_memory_is_free() -> None:

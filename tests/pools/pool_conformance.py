@@ -93,11 +93,10 @@ class PoolConformance:
         assert pool.delete("k") is False
         assert pool.delete_many(["k", "l"]) == 0
         assert pool.get_many(["k", "l"]) == [None, None]
-        with pytest.raises(errors.EntryNotFound, match="'k'") as caught:
-            pool["k"]
-        assert caught.value.missing == ("k",)
-        with pytest.raises(KeyError):
+        assert pool["k"] is None
+        with pytest.raises(KeyError, match="'k'") as caught:
             del pool["k"]
+        assert caught.value.missing == ("k",)
 
     def test_batches_keep_the_order_and_the_last_of_equal_keys(self, pool: Pool) -> None:
         pool.put_many([("a", record(b"1")), ("b", record(b"2")), ("a", record(b"3"))])
@@ -105,14 +104,14 @@ class PoolConformance:
         assert list(map(content, found)) == [
             content(record(b"2")), None, content(record(b"3")), content(record(b"2")),
         ]  # fmt: skip
-        assert pool.exists_many(["b", "missing", "a"]) == [True, False, True]
+        assert pool.contains_many(["b", "missing", "a"]) == [True, False, True]
         assert pool.delete_many(["a", "a", "missing", "b"]) == 2
         assert pool.count() == 0
 
     def test_empty_batches_do_nothing(self, pool: Pool) -> None:
         pool.put_many([])
         assert pool.get_many([]) == []
-        assert pool.exists_many([]) == []
+        assert pool.contains_many([]) == []
         assert pool.delete_many([]) == 0
 
     def test_keys_count_nbytes_and_empty_tell_what_is_here(self, pool: Pool) -> None:
@@ -260,7 +259,7 @@ class PoolConformance:
             lambda: pool.get("k"), lambda: pool.put("k", record()), lambda: pool.delete("k"),
             lambda: pool.exists("k"), lambda: pool.get_many(["k"]), lambda: pool.put_many([("k", record())]),
             lambda: pool.delete_many(["k"]), lambda: pool.keys(), pool.count, pool.nbytes, pool.probe,
-            pool.empty, lambda: pool.exists_many(["k"]), lambda: pool.swap("k", None, record()),
+            pool.empty, lambda: pool.contains_many(["k"]), lambda: pool.swap("k", None, record()),
         ):  # fmt: skip
             with pytest.raises(errors.PoolClosed):
                 use()
@@ -314,8 +313,8 @@ class PoolConformance:
         last = MemoryPool()
         pool << last
         last.put("k", record())
-        assert pool.exists("k")
-        assert pool.exists_many(["x", "k"]) == [False, True]
+        assert ("k" in pool, pool.exists("k")) == (True, False)
+        assert pool.contains_many(["x", "k"]) == [False, True]
         assert pool.count() == 0
 
     def test_writes_and_deletes_are_local(self, pool: Pool) -> None:

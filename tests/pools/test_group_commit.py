@@ -24,7 +24,8 @@ from laila.futures import FutureGroup
 from laila.lab.drivers import disks
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
 from laila.peering import keyed_executor
-from laila.peering.memory_api import CallFuture, MemoryApi
+from laila.peering.call_future import CallFuture
+from laila.peering.memory_api import MemoryApi
 from laila.pools import FilesystemPool, filesystem
 
 COUNT = 100
@@ -180,7 +181,7 @@ def test_calls_on_one_entry_keep_their_order(pool: FilesystemPool) -> None:
                     node.memorize(new, pool_nickname="disk"),
                 )
             ]
-        assert FutureGroup(futures).wait(60)[1::3] == ["old"] * COUNT
+        assert [entry.data for entry in FutureGroup(futures).wait(60)[1::3]] == ["old"] * COUNT
         assert values(pool) == ["new"] * COUNT
 
 
@@ -293,7 +294,7 @@ def test_a_put_that_is_interrupted_while_it_begins_a_group_is_stored(
             patch.setattr(node.lanes()._workers._executor, "_adjust_thread_count", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 node.memorize(entries("new")[0], pool_nickname="disk")
-        assert node.remember(nickname=KEYS[0], pool_nickname="disk").wait(30) == "new"
+        assert node.remember(nickname=KEYS[0], pool_nickname="disk").wait(30).data == "new"
 
 
 def test_no_group_passes_by_the_put_of_a_subclass(tmp_path: Path, calls: list[str]) -> None:

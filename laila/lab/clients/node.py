@@ -111,7 +111,7 @@ class NodeClient(ClientBase):
         if not isinstance(ids, list) or not all(isinstance(item, str) for item in ids):
             raise BadValue("`ids` must be a list of texts")
         future = getattr(self.node(words.get("at")), op)(entry_ids=ids, pool_nickname=words.get("pool"))
-        future.wait(timeout)
+        future.finish(timeout)
         return future.data
 
     def peers(self, words: Words, timeout: float) -> dict[str, Any]:
@@ -168,7 +168,7 @@ class Memory(NodeClient):
         entry = laila.constant("", nickname=key).global_id
         future = self._home(key).remember(entry_ids=[entry], pool_nickname=self._pool)
         try:
-            future.wait(timeout)
+            future.finish(timeout)
             return {"value": json.loads(future.data[0])}
         except EntryNotFound:
             return {"value": None}

@@ -26,8 +26,8 @@ from ...errors import (
     ProtocolError,
 )
 from ...futures import Future
+from ..call_future import CallFuture
 from ..keyed_executor import EntryOrder, PendingCall
-from ..memory_api import CallFuture
 from ..wire import frames as wire
 from ..wire.frames import MAX_INLINE, FrameKind, needs_credit
 from ..wire.messages import MEMORIZE, REMEMBER, Hello, Opcode, pack_error, pack_item, unpack_error

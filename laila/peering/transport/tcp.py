@@ -75,6 +75,11 @@ class DefaultTCPIPProtocol:
         self._advertise = advertise
 
     @property
+    def bound_port(self) -> int:
+        """The `port`, under its other name in the public library."""
+        return self.port
+
+    @property
     def advertise(self) -> str:
         """The address that other nodes should dial."""
         return self._advertise or format_address(self.host, self.port)

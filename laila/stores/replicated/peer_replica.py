@@ -42,7 +42,7 @@ from ...errors import (
     Unreachable,
     UntrustedSigner,
 )
-from ...peering.memory_api import CallFuture
+from ...peering.call_future import CallFuture
 from ...peering.peer import Peer
 from ...peering.services import Caller
 from ...peering.wire.messages import Opcode, ServiceAnswer

@@ -184,7 +184,7 @@ class PoolLayout:
 
     def whole(self, slot: NameRecord) -> bool:
         """Return whether all parts of the slot's version exist."""
-        return all(self.pool.exists_many(_parts(slot.body, slot.parts)))
+        return all(self.pool.contains_many(_parts(slot.body, slot.parts)))
 
     def drop(self, slot: NameRecord) -> None:
         """Delete the bytes of a slot that no longer names them."""
@@ -195,7 +195,7 @@ class PoolLayout:
         """Return bodies that no slot or note names, with their keys: unfinished or left by killed programs."""
         bodies: dict[str, list[str]] = {}
         notes = []
-        for key in self.pool.keys():  # noqa: SIM118  # a pool
+        for key in self.pool.keys(include_index=True):
             if key.startswith(self._bodies):
                 bodies.setdefault(key.rpartition("/")[0], []).append(key)
             elif key.startswith(self._notes):
@@ -227,7 +227,7 @@ class PoolLayout:
 
     def _below(self, prefix: str) -> list[str]:
         """Return the keys with this prefix, without it."""
-        keys = self.pool.keys()
+        keys = self.pool.keys(include_index=True)
         return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
 
     # -- records --

@@ -1,0 +1,61 @@
+"""`laila.args` of the public LAILA library: settings from a file, as attributes."""
+
+from __future__ import annotations
+
+import json
+import os
+import tomllib
+from pathlib import Path
+from typing import Any
+
+from ..errors import BadConfig
+from .modules import left_out
+
+
+class Settings(dict[str, Any]):
+    """A dict whose keys are also attributes. Its `repr` shows no values, because they may be secrets."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in self:
+            why = left_out(name) or f"; laila.read_args(path) has read: {', '.join(self) or 'nothing yet'}"
+            raise AttributeError(f"laila.args has no {name!r}{why}")
+        return self[name]
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self[name] = value
+
+    def __dir__(self) -> list[str]:
+        return list(self)
+
+    def __repr__(self) -> str:
+        return f"<laila.args {', '.join(self)}>"
+
+
+def read_args(source: str | os.PathLike[str]) -> None:
+    """Merge a TOML or JSON file into `laila.args`. Tables become nested attributes. Raises BadConfig."""
+    path = Path(source)
+    if path.suffix not in (".toml", ".json"):
+        raise BadConfig(
+            f"read_args reads a .toml or a .json file, not {str(path)!r}; use argparse for a command line"
+        )
+    try:
+        text = path.read_text(encoding="utf-8")
+        found = tomllib.loads(text) if path.suffix == ".toml" else json.loads(text)
+    except (OSError, ValueError) as error:
+        raise BadConfig(f"{path} cannot be read: {error}") from error
+    if not isinstance(found, dict):
+        raise BadConfig(f"{path} must hold names with values, not a {type(found).__name__}")
+    _merge(args, found)
+
+
+def _merge(settings: Settings, found: dict[str, Any]) -> None:
+    for name, value in found.items():
+        if isinstance(value, dict):
+            if not isinstance(settings.get(name), Settings):
+                settings[name] = Settings()
+            _merge(settings[name], value)
+        else:
+            settings[name] = value
+
+
+args = Settings()

@@ -1,0 +1,93 @@
+"""The deep modules of the public LAILA library that its tutorials import, as names for laila's own classes; and the
+reason for each part of it that laila leaves out.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import NoReturn
+
+from ..common.ids import nickname_id
+from ..entries import NO_CODE
+from ..peering.policy import NO_TASKS
+
+_MODULES = {
+    "basics.definitions.identifiable_object": {"_LAILA_IDENTIFIABLE_OBJECT": "macros.modules.Identifiers"},
+    "data.schema.base": {"_LAILA_IDENTIFIABLE_POOL": "pools.key_value.KeyValuePool"},
+    "entry": {"Entry": "entries.Entry", "EntryState": "entries.EntryState"},
+    "entry.compdata.taxonomy.compdata": {
+        "ComputationalData": "macros.serializers.ComputationalData",
+        "register_cdtype": "macros.serializers.register_cdtype",
+    },
+    "entry.compdata.transformation.base": {"_data_transformation": "macros.serializers.Transformation"},
+    "policy.central.memory.schema.manifest": {"Manifest": "manifests.Manifest"},
+}
+"""For each module below `laila`, its names and where they are."""
+_NO_PICKLE = (
+    "laila stores values by its own codec and never by pickle, which runs code when it reads; "
+    "laila.register(cls, encode=…, decode=…) sets the stored form of a class"
+)
+_LEFT_OUT = {
+    ("command", "taskforce"): NO_TASKS,
+    (
+        "environment",
+        "cli_capable",
+    ): "laila rebuilds no policy from stored data; `laila node` starts one from a TOML file",
+    ("build", "constitution"): NO_CODE,
+    ("default_director",): "give a pool its path, or set XDG_DATA_HOME for pools that have only a nickname",
+    ("logg",): "laila logs through the standard logger 'laila'; `communication.events` reports on links",
+    ("crypt", "fernet"): "links are always encrypted, pools are not; encrypt the volume, or the value itself",
+    ("transformation", "pickle"): _NO_PICKLE,
+    ("protocol",): "laila has one kind of link, TCP with mutual TLS: use DefaultTCPProtocol",
+    ("buffer",): "laila has no ring buffers; memorize a variable with history=False for the newest value",
+}
+
+
+def left_out(name: str) -> str:
+    """Why laila has no such name of the public library, and what to do instead; "" if it is none of them."""
+    reasons = (why for words, why in _LEFT_OUT.items() if any(word in name.lower() for word in words))
+    return next((f": {why}" for why in reasons), "")
+
+
+def refuse(module: str, name: str) -> NoReturn:
+    """Raise the error for a missing name of a module. It is an ImportError if there is advice to give, because
+    `from … import` replaces the text of an AttributeError.
+    """
+    if why := left_out(name):
+        raise ImportError(f"laila has no {name}{why}")
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+class Identifiers:
+    """The functions for ids that the public library has in the base of its classes."""
+
+    generate_uuid_from_nickname = staticmethod(nickname_id)
+
+    @staticmethod
+    def to_global_id(*, nickname: str, scopes: list[str] | None = None) -> str:
+        """The id for a nickname. It is the same in all `scopes`; a node's id comes from its key, not from here."""
+        return nickname_id(nickname)
+
+
+class _Names(Loader):
+    def exec_module(self, module: ModuleType) -> None:
+        for name, place in _MODULES.get(module.__name__.removeprefix("laila."), {}).items():
+            source, _, own = place.rpartition(".")
+            setattr(module, name, getattr(import_module(f"laila.{source}"), own))
+        vars(module)["__getattr__"] = partial(refuse, module.__name__)
+
+
+def find_spec(name: str) -> ModuleSpec:
+    """The module of this full name, or a package above one. Raises ModuleNotFoundError with advice."""
+    below = name.removeprefix("laila.")
+    if any(f"{known}.".startswith(f"{below}.") for known in _MODULES):
+        return ModuleSpec(name, _Names(), is_package=True)
+    why = (
+        left_out(below)
+        or ": see docs/coming-from-laila.md for the parts of the public library that laila has"
+    )
+    raise ModuleNotFoundError(f"No module named {name!r}{why}")

@@ -1,0 +1,150 @@
+"""Manifests: a tree of entries under one name, such as a checkpoint or a data set."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
+from typing import Any, Unpack
+
+from .codec import Encoded
+from .entries import Entry, constant
+from .errors import BadValue
+from .peering import policy
+from .peering.call_future import CallFuture
+from .peering.memory_api import Target
+
+
+class Manifest(Entry):
+    """A constant whose payload, the *blueprint*, is a tree of dicts and lists with the ids of other entries.
+
+    `data` is a dict whose leaves are entries or ids; a blueprint that was remembered is one. Without `data` the
+    manifest has only its id. A variable counts with the version that it has now. `memorize`, `remember` and `forget`
+    work on all entries in one call, and take `pool=` and `policy=` like the verbs. Iteration gives the ids of the
+    leaves; `len`, `keys` and `[]` are those of the blueprint. Raises BadValue for another kind of leaf.
+    """
+
+    __slots__ = ("_fetched", "_given", "_leaves", "_tree")
+
+    _tree: dict[Any, Any] | None
+    _leaves: list[str]
+    _given: dict[str, Entry]
+    _fetched: CallFuture | None
+
+    def __init__(
+        self,
+        data: Mapping[Any, Any] | None = None,
+        *,
+        nickname: str | None = None,
+        global_id: str | None = None,
+    ) -> None:
+        if data is not None and not isinstance(data, Mapping):
+            raise BadValue(f"a manifest is made of a dict of entries or ids, not of a {type(data).__name__}")
+        leaves: list[str] = []
+        given: dict[str, Entry] = {}
+
+        def name(leaf: object) -> str:
+            if isinstance(leaf, Entry):  # a copy, because a variable may be assigned before it is stored
+                reference = leaf.reference
+                given[reference] = Entry.from_record(reference, leaf.record) if type(leaf) is Entry else leaf
+            elif isinstance(leaf, str) and leaf:
+                reference = leaf
+            else:
+                raise BadValue(
+                    f"a manifest holds entries or their ids, not {type(leaf).__name__}: wrap it, laila.constant(value)"
+                )
+            leaves.append(reference)
+            return reference
+
+        tree = None if data is None else _mapped(data, name)
+        self._assign(constant(tree, nickname=nickname, global_id=global_id))
+        for field, value in (("_tree", tree), ("_leaves", leaves), ("_given", given), ("_fetched", None)):
+            object.__setattr__(self, field, value)
+
+    @property
+    def blueprint(self) -> dict[Any, Any] | None:
+        """The tree of ids, as a copy."""
+        tree: dict[Any, Any] | None = self.data
+        return tree
+
+    @property
+    def realized(self) -> dict[Any, Any]:
+        """The tree with entries in place of ids: those of the last `remember`, else those that the manifest was made
+        of; the rest comes from the active policy's default pool. Waits, and raises the errors of `remember`.
+        """
+        tree = self._required()
+        if self._fetched is not None:
+            entries = dict(zip(self._leaves, self._fetched.result, strict=True))
+        else:
+            missing = [leaf for leaf in self._leaves if leaf not in self._given]
+            fetched = policy.remember(missing).result if missing else []
+            entries = {**self._given, **dict(zip(missing, fetched, strict=True))}
+        realized: dict[Any, Any] = _mapped(tree, entries.__getitem__)
+        return realized
+
+    def memorize(self, **target: Unpack[Target]) -> CallFuture:
+        """Store the entries that the manifest was made of, and the blueprint. `.data` is the manifest's id."""
+        return policy.memorize(self, **target)
+
+    def remember(self, *, persist: bool = False, **target: Unpack[Target]) -> CallFuture:
+        """Fetch all entries, for `realized`. `.data` is the list of their payloads."""
+        return policy.remember(self, persist=persist, **target)
+
+    def forget(self, *, missing_ok: bool = False, **target: Unpack[Target]) -> CallFuture:
+        """Remove all entries and the blueprint."""
+        return policy.forget(self, missing_ok=missing_ok, **target)
+
+    def keys(self) -> KeysView[Any]:
+        return self._required().keys()
+
+    def values(self) -> ValuesView[Any]:
+        return dict(self.items()).values()
+
+    def items(self) -> ItemsView[Any, Any]:
+        return {key: self[key] for key in self._required()}.items()
+
+    def __getitem__(self, key: Any) -> Any:
+        return _mapped(self._required()[key], str)
+
+    def __len__(self) -> int:
+        return len(self._tree or ())
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._leaves)
+
+    def __repr__(self) -> str:
+        name = f" {self.nickname!r}" if self.nickname else ""
+        return f"<manifest{name} {self.global_id} of {len(self._leaves)} entries>"
+
+    def _to_store(self) -> list[tuple[str, Encoded]]:
+        self._required()
+        return [*(item for entry in self._given.values() for item in entry._to_store()), *super()._to_store()]
+
+    def _members(self) -> list[str]:
+        self._required()
+        return list(self._leaves)
+
+    def _remembered(self, future: CallFuture) -> None:
+        future.entries = []  # `realized` needs them, also after the caller has read `.data`
+        object.__setattr__(self, "_fetched", future)
+
+    def _required(self) -> dict[Any, Any]:
+        if self._tree is None:
+            raise BadValue(
+                "this manifest has only its id; load its blueprint first: "
+                "laila.manifest(laila.remember(manifest.global_id, pool=…).data, nickname=…)"
+            )
+        return self._tree
+
+
+def _mapped(tree: Any, change: Callable[[Any], Any]) -> Any:
+    """A new tree of dicts and lists, with `change` of each leaf."""
+    if isinstance(tree, Mapping):
+        return {key: _mapped(value, change) for key, value in tree.items()}
+    if isinstance(tree, list | tuple):
+        return [_mapped(value, change) for value in tree]
+    return change(tree)
+
+
+manifest = Manifest

@@ -1,0 +1,238 @@
+"""The future of a call: it reads the answer, and logs a failure that the program never looked at."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from ..codec import Buffer, Encoded
+from ..common import buffers
+from ..entries import Entry, payload
+from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
+from ..futures import Future
+from .wire.messages import (
+    EXISTS,
+    FORGET,
+    INVOKE,
+    KEYS,
+    MEMORIZE,
+    REMEMBER,
+    Opcode,
+    ServiceAnswer,
+    join_records,
+    new_tuple,
+    unpack,
+)
+
+_told = ""
+_quiet = False
+
+
+def _tell(what: str, error: BaseException, others: int = 0) -> None:
+    """Log the failure of a call whose future was never read, and how many `others` failed like it. The same failure is
+    not logged twice in a row.
+    """
+    global _told
+    text = f"{type(error).__name__}: {error}"
+    if text != _told and not _quiet and not sys.is_finalizing():
+        import logging  # imported only after a failure
+
+        _told = text
+        more = f" ({others} more calls failed like it)" if others else ""
+        logging.getLogger("laila").error("%s failed, and its result was never read: %s%s", what, text, more)
+
+
+_unread: set[weakref.ref[CallFuture]] = set()
+"""The failed futures that still exist."""
+_watching = 0
+"""The process that logs them at its end."""
+
+
+def tell_unread() -> None:
+    """Log the failures that were never read, one line for each kind of error. For the end of a process: futures that
+    are held until then are deleted too late to log anything.
+    """
+    found: dict[type, list[CallFuture]] = {}
+    for reference in list(_unread):
+        future = reference()
+        if future is not None and future._error is not None and not future._looked:
+            future._looked = True
+            found.setdefault(type(future._error), []).append(future)
+    for first, *others in found.values():
+        assert first._error is not None
+        _tell(first.what, first._error, len(others))
+
+
+@contextlib.contextmanager
+def left_to_parent() -> Iterator[None]:
+    """Log no failure of an earlier call in a forked child, also none of the block: the parent gets the answers."""
+    global _quiet
+    _quiet = True
+    yield
+    _quiet = False
+    for reference in list(_unread):
+        if (future := reference()) is not None:
+            future._looked = True
+    _unread.clear()
+
+
+class CallFuture(Future):
+    """The future of one call."""
+
+    __slots__ = ("entries", "ids", "keep", "named", "op", "persist", "plural")
+
+    def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
+        Future.__init__(self, "", len(ids) if plural else 1)
+        self.op = op
+        self.ids = self.named = ids
+        """`named` has the caller's names for the entries: nicknames; for memorize, the ids without the versions."""
+        self.entries: list[Entry] | None = None
+        """The remembered entries, which own the answer's memory; empty if they will be asked for."""
+        self.plural = plural
+        self.persist = persist
+        self.keep: Callable[[CallFuture, list[Encoded]], None] | None = None
+        """Stores what a peer answered in this node's default pool, and then completes the future."""
+
+    def __del__(self) -> None:
+        if self._error is not None and not self._looked:
+            _tell(self.what, self._error)
+
+    def reject(self, error: BaseException, callbacks: bool = True) -> None:
+        global _watching
+        _unread.add(weakref.ref(self, _unread.discard))
+        if _watching != os.getpid():
+            _watching = os.getpid()
+            at_exit(tell_unread)
+        if type(error) is EntryNotFound and self.op is not MEMORIZE and self.named is not self.ids:
+            nicknames = dict(zip(self.ids, self.named, strict=True))
+            for key in nicknames.keys() & error.missing:
+                error.message = error.message.replace(key, f"with the nickname {nicknames[key]!r} ({key})", 1)
+            error.args = (error.message,)
+        super().reject(error, callbacks)
+
+    @property
+    def what(self) -> str:
+        """The name of the call for messages."""
+        verb = self.op.name.lower()
+        return f"{verb} {self.ids[0]}" if len(self.ids) == 1 else verb
+
+    def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
+        """Complete the future with a peer's reply."""
+        try:
+            value = self.read(envelope, buffers)
+        except LailaError as error:
+            self.reject(error)
+        else:
+            (self.keep or CallFuture.resolve)(self, value)
+
+    def answered_in_batch(self, value: Any) -> None:
+        """Complete the future with its value in a peer's reply to a batch: a head, or for a memorize 1."""
+        if self.op is REMEMBER and type(value) is bytes and len(self.ids) == 1:
+            records = [new_tuple(Encoded, (value, ()))]
+            if self.keep is None:
+                self.resolve(records)
+            else:
+                self.keep(self, records)
+        elif len(self.ids) == 1 and self.op is MEMORIZE and type(value) is int and value == 1:
+            self.resolve(1)
+        else:
+            self.reject(ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid"))
+
+    def stored(self, error: Exception | None) -> Callable[[], None] | None:
+        """Complete a memorize after its group commit. Return the function that runs its callbacks, if it has any."""
+        if error is None:
+            self.resolve(1, False)
+        else:
+            self.reject(error, False)
+        return self._run_callbacks if self._callbacks else None
+
+    def failed(self, error: LailaError) -> None:
+        self.reject(error)
+
+    def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
+        """The value in the reply, still encoded. Raises ProtocolError."""
+        value = unpack(envelope)
+        if self.op is REMEMBER:
+            if type(value) is not list or len(value) != 2:
+                raise ProtocolError("the other side's answer to remember cannot be read")
+            records = join_records(value[0], value[1], buffers)
+            if len(records) != len(self.ids):
+                raise ProtocolError("the other side answered with more entries than were asked for, or fewer")
+            return records
+        if not _believable(self.op, value, len(self.ids)):
+            raise ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid")
+        return ServiceAnswer(value, buffers) if self.op is INVOKE else value
+
+    def _to_data(self, value: Any) -> Any:
+        if self.op is REMEMBER:
+            if any(record.buffers for record in value) if self.plural else value[0].buffers:
+                # The caller may change the memory of a payload, but an entry must not change.
+                if self.entries is not None:
+                    value = list(map(buffers.private, value))
+                else:
+                    self._value = None
+            try:
+                return list(map(payload, value)) if self.plural else payload(value[0])
+            except BaseException:
+                self._value = value  # nothing was handed out
+                raise
+        if self.op is MEMORIZE:
+            return list(self.named) if self.plural else self.named[0]
+        if self.op is EXISTS:
+            return value if self.plural else value[0]
+        return value
+
+    def _to_result(self, value: Any) -> Any:
+        if self.op is not REMEMBER:
+            return self.data
+        if not self.entries:
+            if value is None:
+                raise BadValue(
+                    "`.data` has handed out the large values of this answer, which its holder may have changed since; "
+                    "call `.wait()` or `.result` before `.data`, or remember the entry again"
+                )
+            self.entries = [Entry.from_record(*pair) for pair in zip(self.ids, value, strict=True)]
+        return list(self.entries) if self.plural else self.entries[0]
+
+
+class CopyFuture(CallFuture):
+    """The future of a copy from one pool to another. Iteration gives the ids, as in the public library."""
+
+    __slots__ = ()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.data if self.plural else [self.data])
+
+
+def _believable(op: Opcode, value: Any, count: int) -> bool:
+    """Whether a peer's answer has the expected type and length."""
+    if op is MEMORIZE:
+        return type(value) is int and value == count
+    if op is FORGET:
+        return type(value) is int and 0 <= value <= count
+    if op is EXISTS:
+        return type(value) is list and len(value) == count and all(type(one) is bool for one in value)
+    if op is INVOKE:
+        return type(value) is dict
+    kind = str if op is KEYS else dict
+    return type(value) is list and all(type(one) is kind for one in value)
+
+
+def at_exit(call: Callable[[], object]) -> None:
+    """Run `call` when this process and its threads have ended, also when multiprocessing has forked it. It may be run
+    twice.
+    """
+    atexit.register(call)
+    process = sys.modules.get("multiprocessing.process")
+    if process is not None and process.parent_process() is not None:
+        # Such a process ends by os._exit, which runs no function of atexit.
+        from multiprocessing.util import Finalize
+
+        # It also runs its finalizers before it waits for threads. `_shutdown` waits for them, and may be called twice.
+        Finalize(None, lambda: (threading._shutdown(), call()), exitpriority=-1)  # type: ignore[attr-defined]

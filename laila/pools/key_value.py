@@ -1,0 +1,136 @@
+"""The base of a user's own pool: a few methods on keys and bytes."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from abc import abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from copy import deepcopy
+from typing import Any, ClassVar
+
+from laila.codec import Encoded
+from laila.common.buffers import same
+from laila.errors import BadConfig, LailaError, StorageError
+from laila.pools.base import Pool, PoolCapabilities, check_key
+from laila.pools.record_format import pack, unpack
+
+
+class KeyValuePool(Pool):
+    """A pool in any store of bytes by key. A subclass implements `_read`, `_write`, `_delete` and `_keys`.
+
+    laila calls them in its worker threads, one call at a time, and reports their errors as StorageError. `swap` is
+    atomic only within this process. A subclass whose store is durable says so in `capabilities`.
+
+    `settings` set the attributes that the subclass annotates. Defaults may be written with pydantic's `Field` and
+    `PrivateAttr`, as in the public LAILA library. Raises BadConfig for any other setting.
+    """
+
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=False)
+    kind: ClassVar[str] = "custom"
+
+    def __init__(self, *, nickname: str | None = None, **settings: Any) -> None:
+        super().__init__(nickname)
+        self.__lock = threading.RLock()
+        own = [cls for cls in type(self).__mro__ if cls not in KeyValuePool.__mro__]
+        for name in {name for cls in own for name in inspect.get_annotations(cls)}:
+            declared: Any = getattr(type(self), name, None)
+            if name in settings:
+                setattr(self, name, settings.pop(name))
+            elif type(declared).__module__.startswith("pydantic"):
+                factory = declared.default_factory
+                setattr(self, name, factory() if factory else deepcopy(declared.default))
+        if settings:
+            raise BadConfig(f"{type(self).__name__} has no setting {min(settings)}; annotate it in the class")
+
+    def atomic(self) -> AbstractContextManager[object]:
+        """The pool's reentrant lock, for a `with` block. laila holds it during each call of the methods below."""
+        return self.__lock
+
+    @abstractmethod
+    def _read(self, key: str) -> bytes | None:
+        """Return the bytes of a key, or None."""
+
+    @abstractmethod
+    def _write(self, key: str, value: bytes) -> None:
+        """Store or replace the bytes of a key."""
+
+    @abstractmethod
+    def _delete(self, key: str) -> None:
+        """Remove a key that exists."""
+
+    @abstractmethod
+    def _keys(self) -> Iterable[str]:
+        """Return all keys."""
+
+    def _exists(self, key: str) -> bool:
+        """Whether a key exists. Override it if that is cheaper than a read."""
+        return self._read(key) is not None
+
+    def _empty(self) -> None:
+        """Remove all keys."""
+        for key in list(self._keys()):
+            self._delete(key)
+
+    def _close(self) -> None:
+        """Release files and connections."""
+
+    @contextmanager
+    def _asking(self, doing: str, keys: Iterable[str] = ()) -> Iterator[None]:
+        self._check_open()
+        for key in keys:
+            check_key(key)
+        try:
+            with self.__lock:
+                yield
+        except LailaError:
+            raise
+        except Exception as error:
+            raise StorageError(f"cannot {doing} {self!r}: {error!r}", reason="EIO") from error
+
+    def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
+        with self._asking("read", keys):
+            found = [(key, self._read(key)) for key in keys]
+            return [
+                None if data is None else unpack(data, key.encode(), f"{key!r} in {self!r}")
+                for key, data in found
+            ]
+
+    def _exists_many(self, keys: Sequence[str]) -> list[bool]:
+        with self._asking("read", keys):
+            return [bool(self._exists(key)) for key in keys]
+
+    def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
+        with self._asking("write to", (key for key, _ in items)):
+            for key, record in dict(items).items():
+                if replace or not self._exists(key):
+                    self._write(key, b"".join(pack(key.encode(), record)))
+
+    def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool:
+        with self.__lock:
+            if unchanged := same(self._get_many([key])[0], before):
+                self.put(key, after)
+            return unchanged
+
+    def delete_many(self, keys: Sequence[str]) -> int:
+        with self._asking("delete from", keys):
+            present = [key for key in dict.fromkeys(keys) if self._exists(key)]
+            for key in present:
+                self._delete(key)
+            return len(present)
+
+    def empty(self) -> None:
+        with self._asking("delete from"):
+            self._empty()
+
+    def _all_keys(self) -> Iterator[str]:
+        with self._asking("list"):
+            return iter(list(self._keys()))
+
+    def count(self) -> int:
+        return len(list(self._all_keys()))
+
+    def nbytes(self) -> int:
+        with self._asking("read"):
+            return sum(len(self._read(key) or b"") for key in list(self._keys()))

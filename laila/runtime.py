@@ -1,0 +1,29 @@
+"""The members of a future as functions, as in the public LAILA library."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .futures import Future, FutureGroup, Status
+
+__all__ = ["exception", "result", "status", "wait"]
+
+
+def status(future: Future | FutureGroup) -> Status:
+    """Whether the call is pending, done or failed. Does not wait."""
+    return future.status
+
+
+def result(future: Future | FutureGroup) -> Any:
+    """The entry or entries of the call. Waits, and raises the call's error."""
+    return future.result
+
+
+def exception(future: Future | FutureGroup) -> BaseException | None:
+    """The error of the call, or None. Waits."""
+    return future.exception
+
+
+def wait(future: Future | FutureGroup, timeout: float | None = None) -> Any:
+    """Wait at most `timeout` seconds, and return the result. Raises DeadlineExceeded, and the call's error."""
+    return future.wait(timeout)
