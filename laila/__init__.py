@@ -104,7 +104,7 @@ def __getattr__(name: str) -> Any:
         value = import_module(".version", __name__).VERSION
     elif name in _MODULE_OF:
         value = getattr(import_module(f".{_MODULE_OF[name]}", __name__), name)
-    elif name in ("codec", "common", "entries", "errors", "futures", "peering", "runtime", "version"):
+    elif name in ("codec", "common", "data", "entries", "errors", "futures", "peering", "runtime", "version"):
         return import_module(f".{name}", __name__)
     else:
         why = import_module(".macros.modules", __name__).left_out(name) if name in _LEFT_OUT else ""

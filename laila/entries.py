@@ -17,7 +17,15 @@ import msgpack
 from . import codec
 from .codec import Encoded
 from .common import buffers
-from .common.ids import EVOLUTION, nickname_id, random_id, resolve_global_id, split_reference, without_scope
+from .common.ids import (
+    EVOLUTION,
+    INDEX,
+    nickname_id,
+    random_id,
+    resolve_global_id,
+    split_reference,
+    without_scope,
+)
 from .errors import BadValue, Corrupt, Immutable, UnsupportedType
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
@@ -99,7 +107,7 @@ class Entry(_Fields):
         if global_id is None:
             global_id = nickname_id(nickname) if nickname is not None else random_id()
         else:
-            _check_id(global_id, nickname)
+            global_id = _checked_id(global_id, nickname)
         if not copy:
             _freeze(data)
         record = buffers.private(encoded) if copy and encoded.buffers else encoded
@@ -140,11 +148,12 @@ class Entry(_Fields):
         Raises Corrupt. The buffers must not be written to afterwards.
         """
         header = record_header(record)
-        name = split_reference(reference)[0]
-        if (bare := without_scope(name)) == header.nickname:
-            name = resolve_global_id(name)
-        elif bare != name and resolve_global_id(name) == bare:
-            name = bare
+        name, selector = split_reference(reference)
+        if selector == INDEX:
+            raise BadValue(
+                f"{reference} lists versions and is no entry; name those: pool.index.candidates(id)"
+            )
+        name = resolve_global_id(name) if without_scope(name) == header.nickname else _bare(name)
         return Entry._build(name, *header, buffers.readonly(record), _MISSING)
 
     @property
@@ -281,13 +290,20 @@ def _timestamp(seconds: float) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{int(seconds % 1 * 1000):03}+00:00"
 
 
-def _check_id(global_id: object, nickname: str | None) -> None:
+def _checked_id(global_id: object, nickname: str | None) -> str:
     if not isinstance(global_id, str) or not global_id or split_reference(global_id)[1]:
         raise BadValue(f"{global_id!r} cannot be a global_id: it is a text that selects no version")
     if without_scope(global_id) == nickname != resolve_global_id(global_id):
         raise BadValue(
             f"{nickname!r} cannot be both the id and the nickname of an entry; give only the nickname"
         )
+    return _bare(global_id)
+
+
+def _bare(global_id: str) -> str:
+    """The UUID in an id of the public library, such as "LAILA:ENTRY:<uuid>"; any other id as it is."""
+    bare = without_scope(global_id)
+    return bare if bare != global_id and resolve_global_id(global_id) == bare else global_id
 
 
 def record_header(record: Encoded) -> RecordHeader:

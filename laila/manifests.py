@@ -17,16 +17,17 @@ class Manifest(Entry):
     """A constant whose payload, the *blueprint*, is a tree of dicts and lists with the ids of other entries.
 
     `data` is a dict whose leaves are entries or ids; a blueprint that was remembered is one. Without `data` the
-    manifest has only its id. A variable counts with the version that it has now. `memorize`, `remember` and `forget`
-    work on all entries in one call, and take `pool=` and `policy=` like the verbs. Iteration gives the ids of the
-    leaves; `len`, `keys` and `[]` are those of the blueprint. Raises BadValue for another kind of leaf.
+    manifest has only its id. Of a variable with a history it holds only the present version, and never changes which
+    one is the latest. `memorize`, `remember` and `forget` work on all entries in one call, and take `pool=` and
+    `policy=` like the verbs. Iteration gives the ids of the leaves; `len`, `keys` and `[]` are those of the blueprint.
+    Raises BadValue for another kind of leaf.
     """
 
     __slots__ = ("_fetched", "_given", "_leaves", "_tree")
 
     _tree: dict[Any, Any] | None
     _leaves: list[str]
-    _given: dict[str, Entry]
+    _given: dict[str, Encoded]
     _fetched: CallFuture | None
 
     def __init__(
@@ -39,12 +40,15 @@ class Manifest(Entry):
         if data is not None and not isinstance(data, Mapping):
             raise BadValue(f"a manifest is made of a dict of entries or ids, not of a {type(data).__name__}")
         leaves: list[str] = []
-        given: dict[str, Entry] = {}
+        given: dict[str, Encoded] = {}
 
         def name(leaf: object) -> str:
-            if isinstance(leaf, Entry):  # a copy, because a variable may be assigned before it is stored
+            if isinstance(leaf, Entry):
                 reference = leaf.reference
-                given[reference] = Entry.from_record(reference, leaf.record) if type(leaf) is Entry else leaf
+                items = (
+                    leaf._to_store()
+                )  # this also fixes a variable's version: an assignment makes the next one
+                given.update(items if isinstance(leaf, Manifest) else [(reference, leaf.record)])
             elif isinstance(leaf, str) and leaf:
                 reference = leaf
             else:
@@ -76,7 +80,8 @@ class Manifest(Entry):
         else:
             missing = [leaf for leaf in self._leaves if leaf not in self._given]
             fetched = policy.remember(missing).result if missing else []
-            entries = {**self._given, **dict(zip(missing, fetched, strict=True))}
+            entries = {key: Entry.from_record(key, record) for key, record in self._given.items()}
+            entries.update(zip(missing, fetched, strict=True))
         realized: dict[Any, Any] = _mapped(tree, entries.__getitem__)
         return realized
 
@@ -119,7 +124,7 @@ class Manifest(Entry):
 
     def _to_store(self) -> list[tuple[str, Encoded]]:
         self._required()
-        return [*(item for entry in self._given.values() for item in entry._to_store()), *super()._to_store()]
+        return [*self._given.items(), *super()._to_store()]
 
     def _members(self) -> list[str]:
         self._required()

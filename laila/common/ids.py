@@ -22,6 +22,8 @@ def nickname_id(nickname: str) -> str:
 
 def has_name(node_name: str, name: str) -> bool:
     """Whether a node is called `name`: by that text, or by its id, which the public library assigns to `uuid`."""
+    if is_node_id(name):  # a peer chooses its name, and must not get the calls for another node's id
+        return False
     return node_name == name or (len(node_name) == 36 and node_name == resolve_global_id(name))
 
 
@@ -45,6 +47,8 @@ def node_id(public_key: bytes) -> str:
 # ---- references: the texts by which a caller names an entry ----
 
 EVOLUTION, TIMESTAMP, INDEX = "@evolution=", "@creation_timestamp=", "@index"
+MAX_NICKNAMES = 10_000
+"""In a larger call every text is an id: the I/O thread resolves nicknames, each in some microseconds."""
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _SELECTOR = r"@(?:evolution=-?[0-9]{1,18}|creation_timestamp=[0-9T:.+-]{1,40}|index)\Z"
 
@@ -72,9 +76,15 @@ def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
     return name + (selector if evolution is None else f"{EVOLUTION}{evolution}")
 
 
-def ids_meant(references: Sequence[str]) -> Sequence[str]:
+def is_node_id(text: str) -> bool:
+    """Whether a text has the form of a node's id."""
+    return bool(re.fullmatch(_UUID, text)) and text[14] == "8"
+
+
+def ids_meant(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
     """The references, and the ids that they may stand for: calls keep their order if they share one of these."""
-    if len(references) > 10_000:  # the I/O thread calls this, and a nickname takes some microseconds
-        return references
-    names = [split_reference(one)[0] for one in references if not re.fullmatch(_UUID, one)]
-    return list({*references, *names, *map(resolve_global_id, names)}) if names else references
+    names = [split_reference(one)[0] for one in references if "@" in one]
+    if nicknames and len(references) <= MAX_NICKNAMES:
+        others = (split_reference(one)[0] for one in references if not re.fullmatch(_UUID, one))
+        names += map(resolve_global_id, others)
+    return list({*references, *names}) if names else references

@@ -111,7 +111,7 @@ class CallFuture(Future):
             at_exit(tell_unread)
         if type(error) is EntryNotFound and self.op is not MEMORIZE and self.named is not self.ids:
             nicknames = dict(zip(self.ids, self.named, strict=True))
-            for key in nicknames.keys() & error.missing:
+            for key in (key for key in error.missing if type(key) is str and key in nicknames):
                 error.message = error.message.replace(key, f"with the nickname {nicknames[key]!r} ({key})", 1)
             error.args = (error.message,)
         super().reject(error, callbacks)

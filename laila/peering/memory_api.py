@@ -16,6 +16,7 @@ from ..entries import Entry, Kind
 from ..errors import BadValue, LailaError, UnsupportedType
 from ..futures import collect
 from .call_future import CallFuture, CopyFuture
+from .pool_operations import copies
 from .wire.messages import (
     EXISTS,
     FORGET,
@@ -76,7 +77,8 @@ class MemoryApi(ABC):
         """Store entries, replacing those with the same ids. `.data` is the id, or the list of ids.
 
         With `src_pool` or `src_policy` it takes ids, and copies these entries from there. The copy passes through this
-        process, and has ended when the call returns; `policy` is then a peer of the source.
+        process, and has ended when the call returns; `policy` is then a peer of the source. Of a variable it copies
+        the versions that are named, by default the latest.
         Raises (from the future): UnknownPool, AccessDenied, StorageError, LimitExceeded, PeerLost, DeadlineExceeded.
         """
         node, store = self, pool_nickname
@@ -238,7 +240,10 @@ def _copy(ids: list[str], plural: bool, source: Place, goal: Place, persist: boo
     collect(future)
     try:
         entries = source[0].remember(ids, pool=source[1], persist=persist).result
-        future.named = goal[0].memorize(entries, pool=goal[1]).data
+        items = copies(ids, entries)
+        stored = CallFuture(MEMORIZE, list(items), True)
+        goal[0]._start(stored, goal[1], (stored.ids, list(items.values()))).wait()
+        future.named = [entry.global_id for entry in entries]
     except LailaError as error:
         future.reject(error)
     else:

@@ -140,7 +140,7 @@ class RemoteMemory(MemoryApi):
         if future.op is MEMORIZE:
             heads, counts, buffers = split_records(arguments[1])
             arguments = (future.ids, heads, counts)
-        ids = future.ids if future.op is MEMORIZE else ids_meant(future.ids)
+        ids = ids_meant(future.ids, nicknames=future.op is not MEMORIZE)
         timeout = self.communication.limits.request_timeout
         while True:
             future.driver = link
@@ -241,7 +241,7 @@ class Peer(RemoteMemory):
         return RelayedPeer(self.communication, self, peer)
 
     def _reach(self, name: str) -> MemoryApi:
-        return self if name in (self.global_id, self.name) else self.at(name)
+        return self if name == self.global_id or has_name(self.name, name) else self.at(name)
 
     def info(self) -> LinkInfo:
         """The current state of the link."""

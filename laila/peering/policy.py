@@ -240,7 +240,7 @@ class DefaultPolicy(MemoryApi, Closable):
         else:
             nickname, store = pool.nickname or pool.global_id, pool
         if may_block(store) or future.persist:
-            ids = future.ids if future.op is Opcode.MEMORIZE else ids_meant(future.ids)
+            ids = ids_meant(future.ids, nicknames=future.op is not Opcode.MEMORIZE)
             keys = [("", store.global_id, key) for key in ids]
             grouped = store.commits_groups and future.op is Opcode.MEMORIZE and len(keys) == 1
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..codec import Encoded
-from ..common.ids import split_reference
+from ..common.ids import MAX_NICKNAMES, split_reference
 from ..entries import Entry
 from ..errors import EntryNotFound
 from .wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
@@ -35,14 +35,14 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
         found = [pool.get(arguments[0])] if len(arguments) == 1 else pool.get_many(arguments)
         if None in found:
             keys = _keys(pool, arguments, [record is not None for record in found])
-            found = [
-                record or (pool.get(key) if key else None) for record, key in zip(found, keys, strict=True)
-            ]
+            others = [key for key, record in zip(keys, found, strict=True) if key and record is None]
+            records = dict(zip(others, pool.get_many(others), strict=True))
+            found = [record or records.get(key or "") for key, record in zip(keys, found, strict=True)]
             _require(arguments, found, nickname)
         return found
     if op is MEMORIZE:
         ids, records = arguments
-        if len(ids) == 1:
+        if len(ids) == 1 and "@" not in ids[0]:
             pool.put(ids[0], records[0])
         else:
             pool.index.add(ids)
@@ -50,7 +50,7 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
         return len(ids)
     if op is FORGET:
         ids, missing_ok = arguments
-        keys = _keys(pool, ids, pool.contains_many(ids))
+        keys = _keys(pool, ids, pool.contains_many(ids), histories=True)
         if not missing_ok:
             _require(ids, keys, nickname)
         present = [key for key in keys if key is not None]
@@ -62,14 +62,21 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
 
 
 def persist(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:
-    """Store remembered records under their own keys. A selected version does not replace the variable's latest one."""
+    """Store remembered records under their own keys."""
     entries = [Entry.from_record(one, record) for one, record in zip(references, records, strict=True)]
-    keys = [
-        entry.reference if split_reference(one)[1] else entry.global_id
-        for one, entry in zip(references, entries, strict=True)
-    ]
-    pool.index.add(keys)
-    pool.put_many(list(zip(keys, records, strict=True)))
+    items = copies(references, entries)
+    pool.index.add(list(items))
+    pool.put_many(list(items.items()))
+
+
+def copies(references: Sequence[str], entries: Sequence[Entry]) -> dict[str, Encoded]:
+    """Keys and records for a copy of remembered entries. A selected version does not replace the latest one."""
+    items: dict[str, Encoded] = {}
+    for reference, entry in zip(references, entries, strict=True):
+        items.update(
+            [(entry.reference, entry.record)] if split_reference(reference)[1] else entry._to_store()
+        )
+    return items
 
 
 def may_block(pool: Pool) -> bool:
@@ -82,10 +89,13 @@ def may_block(pool: Pool) -> bool:
     return True
 
 
-def _keys(pool: Pool, references: Sequence[str], there: Sequence[bool]) -> list[str | None]:
+def _keys(
+    pool: Pool, references: Sequence[str], there: Sequence[bool], histories: bool = False
+) -> list[str | None]:
     """The key for each reference, or None. `there` says which of them are keys themselves."""
     pairs = list(zip(references, there, strict=True))
-    others = iter(pool.index.resolve([one for one, is_key in pairs if not is_key]))
+    missing = [one for one, is_key in pairs if not is_key]
+    others = iter(pool.index.resolve(missing, nicknames=len(pairs) <= MAX_NICKNAMES, histories=histories))
     return [one if is_key else next(others) for one, is_key in pairs]
 
 

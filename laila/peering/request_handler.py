@@ -267,7 +267,7 @@ def _keys_of(op: Opcode, arguments: Any) -> Sequence[str]:
         arguments = arguments[0] if type(arguments) is list and arguments else []
     if type(arguments) is not list or not all(type(key) is str for key in arguments):
         return ()
-    return arguments if op is MEMORIZE else ids_meant(arguments)
+    return ids_meant(arguments, nicknames=op is not MEMORIZE)
 
 
 class AnswerBudget:

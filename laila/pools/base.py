@@ -28,10 +28,11 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from laila.codec import Encoded
+from laila.common.buffers import readonly
 from laila.common.closable import Closable
 from laila.common.home import expanded
 from laila.common.ids import split_reference
-from laila.entries import Entry, constant
+from laila.entries import Entry, constant, payload
 from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
 from laila.pools.variable_index import VariableIndex
 
@@ -196,7 +197,7 @@ class Pool(Closable):
     def __getitem__(self, key: str) -> Any:
         """Return the payload; None for a missing key, as in the public library. `key in pool` tells the two apart."""
         record = self.get(key)
-        return None if record is None else Entry.from_record(key, record).data
+        return None if record is None else payload(readonly(record))
 
     def __setitem__(self, key: str, value: Any) -> None:
         """Store an Entry, or any value as a constant."""

@@ -1,25 +1,33 @@
 """The history of variables in a pool, and the keys that references stand for.
 
 A variable is stored under its id, and each of its versions also under `ID@evolution=N`. The record `ID@index` lists the
-numbers as ranges. It is changed first, by compare-and-swap, so it lists at least the versions that exist.
+numbers as ranges. It is changed first, by compare-and-swap, so it lists at least the versions that exist. One
+exception: a version that is stored while another program forgets the variable may stay without being listed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress, islice
 from typing import Protocol
 
 import msgpack
 
 from laila.codec import Encoded, encode
+from laila.common.buffers import counted
 from laila.common.ids import EVOLUTION, INDEX, TIMESTAMP, resolve_global_id, split_reference
 from laila.entries import record_header
-from laila.errors import Busy, Corrupt, LimitExceeded
+from laila.errors import BadValue, Busy, Corrupt, LimitExceeded
 
-MAX_VERSIONS = 1_000_000
+MAX_VERSIONS = 100_000
 """Most versions that an index may list."""
-_LONGEST_ID = 16_000  # characters; with a selector such an id is still a valid key
+MAX_ID = 255
+"""Most characters in the id of a variable with a history."""
+_PER_CALL = 2 * MAX_VERSIONS
+"""Most listed versions that one call may work on. For a pool in memory the I/O thread does this work."""
+_CHUNK = 16
 _TRIES = 1000
+Ranges = list[list[int]]
 
 
 class RecordStore(Protocol):
@@ -27,7 +35,6 @@ class RecordStore(Protocol):
 
     @property
     def upstream(self) -> RecordStore | None: ...
-    def get(self, key: str) -> Encoded | None: ...
     def contains_many(self, keys: Sequence[str]) -> list[bool]: ...
     def swap(self, key: str, before: Encoded | None, after: Encoded) -> bool: ...
     def delete_many(self, keys: Sequence[str]) -> int: ...
@@ -35,104 +42,145 @@ class RecordStore(Protocol):
 
 
 class VariableIndex:
-    """The versions of the variables in one pool, and in those that it reads through to: `pool.index`."""
+    """The versions of the variables in one pool, and in those that it reads through to: `pool.index`.
+
+    Its methods raise Corrupt for a damaged index, and LimitExceeded for a call on too many versions.
+    """
 
     def __init__(self, pool: RecordStore) -> None:
         self._pool = pool
+        self._left = _PER_CALL
 
     def candidates(self, global_id: str) -> list[str]:
-        """The keys of a variable's stored versions, by rising evolution. Raises Corrupt."""
-        numbers: set[int] = set()
-        pool: RecordStore | None = self._pool
-        while pool is not None:  # `get` would leave a copy of the index in front, which soon is out of date
-            numbers |= _numbers(global_id, pool._get_many([global_id + INDEX])[0])
-            pool = pool.upstream
-        keys = _keys(global_id, numbers)
-        return [key for key, there in zip(keys, self._pool.contains_many(keys), strict=True) if there]
+        """The keys of a variable's stored versions, by rising evolution."""
+        self._left = _PER_CALL
+        return list(self._versions(global_id))[::-1]
 
     def latest(self, global_id: str) -> str | None:
         """The key of the version with the highest evolution, or None."""
-        return next(reversed(self.candidates(global_id)), None)
+        self._left = _PER_CALL
+        return next(self._versions(global_id), None)
 
-    def resolve(self, references: Sequence[str]) -> list[str | None]:
-        """For references that are no keys themselves, the keys that they stand for; None where no record exists."""
-        keys = [self._key(reference) for reference in references]
-        asked = [key for key in keys if key is not None]
-        there = dict(zip(asked, self._pool.contains_many(asked), strict=True)) if asked else {}
-        return [key if key is not None and there[key] else None for key in keys]
+    def resolve(
+        self, references: Sequence[str], *, nicknames: bool, histories: bool = False
+    ) -> list[str | None]:
+        """For references that are no keys themselves, the keys that they stand for; None where no record exists.
 
-    def _key(self, reference: str) -> str | None:
+        `nicknames`: a name may be a nickname. `histories`: an id counts that has only a history here.
+        """
+        choices = [self._choices(reference, nicknames) for reference in references]
+        asked = [key for one, keys in zip(references, choices, strict=True) for key in keys if key != one]
+        if histories:
+            asked += [key + INDEX for keys in choices for key in keys if len(key) <= MAX_ID]
+        there = set(compress(asked, self._pool.contains_many(asked))) if asked else set()
+        return [next((key for key in keys if key in there or key + INDEX in there), None) for keys in choices]
+
+    def _choices(self, reference: str, nicknames: bool) -> list[str]:
         name, selector = split_reference(reference)
+        names = list(dict.fromkeys((name, resolve_global_id(name)))) if nicknames else [name]
         if not selector.startswith((TIMESTAMP, f"{EVOLUTION}-")):
-            key = resolve_global_id(reference)
-            return None if key == reference else key
-        versions = self.candidates(name) or self.candidates(resolve_global_id(name))
+            return [name + selector for name in names]
         wanted = selector.partition("=")[2]
-        if selector.startswith(EVOLUTION):
-            return versions[int(wanted)] if 0 < -int(wanted) <= len(versions) else None
-        for key in reversed(versions):
-            if (record := self._pool.get(key)) is not None and record_header(record).timestamp == wanted:
-                return key
-        return None
+        for versions in map(self._versions, names):
+            if selector.startswith(TIMESTAMP):
+                found = (key for key in versions if self._timestamp(key) == wanted)
+            else:
+                found = (key for back, key in enumerate(versions, 1) if back == -int(wanted))
+            if key := next(found, None):
+                return [key]
+        return []
+
+    def _records(self, key: str) -> Iterator[Encoded]:
+        """The records of a key along the chain. `get` would leave copies in front, and an index soon is out of date."""
+        pool: RecordStore | None = self._pool
+        while pool is not None:
+            yield from filter(None, pool._get_many([key]))
+            pool = pool.upstream
+
+    def _timestamp(self, key: str) -> str | None:
+        with counted(lambda _: None, lambda _: None):  # the record is no part of an answer
+            record = next(self._records(key), None)
+        return None if record is None else record_header(record).timestamp
+
+    def _versions(self, global_id: str) -> Iterator[str]:
+        """The keys of the stored versions, the highest first."""
+        indexes = self._records(global_id + INDEX) if len(global_id) <= MAX_ID else ()
+        listed = self._keys(
+            global_id, _merged(one for index in indexes for one in self._ranges(global_id, index))
+        )
+        while keys := list(islice(listed, _CHUNK)):
+            yield from compress(keys, self._pool.contains_many(keys))
+
+    def _keys(self, global_id: str, ranges: Ranges) -> Iterator[str]:
+        for first, last in reversed(ranges):
+            for number in range(last, first - 1, -1):
+                self._spend(1)
+                yield f"{global_id}{EVOLUTION}{number}"
 
     def add(self, keys: Sequence[str]) -> None:
         """List the versions among these keys, before they are stored. Raises Busy, and the errors of `swap`."""
-        new: dict[str, set[int]] = {}
+        new: dict[str, Ranges] = {}
         for global_id, selector in (split_reference(key) for key in keys if "@" in key):
             if (number := selector.removeprefix(EVOLUTION)).isdecimal():
-                new.setdefault(global_id, set()).add(int(number))
-        for global_id, numbers in new.items():
-            if not any(self._added(global_id, numbers) for _ in range(_TRIES)):
+                self._spend(1)
+                new.setdefault(global_id, []).append([int(number)] * 2)
+        for global_id, ranges in new.items():
+            if len(global_id) > MAX_ID:
+                raise BadValue(f"a variable with a history has an id of at most {MAX_ID} characters")
+            if not any(self._added(global_id, ranges) for _ in range(_TRIES)):
                 raise Busy(f"too many programs memorize the variable {global_id} at once; try again")
 
-    def _added(self, global_id: str, numbers: set[int]) -> bool:
+    def _added(self, global_id: str, new: Ranges) -> bool:
         before = self._pool._get_many([global_id + INDEX])[0]
-        listed = _ranges(global_id, before)
-        ranges: list[list[int]] = []
-        for first, last in sorted([*listed, *([number, number] for number in numbers)]):
-            if ranges and first <= ranges[-1][1] + 1:
-                ranges[-1][1] = max(last, ranges[-1][1])
-            else:
-                ranges.append([first, last])
+        listed = [] if before is None else self._ranges(global_id, before)
+        ranges = _merged([*listed, *new])
         if _count(ranges) > MAX_VERSIONS:
             raise LimitExceeded(
                 f"the variable {global_id} has {MAX_VERSIONS} versions; forget it, or make it with history=False",
                 limit="max_versions", allowed=MAX_VERSIONS, got=_count(ranges),
             )  # fmt: skip
-        return ranges == listed or self._pool.swap(
-            global_id + INDEX, before, encode(["constant", None, 0, ranges])
-        )
+        after = encode(["constant", None, 0, ranges])
+        return ranges == listed or self._pool.swap(global_id + INDEX, before, after)
 
     def remove(self, global_ids: Sequence[str]) -> None:
         """Remove the histories of those entries that have one, in this pool only."""
-        ids = [one for one in global_ids if len(one) <= _LONGEST_ID]
-        for global_id, index in zip(ids, self._pool._get_many([one + INDEX for one in ids]), strict=True):
-            if index is not None:
-                self._pool.delete_many(_keys(global_id, _numbers(global_id, index)))
-                self._pool.delete_many([global_id + INDEX])
+        ids = list({one for one in global_ids if len(one) <= MAX_ID})
+        indexes = zip(ids, self._pool._get_many([one + INDEX for one in ids]), strict=True)
+        found = {one: self._ranges(one, index) for one, index in indexes if index is not None}
+        if found:
+            self._pool.delete_many([key for one, ranges in found.items() for key in self._keys(one, ranges)])
+            self._pool.delete_many([one + INDEX for one in found])
+
+    def _ranges(self, global_id: str, index: Encoded) -> Ranges:
+        """The first and last numbers in an index. A peer may have written it, so it is checked."""
+        self._spend(len(index.head) // 8)
+        try:
+            ranges = [[first, last] for first, last in msgpack.unpackb(index.head)[3]]
+            valid = all(type(first) is type(last) is int and 0 <= first <= last for first, last in ranges)
+        except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+            valid = False
+        if not valid or _count(ranges) > MAX_VERSIONS:
+            raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")
+        return ranges
+
+    def _spend(self, versions: int) -> None:
+        self._left -= versions
+        if self._left < 0:
+            raise LimitExceeded(
+                f"this call works on more than {_PER_CALL} versions of variables; name fewer variables in one call",
+                limit="max_versions", allowed=_PER_CALL, got=_PER_CALL - self._left,
+            )  # fmt: skip
 
 
-def _keys(global_id: str, numbers: set[int]) -> list[str]:
-    return [f"{global_id}{EVOLUTION}{number}" for number in sorted(numbers)]
+def _merged(ranges: Iterable[list[int]]) -> Ranges:
+    merged: Ranges = []
+    for first, last in sorted(ranges):
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1][1] = max(last, merged[-1][1])
+        else:
+            merged.append([first, last])
+    return merged
 
 
-def _numbers(global_id: str, index: Encoded | None) -> set[int]:
-    return {number for first, last in _ranges(global_id, index) for number in range(first, last + 1)}
-
-
-def _count(ranges: list[list[int]]) -> int:
+def _count(ranges: Ranges) -> int:
     return sum(last - first + 1 for first, last in ranges)
-
-
-def _ranges(global_id: str, index: Encoded | None) -> list[list[int]]:
-    """The first and last numbers in an index. A peer may have written it, so it is checked."""
-    if index is None:
-        return []
-    try:
-        ranges = [[first, last] for first, last in msgpack.unpackb(index.head)[3]]
-        valid = all(type(first) is type(last) is int and 0 <= first <= last for first, last in ranges)
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
-        valid = False
-    if not valid or _count(ranges) > MAX_VERSIONS:
-        raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")
-    return ranges

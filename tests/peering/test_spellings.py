@@ -70,7 +70,7 @@ def test_a_node_is_named_by_id_name_or_object(pair: Pair) -> None:
     assert laila.forget(entry, policy="there").data == 1
 
 
-def test_an_unknown_node_is_an_error_at_once_and_no_call_goes_past_a_removed_link(pair: Pair) -> None:
+def test_a_policy_of_this_process_is_found_without_a_link_only_if_it_has_been_active(pair: Pair) -> None:
     here, there, _ = pair
     here.communication.remove_peer(there.global_id)
     there._was_active = False
@@ -79,6 +79,15 @@ def test_an_unknown_node_is_an_error_at_once_and_no_call_goes_past_a_removed_lin
     with laila.using(there):
         laila.memorize(laila.constant(1, nickname="x")).wait()
     assert laila.remember("x", policy="there").data == 1  # it has been active now
+
+
+def test_a_peer_cannot_take_the_calls_for_an_id_by_its_name(pair: Pair) -> None:
+    with DefaultPolicy() as absent:
+        absent_id = absent.global_id
+    with DefaultPolicy(name=absent_id) as other:
+        other.communication.add_peer(f"loopback://{pair[0].global_id}", SECRET)
+        with pytest.raises(errors.UnknownPeer):
+            laila.memorize(laila.constant(1), policy=absent_id)
 
 
 def test_wrong_names_of_pools_and_nodes(pair: Pair) -> None:
@@ -258,6 +267,31 @@ def test_an_old_version_that_is_kept_does_not_replace_the_latest(pair: Pair) -> 
     assert laila.alpha_pool.count() == 0
 
 
+def test_a_copy_of_a_variable_has_the_versions_that_are_named(place: tuple[MemoryApi, Pool]) -> None:
+    called, pool = place
+    first = laila.variable("first", global_id=f"LAILA:ENTRY:{laila.resolve_global_id('v')}")
+    laila.memorize([first, first.evolve("second")], pool="store").wait()
+    for text in ("v", "v@evolution=0"):
+        laila.memorize(text, src_pool="store", policy=called).wait()
+    assert called.remember(["v", "v@evolution=-2"]).data == ["second", "first"]
+    with pytest.raises(errors.BadValue, match="lists versions"):
+        laila.memorize("v@index", src_pool="store", policy=called).wait()
+    pool.delete(first.global_id)
+    called.forget("v").wait()  # only its history is left
+    assert pool.count() == 0
+
+
+def test_a_call_works_on_a_bounded_number_of_versions(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(variable_index, "_PER_CALL", 100)
+    pool = pair[1].alpha_pool
+    pool["v"], pool["v@index"], pool["v@evolution=5000"] = 1, [[0, 5000]], "highest"
+    assert pair[2].remember("v@evolution=-1").data == "highest"
+    for future in (pair[2].exists("v@evolution=-2"), pair[2].forget("v")):
+        with pytest.raises(errors.LimitExceeded, match="name fewer variables"):
+            future.wait()
+    assert pool.count() == 3
+
+
 def test_a_pool_in_front_sees_versions_that_are_stored_later(pair: Pair) -> None:
     back = laila.alpha_pool << MemoryPool()
     variable = laila.variable(0, nickname="v")
@@ -318,6 +352,19 @@ def test_a_manifest_stores_fetches_and_removes_a_tree(place: tuple[MemoryApi, Po
     assert (loaded.realized["layers"][0].data[0], loaded.realized["step"].data) == (0, 1)
     loaded.forget(policy=called).wait()
     assert pool.keys() == [step.global_id]
+
+
+def test_each_checkpoint_keeps_its_version_of_a_variable(place: tuple[MemoryApi, Pool]) -> None:
+    called, weights = place[0], laila.variable(0, nickname="weights")
+    called.memorize(weights).wait()
+    checkpoints = []
+    for step in (1, 2):
+        weights.data = step
+        checkpoints.append(laila.manifest({"weights": weights}))
+        checkpoints[-1].realized["weights"].data = "changes no manifest"
+        checkpoints[-1].memorize(policy=called).wait()
+    assert [one.remember(policy=called).data for one in checkpoints] == [[1], [2]]
+    assert called.remember(["weights", "weights@evolution=-1"]).data == [0, 2]
 
 
 def test_mistakes_with_manifests(pair: Pair) -> None:

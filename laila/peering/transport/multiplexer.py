@@ -176,7 +176,9 @@ class Multiplexer(Channel):
             if op is not MEMORIZE:
                 return False
             head, buffers = arguments[1][0]
-            if buffers or len(head) > _ITEM_HEAD:
+            if (
+                buffers or len(head) > _ITEM_HEAD or "@" in item
+            ):  # a batch does not list a version in its index
                 return False
             item, size = (item, head), size + len(head)
         with self.lock:
