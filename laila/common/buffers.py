@@ -9,12 +9,12 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
 from ..codec import Buffer, Encoded
+from .mutex import new_mutex
 
 MAP_FROM = 1024 * 1024
 _PIECE = 4 << 20
@@ -138,7 +138,7 @@ class ReceiveBudget:
     def __init__(self, size: int) -> None:
         self.size = size
         self.used = 0
-        self._lock = threading.Lock()
+        self._lock = new_mutex()
         self._waiting: deque[tuple[int, Callable[[], bool]]] = deque()
 
     def ask(self, size: int, use: Callable[[], bool]) -> None:

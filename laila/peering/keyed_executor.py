@@ -25,11 +25,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from ..codec import Buffer
+from ..common.mutex import new_mutex
 from ..errors import Busy, Closed, LailaError
 
 if TYPE_CHECKING:
     from ..pools.base import Pool
-    from .memory_api import Put
+    from .pool_operations import Put
 
 MAX_GROUP = 2048
 """Most puts that are committed together."""
@@ -297,7 +298,7 @@ class EntryOrder:
     """The last call of each entry that later calls on it must wait for."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_mutex()
         self.waiting = 0
         """Number of calls that are not sent yet."""
         self._order: _KeyOrder[_Turn] = _KeyOrder()
@@ -354,7 +355,7 @@ class EntryOrder:
 
     def abandon(self) -> None:
         """Go on in a forked child: another thread of the parent may have held the lock."""
-        self._lock = threading.Lock()
+        self._lock = new_mutex()
 
 
 @dataclass(slots=True, eq=False)

@@ -10,12 +10,12 @@ read-only view of itself, so that a reader cannot change what other readers get.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import ClassVar
 
 from laila.codec import Encoded
 from laila.common.buffers import readonly, same
+from laila.common.mutex import new_mutex
 from laila.errors import LimitExceeded
 from laila.pools.base import Pool, PoolCapabilities, check_key
 
@@ -44,13 +44,15 @@ class MemoryPool(Pool):
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=False, shared=False)
     kind: ClassVar[str] = "memory"
 
-    def __init__(self, *, max_entries: int | None = None, max_bytes: int | None = None) -> None:
-        super().__init__()
+    def __init__(
+        self, *, nickname: str | None = None, max_entries: int | None = None, max_bytes: int | None = None
+    ) -> None:
+        super().__init__(nickname)
         self.max_entries = max_entries
         self.max_bytes = max_bytes
         self._records: dict[str, Encoded] = {}
         self._nbytes = 0
-        self._writing = threading.Lock()
+        self._writing = new_mutex()
 
     def get(self, key: str) -> Encoded | None:
         record = self._records.get(key)
@@ -133,7 +135,7 @@ class MemoryPool(Pool):
             self._records.clear()
             self._nbytes = 0
 
-    def keys(self) -> Iterator[str]:
+    def _all_keys(self) -> Iterator[str]:
         self._check_open()
         return iter(list(self._records))
 

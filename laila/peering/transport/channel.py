@@ -29,6 +29,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 
+from ...common.mutex import new_mutex
 from ...errors import LailaError, Unreachable
 from ...futures import Future
 from ..wire.frames import Event
@@ -76,7 +77,7 @@ class Channel(ABC):
         spin: float,
     ) -> None:
         self.unhurried = True
-        self.lock = threading.Lock()
+        self.lock = new_mutex()
         self.session = Session(hello)
         self.closed = False
         self._ended = False
@@ -421,7 +422,7 @@ class Channel(ABC):
     def abandon(self) -> None:
         """Release the link in a forked child. The connection stays with the parent."""
         self.closed = True
-        self.lock = threading.Lock()  # another thread of the parent may have held the old one
+        self.lock = new_mutex()  # another thread of the parent may have held the old one
         self._sock.close()
 
     def _close_socket(self) -> None:

@@ -11,10 +11,10 @@ import os
 import select
 import selectors
 import socket
-import threading
 import time
 
 from ...common import forks
+from ...common.mutex import new_mutex
 from ...errors import BadConfig
 
 FORCE = "LAILA_PORTABLE_LINKS"
@@ -86,7 +86,7 @@ class SelectorPoller:
         self._woken.setblocking(False)
         self._waker.setblocking(False)
         self.wake_descriptor = self._woken.fileno()
-        self._lock = threading.Lock()
+        self._lock = new_mutex()
         self._wanted: dict[int, int] = {}
         """The events of `selectors` to watch, by descriptor."""
         self._applied: dict[int, int] = {}
@@ -173,6 +173,6 @@ class SelectorPoller:
         """A forked child does not inherit a kqueue. Python 3.11 would close its number, which may be another file's."""
         forks.connected.discard(self)
         forks.inherited.append(self._selector)
-        self._lock = threading.Lock()  # another thread of the parent may have held the old one
+        self._lock = new_mutex()  # another thread of the parent may have held the old one
         self._woken.close()
         self._waker.close()
