@@ -453,8 +453,8 @@ def test_data_and_result_never_share_what_can_be_written(peer: Peer) -> None:
         _ = second.result
 
 
-def test_a_dataclass_that_computes_in_post_init_comes_back_as_it_was() -> None:
-    @laila.register(name="tests.Doubling")
+def test_a_dataclass_that_computes_in_post_init_comes_back_as_it_was(poller: str) -> None:
+    @laila.register(name=f"tests.Doubling.{poller}")
     @dataclass
     class Doubling:
         x: int

@@ -255,14 +255,14 @@ def test_remember_can_persist_here() -> None:
 
 
 @pytest.mark.real
-def test_relay_passes_bytes_on_and_never_decodes() -> None:
+def test_relay_passes_bytes_on_and_never_decodes(poller: str) -> None:
     """a works on c through b, which does not know the type that travels."""
 
     class Strange:
         def __init__(self, number: int) -> None:
             self.number = number
 
-    laila.register(Strange, name="test.Strange", encode=lambda s: s.number, decode=Strange)
+    laila.register(Strange, name=f"test.Strange.{poller}", encode=lambda s: s.number, decode=Strange)
     with child() as (_, port_b), node("a") as (a, _a), node("c") as (c, at_c):
         # b is a process that never registered Strange.
         b = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port_b, SECRET)]
