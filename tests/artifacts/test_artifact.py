@@ -363,6 +363,7 @@ def test_versions_say_when(me: Identity) -> None:
 
 
 @pytest.mark.real
+@pytest.mark.linux
 def test_a_large_block_is_written_and_verified_in_little_memory(tmp_path: Path) -> None:
     """One block of 256 MiB, from a file, signed where it lies, loaded by mapping: never over 192 MiB resident."""
     with (tmp_path / "data").open("wb") as file:

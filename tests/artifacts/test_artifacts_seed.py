@@ -54,6 +54,7 @@ def run_in_private_mnt(name: str, shared: Path) -> str:
     return done.stdout
 
 
+@pytest.mark.linux
 def test_the_shared_artifact_store_runs(tmp_path: Path) -> None:
     cache = Path("/tmp/maif_cache/shared-document.maif")  # noqa: S108  where the seed puts it
     cache.unlink(missing_ok=True)

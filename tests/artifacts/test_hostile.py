@@ -147,6 +147,7 @@ def test_sizes_that_lie_are_errors(raw: bytes, offset: int, form: str, trust: Tr
 
 
 @pytest.mark.real
+@pytest.mark.linux
 def test_a_section_that_says_four_gigabytes_costs_no_memory(raw: bytes, tmp_path: Path) -> None:
     """Nothing is allocated by what a header says: with 300 MiB of address space left the lies are still refused."""
     header = bytearray(raw[:444])

@@ -122,6 +122,7 @@ def watched(most: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Iterat
         assert memory(process.pid, "VmHWM") - idle < most
 
 
+@pytest.mark.linux
 def test_ten_thousand_connections_that_never_speak() -> None:
     """They are turned away by the oldest; a real peer still gets in; under 64 MiB over idle."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -151,6 +152,7 @@ def client_hello() -> bytes:
     return outgoing.read()
 
 
+@pytest.mark.linux
 def test_random_bytes_and_half_a_handshake() -> None:
     """Rubbish before authentication ends that connection, nothing else."""
     rng = random.Random(7)  # noqa: S311  repeatable rubbish
@@ -168,6 +170,7 @@ def test_random_bytes_and_half_a_handshake() -> None:
                     sock.sendall(broken)
 
 
+@pytest.mark.linux
 def test_half_a_handshake_is_held_only_so_long() -> None:
     """Hundreds of begun handshakes at once stay within the bound, and are closed in time."""
     greeting = client_hello()
@@ -184,6 +187,7 @@ def test_half_a_handshake_is_held_only_so_long() -> None:
                 sock.close()
 
 
+@pytest.mark.linux
 def test_half_a_frame_and_silence() -> None:
     """An authenticated peer that stops in the middle of a frame is dropped as dead, and nothing waits for it."""
     with watched(dead_after=IMPATIENT.dead_after) as (_, port), insider(port) as sock:
@@ -201,6 +205,7 @@ def test_half_a_frame_and_silence() -> None:
     ],
     ids=["not msgpack", "deep nesting", "no such op"],
 )
+@pytest.mark.linux
 def test_a_breach_ends_that_link_with_a_reason(breach: bytes) -> None:
     with watched() as (_, port), insider(port) as sock:
         sock.settimeout(10)
@@ -208,6 +213,7 @@ def test_a_breach_ends_that_link_with_a_reason(breach: bytes) -> None:
         assert b"ProtocolError" in ended(sock)
 
 
+@pytest.mark.linux
 def test_bodies_that_are_announced_but_never_come() -> None:
     """Memory is set aside only by the budget, and given back when the link ends."""
     with watched() as (_, port):
@@ -232,6 +238,7 @@ def test_a_body_of_which_nothing_comes_keeps_nobody_waiting() -> None:
         assert b"sent nothing of a body" in ended(sock)
 
 
+@pytest.mark.linux
 def test_a_flood_of_tiny_frames() -> None:
     """Cancels of nothing, and requests whose answers are read: in little memory."""
     with watched() as (_, port):
@@ -250,6 +257,7 @@ def test_a_flood_of_tiny_frames() -> None:
                 received(answers, FrameKind.REPLY, 500)
 
 
+@pytest.mark.linux
 def test_a_peer_that_never_reads_its_answers() -> None:
     """It is dropped when what waits for it reaches the limit; the node's memory stays bounded."""
     with watched(320 * MIB) as (_, port), insider(port) as sock:
@@ -303,6 +311,7 @@ def test_a_peer_that_answers_rubbish() -> None:
         assert not thread.is_alive()
 
 
+@pytest.mark.linux
 def test_the_session_survives_a_fuzzer() -> None:
     """Valid traffic with bytes flipped, cut and repeated, from many authenticated links."""
     rng = random.Random(11)  # noqa: S311  as above

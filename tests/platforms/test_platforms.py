@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -122,18 +123,23 @@ def test_the_tests_of_the_workflow_for_macos_pass(mac: Mac) -> None:
 @pytest.mark.long
 def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desktop: Mac) -> None:
     found = {(one["about"], one["what"]): one for one in desktop.lab("doctor")["findings"]}
-    lacking = {
-        what: one["detail"] for (about, what), one in found.items() if about == "docker" and not one["fine"]
-    }
-    assert sorted(lacking) == ["clock", "power-loss", "read-only", "slow-fsync", "volume-gone"]
+    lacking = {what for (about, what), one in found.items() if about == "docker" and not one["fine"]}
+    lacking -= {
+        "rollout",
+        "evict",
+        "delete-pod",
+        "drain",
+        "kill-holder",
+    }  # these need pods, or a shared volume
+    page = (ROOT / "docs/platforms.md").read_text().partition("| not possible |")[2].partition("\n\n")[0]
+    assert lacking == set(re.findall(r"`([a-z-]+)`", page))
     assert "needs Linux" in found["driver", "process"]["detail"]
-    page = (ROOT / "docs/platforms.md").read_text()
-    assert [kind for kind in lacking if f"`{kind}`" not in page] == []
 
-    trial = ("--nodes", "2", "--workloads", "register", "--faults", "isolate", "--duration", "1")
+    trial = ("--nodes", "2", "--workloads", "sessions", "--faults", "isolate", "--duration", "1")
     result = desktop.lab("check", "replicated", "--driver", "docker", *amount(trial, ()))
     assert (result["verdict"], result["left_behind"]) == ("ok", [])
-    assert {step["state"] for step in result["steps"]} == {"ok"}
+    others = [step["title"] for step in result["steps"] if step["state"] != "ok"]
+    assert others == amount([], ["every usual fault"])
 
 
 def test_the_scripts_say_that_they_need_linux(tmp_path: Path) -> None:

@@ -107,6 +107,7 @@ def test_names_stay_inside_the_directory(tmp_path: Path) -> None:
         assert pool.count() == 5
 
 
+@pytest.mark.linux
 def test_a_file_is_on_disk_before_it_gets_its_name_and_the_name_before_put_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
