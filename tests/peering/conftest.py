@@ -9,13 +9,13 @@ import pytest
 
 from laila.peering.transport.pollers import FORCE
 
-ALWAYS = ("test_claims.py", "test_connections.py", "test_peering.py", "test_slow_links.py", "test_calls.py")
+ALWAYS = ("calls", "claims", "connections", "liveness", "peering", "slow_links")
 """The other files run with the portable poller only with `--thorough`."""
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if hasattr(select, "epoll"):
-        marks = () if metafunc.definition.path.name in ALWAYS else pytest.mark.thorough
+        marks = () if metafunc.definition.path.stem.removeprefix("test_") in ALWAYS else pytest.mark.thorough
         metafunc.parametrize("poller", ["epoll", pytest.param("selectors", marks=marks)], indirect=True)
 
 

@@ -12,6 +12,8 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,7 +21,8 @@ import numpy as np
 import pytest
 
 import laila
-from laila.artifacts import Artifact, input_buffer
+from laila.artifacts import Artifact, TrustSet, input_buffer
+from laila.artifacts.file_writer import FileOutput
 from laila.common import buffers, durable_files
 from laila.common.mounts import mount_of
 from laila.errors import BadName, Denied, LabError, LailaError, StorageError
@@ -30,6 +33,8 @@ from laila.locks import served
 from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
+from laila.stores.replicated.directory_layout import DirectoryLayout, Stripes
+from laila.stores.replicated.logged_replica import LoggedReplica
 from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.volumecheck.probe_directory import open_place
 from tests.node.running import Running
@@ -153,6 +158,19 @@ def test_no_read_asks_for_2_gib(tmp_path: Path) -> None:
         assert buffers.read(file.fileno(), 3 << 30) == b"short"
 
 
+def test_no_write_gives_2_gib() -> None:
+    output = FileOutput(Path("unused"))
+    with Path(os.devnull).open("wb") as nothing:
+        output._descriptor = nothing.fileno()
+        output.place(0, [b"head", buffers.allocate(3 << 30)])
+
+
+def test_a_forked_child_has_its_own_large_buffers() -> None:
+    program = "import os; from laila.common.buffers import allocate; memory = allocate(1 << 20)\n"
+    program += "if os.fork(): os.wait(); print(memory[0])\nelse: memory[0] = 1"
+    assert subprocess.check_output([sys.executable, "-c", program]) == b"0\n"
+
+
 def test_the_mount_of_the_users_files_is_the_local_root(tmp_path: Path) -> None:
     mount = mount_of(tmp_path / "missing")
     assert (mount.fstype, mount.point, mount.source, mount.one_kernel) == ("apfs", "/", "/", True)
@@ -213,8 +231,18 @@ def test_replicas_keep_a_name_from_one_that_differs_only_in_case(tmp_path: Path)
         with pytest.raises(LailaError, match="ignores case"):
             store.load("Model")
         store.repair()
-        assert text_of(store.load("model")) == "first"
+        assert (store.names(), text_of(store.load("model"))) == (["model"], "first")
     assert list(tmp_path.glob("*/.laila/quarantine/*")) == []
+
+
+def test_a_replica_never_takes_two_such_names_at_once(tmp_path: Path) -> None:
+    layout = DirectoryLayout(tmp_path)
+    layout.make_housekeeping()
+    with closing(Stripes(layout)) as stripes, stripes.name("Model"), ThreadPoolExecutor(1) as other:
+        error = other.submit(lambda: stripes.name("MODEL", 0).__enter__()).exception()
+    assert isinstance(error, StorageError)
+    with closing(LoggedReplica(tmp_path, TrustSet(secret=SECRET), logs=True)) as replica:
+        assert not replica._logs
 
 
 def test_a_shared_store_keeps_a_name_from_one_that_differs_only_in_case(tmp_path: Path) -> None:

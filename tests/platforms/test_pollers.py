@@ -76,7 +76,7 @@ def test_the_masks_are_those_of_epoll() -> None:
 def test_a_change_by_another_thread_ends_the_wait(poller: SelectorPoller, readable: int) -> None:
     poller.register(readable, END)
     with ThreadPoolExecutor(1) as thread:
-        waiting = thread.submit(poller.poll, 60)
+        waiting = thread.submit(poller.poll, 30)
         until(lambda: poller._waiting and not poller._changed)
         poller.modify(readable, READ)
         assert waiting.result() == [(poller.wake_descriptor, READABLE)]

@@ -170,7 +170,7 @@ class SelectorPoller:
         self._waker.close()
 
     def leave_to_parent(self) -> None:
-        """A forked child does not inherit a kqueue. Python 3.11 would close its number, which may be another file's."""
+        """A forked child does not inherit a kqueue. Python 3.11 would close its number, by then another file's."""
         forks.connected.discard(self)
         forks.inherited.append(self._selector)
         self._lock = new_mutex()  # another thread of the parent may have held the old one

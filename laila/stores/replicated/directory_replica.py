@@ -398,7 +398,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         """Raise the error for a file that only this process cannot verify, and so must not touch."""
         if not slot.ours:
             return
-        if any(file.ours is BadName for _, file in self._files(name, slot)):
+        if slot.clash:
             raise BadName(slot.trouble)
         if all(file.ours is not UntrustedSigner for _, file in self._files(name, slot)):
             raise StorageError(f"{slot.trouble}; try again", reason="EAGAIN")

@@ -68,6 +68,7 @@ class IndexEntry(Slot):
             fear,
             reasons[0] if reasons else "",
             any(file.ours is not None for file in files),
+            clash=bool(reasons) and any(file.ours is BadName for file in files),
             live=live,
             gone=gone,
         )

@@ -26,6 +26,8 @@ class Slot:
     """Whether that is so only for this process: others may trust it."""
     doubt: str = field(default="", compare=False)
     """Why the name does not count although it could not be marked, as on a read-only disk."""
+    clash: bool = False
+    """Whether its file is that of a name that differs only in case. Then this name is not stored, and cannot be."""
 
     @property
     def found(self) -> Found:
@@ -93,6 +95,8 @@ class KnownNames(Generic[S]):
 
     def keep(self, name: str, slot: S) -> None:
         """Set the state of a name."""
+        if slot.clash:
+            slot = type(slot)()
         with self._mutex:
             known = self._slots.get(name)
             if known is slot and name in self._seen:
