@@ -168,7 +168,8 @@ def _by_statfs(path: str | os.PathLike[str] | int) -> Mount:
     point = "/" if point == _MACOS_DATA else point
     # The number of a disk, as in /dev/disk3s5, can change with each boot.
     source = point if source.startswith("/dev/disk") else source
-    return Mount(fstype, source, (), f"{os.major(device)}:{os.minor(device)}", point=point)
+    # As major() and minor() of macOS. Python's refuse the negative numbers that a device may have there.
+    return Mount(fstype, source, (), f"{device >> 24 & 0xFF}:{device & 0xFFFFFF}", point=point)
 
 
 def _by_prefix(mounts: Mapping[int, Mount], path: str) -> Mount | None:
