@@ -408,9 +408,7 @@ STEPS: Mapping[str, Callable[..., Answer]] = {
 
 
 def boot_id() -> str:
-    if macos.IS_MACOS:
-        return macos.boot_id()
-    return Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
+    return macos.boot_id() if macos.IS_MACOS else Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
 def number_in(text: object) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
@@ -67,10 +68,13 @@ def mac() -> Iterator[Mac]:
     """Root becomes another user, if that user can read Python and this checkout."""
     with tempfile.TemporaryDirectory(prefix="laila-mac-") as home:
         made = Mac(Path(home))
-        places = (ROOT, Path(sys.executable).resolve(), Path(sys.prefix))
-        if os.geteuid() == 0 and all(one.stat().st_mode & 0o001 for place in places for one in place.parents):
-            os.chown(home, NOBODY, NOBODY)
-            made.user = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
+        if os.geteuid() == 0:
+            user = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
+            probe = [sys.executable, "-c", f"import msgpack; open({__file__!r})"]
+            with contextlib.suppress(PermissionError, subprocess.CalledProcessError):
+                subprocess.run(probe, check=True, capture_output=True, timeout=60, **user)
+                os.chown(home, NOBODY, NOBODY)
+                made.user = user
         yield made
 
 
