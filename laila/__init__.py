@@ -12,6 +12,7 @@ See also README.md, docs/design.md, and `laila --help`.
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 from types import ModuleType
@@ -32,6 +33,8 @@ _MODULES = {
     "stores.shared": "SharedArtifactStore",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
+_SUBMODULES = ("artifacts", "codec", "errors", "locks", "macros", "maif", "pools", "testing")
+"""The modules that are meant for users."""
 
 if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from collections.abc import Mapping
@@ -81,7 +84,7 @@ def __getattr__(name: str) -> Any:
         value = import_module(".version", __name__).VERSION
     elif name in _MODULE_OF:
         value = getattr(import_module(f".{_MODULE_OF[name]}", __name__), name)
-    elif name in ("codec", "common", "entries", "errors", "futures", "peering", "version"):
+    elif name in (*_SUBMODULES, "common", "entries", "futures", "peering", "version"):
         return import_module(f".{name}", __name__)
     else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
@@ -90,8 +93,8 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    properties = ("active_policy", "alpha_pool", "communication", "memory", "peers")
-    return sorted({*globals(), *_MODULE_OF, "__version__", *properties})
+    properties = [name for name, value in vars(_Laila).items() if isinstance(value, property)]
+    return [*_MODULE_OF, *_SUBMODULES, *properties, "__version__"]
 
 
 def _policy() -> Any:
@@ -122,3 +125,12 @@ class _Laila(ModuleType):
 
 
 sys.modules[__name__].__class__ = _Laila
+
+# No other distribution has this file. Its package has the same import name, and pip lets both write to one directory.
+if any(os.path.exists(f"{place or '.'}/laila/basics/definitions/cli_capable.py") for place in sys.path):  # noqa: PTH110
+    import_module("warnings").warn(
+        "laila-core is installed beside laila-kit, and both have the import name laila: this is laila-kit, and "
+        "laila-core cannot be used. Run `pip uninstall laila-core laila-kit`, then install only one of them",
+        RuntimeWarning,
+        stacklevel=2,
+    )

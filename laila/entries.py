@@ -12,6 +12,7 @@ from typing import Any, Final, final
 from . import codec
 from .codec import Encoded
 from .common import buffers
+from .common.display import Wrapper
 from .common.ids import nickname_id, random_id
 from .errors import BadValue, Corrupt, UnsupportedType
 
@@ -50,10 +51,12 @@ class _Fields:
 
 
 @final
-class Entry(_Fields):
+class Entry(_Fields, Wrapper):
     """A payload, its id, and for a variable how often it has evolved. Immutable; made by `constant` and `variable`."""
 
     __slots__ = ()
+    _instead = "its `.data` is the value"
+    _unlisted = "from_record record"
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         raise TypeError("entries are made by laila.constant(data), laila.variable(data) and remember")

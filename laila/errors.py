@@ -57,8 +57,16 @@ as the same class on the other side.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
+
+# Every part imports this module, so this check also runs where `laila/__init__.py` is no longer that of laila-kit.
+if "_MODULE_OF" not in vars(sys.modules["laila"]):
+    raise ImportError(
+        "laila-core and laila-kit both have the import name laila, and installing or removing laila-core has replaced "
+        "or removed files of laila-kit. Run `pip uninstall laila-core laila-kit`, then install only one of them"
+    )
 
 
 class LailaError(Exception):

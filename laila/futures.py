@@ -11,18 +11,18 @@ import contextlib
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
-from enum import Enum
 from typing import Any, Protocol, Self
 
+from .common import progress
+from .common.display import Facts
+from .common.formatting import plain
+from .common.progress import Transfer
+from .common.waitable import Status as Status
+from .common.waitable import Waitable
 from .errors import DeadlineExceeded
-
-
-class Status(Enum):
-    PENDING = "pending"
-    DONE = "done"
-    FAILED = "failed"
 
 
 class Poller(Protocol):
@@ -32,11 +32,23 @@ class Poller(Protocol):
         """Return when the future is done or the monotonic deadline has passed."""
 
 
-class Future:
-    """The answer to one call. `len()` is the number of entries that it is about."""
+class _Body(Protocol):
+    left: int
+    """The bytes that are still to be sent or received."""
+
+
+class Future(Waitable):
+    """The answer to one call. `len()` is the number of entries that it is about.
+
+    It works with `await` in asyncio, trio and anyio, with `asyncio.create_task`, and with `wait` and `as_completed` of
+    `concurrent.futures`. A call cannot be cancelled: it goes on when a task that awaits it is cancelled.
+    """
+
+    _unlisted = "block count driver follow reject resolve"
 
     __slots__ = (
         "__weakref__",
+        "_body",
         "_callbacks",
         "_data",
         "_error",
@@ -48,6 +60,9 @@ class Future:
         "done",
         "driver",
     )
+
+    _body: tuple[int, weakref.ref[_Body]]
+    """The size of the call's large body, and the body. Only `follow` sets it."""
 
     def __init__(self, what: str = "", count: int = 1) -> None:
         self._what = what
@@ -70,12 +85,12 @@ class Future:
     # ---- for the waiting caller ----
 
     def wait(self, timeout: float | None = None) -> Any:
-        """Wait for the end, at most `timeout` seconds, and return `data`.
+        """Wait for the end, at most `timeout` seconds, and return `result`.
 
         Raises: DeadlineExceeded when it takes longer (the call itself goes on), else the call's own error.
         """
         self.finish(timeout)
-        return self.data
+        return self.result
 
     @property
     def data(self) -> Any:
@@ -106,23 +121,43 @@ class Future:
     @property
     def status(self) -> Status:
         """Whether the call is pending, done or failed. Does not wait."""
-        if not self.done:
-            return Status.PENDING
-        self._looked = True
-        return Status.DONE if self._error is None else Status.FAILED
+        status = self._peek()
+        self._looked |= status is not Status.PENDING
+        return status
+
+    @property
+    def progress(self) -> Transfer | None:
+        """The bytes of a large entry or answer that have gone over the link, and their total. Does not wait.
+
+        None for a call that moves no more than 32 KiB, is local or has failed, and before its transfer begins.
+        """
+        total, reference = getattr(self, "_body", (0, None))
+        if reference is None or self._error is not None:
+            return None
+        body = reference()  # the link drops a body after its last byte
+        return Transfer(total - (body.left if body is not None else 0), total)
 
     def finish(self, timeout: float | None) -> None:
         """Wait for the end without looking at the outcome. Raises DeadlineExceeded."""
         if self.done:
             return
         deadline = None if timeout is None else time.monotonic() + timeout
-        driver = self.driver
-        if driver is not None:
+        if progress.VISIBLE:
+            progress.wait(self, self._wait_until, deadline)
+        elif (driver := self.driver) is not None:  # as `_wait_until`, without a call
             driver.drive(self, deadline)
         else:
             self.block(deadline)
         if not self.done:
             raise DeadlineExceeded(f"{self.what or 'a call'}: no answer within {timeout} s")
+
+    def _wait_until(self, deadline: float | None) -> bool:
+        """Wait for the end or the monotonic deadline; return whether the future is done."""
+        if (driver := self.driver) is not None:
+            driver.drive(self, deadline)
+        else:
+            self.block(deadline)
+        return self.done
 
     def block(self, deadline: float | None) -> None:
         """Wait until another thread completes this future, or until the monotonic deadline."""
@@ -144,6 +179,11 @@ class Future:
         if self.done:
             self._run_callbacks()
 
+    def remove_done_callback(self, callback: Callable[[Future], object]) -> None:
+        """Remove a callback, unless it has run."""
+        with contextlib.suppress(ValueError):
+            (self._callbacks or []).remove(callback)
+
     def detach(self) -> None:
         """Send what is queued, and leave the reading of the answer to the I/O thread: no thread will wait for it."""
         driver = self.driver
@@ -152,32 +192,28 @@ class Future:
 
     def __await__(self) -> Generator[Any, None, Any]:
         if not self.done:
-            import asyncio  # imported here, because it takes 100 ms and only `await` needs it
+            yield from self._ended().__await__()
+        return self.result
 
-            loop = asyncio.get_running_loop()
-            waiter = loop.create_future()
+    def _end(self) -> Future:
+        self.detach()
+        return self
 
-            def settle() -> None:
-                if not waiter.done():  # the task may have been cancelled meanwhile
-                    waiter.set_result(None)
+    def _peek(self) -> Status:
+        if not self.done:
+            return Status.PENDING
+        return Status.DONE if self._error is None else Status.FAILED
 
-            def wake(_: Future) -> None:
-                with contextlib.suppress(RuntimeError):  # the loop was closed, so no task waits
-                    loop.call_soon_threadsafe(settle)
+    def _facts(self) -> Facts:
+        error = self._error and f"{type(self._error).__name__}: {self._error}"
+        return {"call": self.what, "status": self._peek().value, "progress": self.progress, "error": error}
 
-            self.add_done_callback(wake)
-            self.detach()
-            yield from waiter
-        return self.data
+    def __repr__(self) -> str:
+        call, *facts = self._facts().values()
+        return plain(f"<{type(self).__name__} {call} {', '.join(str(fact) for fact in facts if fact)}>")
 
     def __len__(self) -> int:
         return self.count
-
-    def __bool__(self) -> bool:
-        return True
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.what} {self.status.value}>"
 
     # ---- for the code that answers ----
 
@@ -194,6 +230,11 @@ class Future:
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
         self._error = error
         Future.resolve(self, None, callbacks)
+
+    def follow(self, body: _Body) -> None:
+        """Report the progress of this body, of which no byte has moved yet. The future does not keep it alive."""
+        if body.left:
+            self._body = body.left, weakref.ref(body)
 
     def _run_callbacks(self) -> None:
         # pop is atomic, so each callback runs once even when the end and add_done_callback meet.
@@ -214,22 +255,45 @@ class Future:
         return self.data
 
 
-class FutureGroup(Sequence[Future]):
+class FutureGroup(Sequence[Future], Waitable):
     """Several futures as one: waits for all, `data` in order, raises the first error in order."""
+
+    _joined: Future | None = None
 
     def __init__(self, futures: Iterable[Future]) -> None:
         self._futures = list(futures)
 
     def wait(self, timeout: float | None = None) -> list[Any]:
-        """Wait for all of them, at most `timeout` seconds in all, and return `data`."""
+        """Wait for all of them, at most `timeout` seconds in all, and return `result`."""
         self.finish(timeout)
-        return self.data
+        return self.result
 
     def finish(self, timeout: float | None) -> None:
         """Wait until each has ended, with or without an error. Raises DeadlineExceeded."""
         deadline = None if timeout is None else time.monotonic() + timeout
+        if progress.VISIBLE:
+            progress.wait(self, self._wait_until, deadline)
         for future in self._futures:
             future.finish(None if deadline is None else max(0.0, deadline - time.monotonic()))
+
+    def _wait_until(self, deadline: float | None) -> bool:
+        return all(future.done or future._wait_until(deadline) for future in self._futures)
+
+    @property
+    def what(self) -> str:
+        """The name of the group, for messages."""
+        return "calls"
+
+    @property
+    def done(self) -> bool:
+        """Whether all have ended. Does not wait."""
+        return all(future.done for future in self._futures)
+
+    @property
+    def progress(self) -> Transfer | None:
+        """The sum of the transfers that have begun; None if there is none. Does not wait."""
+        transfers = [one for future in self._futures if (one := future.progress)]
+        return Transfer(*map(sum, zip(*transfers, strict=True))) if transfers else None
 
     @property
     def data(self) -> list[Any]:
@@ -246,26 +310,55 @@ class FutureGroup(Sequence[Future]):
 
     @property
     def status(self) -> Status:
-        if not all(future.done for future in self._futures):
+        if not self.done:
             return Status.PENDING
         return Status.DONE if self.exception is None else Status.FAILED
 
     def __await__(self) -> Generator[Any, None, list[Any]]:
+        if not self.done:
+            yield from self._ended().__await__()
+        return self.result
+
+    def _end(self) -> Future:
+        joined = self._joined
+        if joined is None:
+            joined, rest = Future(), iter(self._futures)
+
+            def advance(_: object) -> None:
+                for future in rest:
+                    if not future.done:
+                        return future.add_done_callback(advance)
+                return joined.resolve(None)
+
+            advance(None)
+            self._joined = joined
         for future in self._futures:
-            try:
-                yield from future.__await__()
-            except Exception:  # noqa: S112  # all are awaited first; `data` raises it below
-                continue
-        return self.data
+            future.detach()
+        return joined
+
+    def _peek(self) -> Status:
+        found = {future._peek() for future in self._futures}
+        return next((status for status in (Status.PENDING, Status.FAILED) if status in found), Status.DONE)
+
+    def _facts(self) -> Facts:
+        ended = f"{sum(future.done for future in self._futures)} of {len(self)}"
+        return {"status": self._peek().value, "ended": ended, "progress": self.progress}
+
+    def __repr__(self) -> str:
+        status, ended, moved = self._facts().values()
+        return f"<FutureGroup {status}, {ended} ended{f', {moved}' if moved else ''}>"
+
+    def _tables(self) -> dict[str, list[Facts]]:
+        return {"futures": [future._facts() for future in self._futures]}
+
+    def __bool__(self) -> bool:
+        return bool(self._futures)
 
     def __len__(self) -> int:
         return len(self._futures)
 
     def __getitem__(self, index: Any) -> Any:
         return self._futures[index]
-
-    def __repr__(self) -> str:
-        return f"<FutureGroup of {len(self)} {self.status.value}>"
 
 
 # ---- guarantee ----
@@ -317,7 +410,10 @@ class Guarantee:
     async def __aexit__(self, kind: object, *error: object) -> None:
         futures = _close()
         if kind is None:
-            await futures
+            if not futures.done:
+                await futures._ended()
+            if futures.exception is not None:
+                raise futures.exception
 
 
 _PENDING: Any = object()

@@ -27,3 +27,7 @@ __all__ = [
 
 create_maif = Artifact.create
 load_maif = Artifact.load
+
+
+def __dir__() -> list[str]:
+    return __all__

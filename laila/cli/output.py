@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.common.closable import Closable
+from laila.common.formatting import size, span
+from laila.common.progress import TerminalLine, bar, on_terminal
 from laila.errors import BadConfig, BadValue
 from laila.node.settings import ListenAddress
 
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
 
-BAR = 24
-"""Width of a progress bar in characters."""
 EVERY = 0.1
 """Seconds between two updates of a progress bar, at least."""
 
@@ -72,46 +72,12 @@ def trust_set(arguments: argparse.Namespace, secret: str | None = None) -> Trust
         raise BadConfig(f"--trust: {error}") from error
 
 
-def plain(text: object) -> str:
-    """Make a text of another program safe for a terminal: unprintable characters are shown like `\\x1b`."""
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in str(text))
-
-
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format a table: columns as wide as their widest cell, two spaces apart."""
-    widths = [max(len(row[i]) for row in [head, *rows]) for i in range(len(head))]
-    lines = [
-        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in [head, *rows]
-    ]
-    return "\n".join(line.rstrip() for line in lines)
-
-
-def span(seconds: float) -> str:
-    """Format a duration: `12 s`, `3 min`, `5.2 h`, `2.0 d`."""
-    if seconds < 90:
-        return f"{max(0.0, seconds):.0f} s"
-    if seconds < 5400:
-        return f"{seconds / 60:.0f} min"
-    return f"{seconds / 3600:.1f} h" if seconds < 172_800 else f"{seconds / 86_400:.1f} d"
-
-
 def when(seconds: float) -> str:
     """Format a time of the epoch as local time; `-` for one that no calendar has."""
     try:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
     except (OverflowError, ValueError, OSError):
         return "-"
-
-
-def size(count: float | None) -> str:
-    """Format a number of bytes: `12 B`, `3.4 MiB`; `-` for None."""
-    if count is None:
-        return "-"
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if count < 1024:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1024
-    return f"{count:.1f} TiB"
 
 
 class ProgressBar(Closable):
@@ -122,31 +88,28 @@ class ProgressBar(Closable):
 
     def __init__(self, what: str) -> None:
         self._what = what
-        self._live = sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
+        self._output = TerminalLine() if on_terminal() else None
         self._began = time.monotonic()
         self._drawn = 0.0
 
     def close(self) -> None:
-        if self._live and self._drawn:
-            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+        if self._output and self._drawn:
+            self._output.clear()
 
     def turn(self, done: int, of: int | None, moved: int = 0) -> None:
         """Show that `done` of `of` names are finished (None: the total is unknown) and `moved` bytes were
         transferred.
         """
         now = time.monotonic()
-        if not self._live or (now - self._drawn < EVERY and done != of):
+        if not self._output or (now - self._drawn < EVERY and done != of):
             return
         self._drawn = now
-        room = os.get_terminal_size(sys.stderr.fileno()).columns or 80  # 0: the width is unknown
-        line = self._line(done, of, moved, max(0.001, now - self._began))
-        print("\r" + line[: max(1, room - 1)] + "\x1b[K", end="", file=sys.stderr, flush=True)
+        self._output.write(self._line(done, of, moved, max(0.001, now - self._began)))
 
     def _line(self, done: int, of: int | None, moved: int, seconds: float) -> str:
         words = [self._what]
         if of:
-            share = min(1.0, done / of)
-            words.append(f"[{'#' * round(share * BAR):{BAR}}] {share:4.0%}")
+            words.append(bar(done / of, 24))
         words.append(f"{done:,}" + (f" of {of:,} names" if of is not None else " names"))
         if moved:
             words.append(f"{size(moved)}, {size(moved / seconds)}/s")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from laila.cli.output import plain, size, span, table, when
+from laila.cli.output import when
+from laila.common.formatting import plain, size, span, table
 from laila.stores.replicated.configuration import Configuration, Member
 from laila.stores.replicated.quorum_call import said_of
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from laila.artifacts import TrustSet
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
-from laila.cli.output import ProgressBar, plain, tell, trust_set
+from laila.cli.output import ProgressBar, tell, trust_set
 from laila.cli.replica_table import (
     agree,
     comparison_lines,
@@ -25,6 +25,7 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
+from laila.common.formatting import plain
 from laila.common.secret import command_secret, is_known
 from laila.errors import BadConfig, MembershipBusy, NotFound
 from laila.node.settings import size

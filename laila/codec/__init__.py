@@ -172,3 +172,7 @@ def register(
         raise BadValue(f"{cls.__qualname__} is supported already and cannot be registered")
     type_registry.add(type_registry.describe(cls, name, encode, decode))
     return cls
+
+
+def __dir__() -> list[str]:
+    return __all__

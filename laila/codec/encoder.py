@@ -105,6 +105,10 @@ def _find_handler(kind: type) -> Handler:
 
 def _unsupported(kind: type) -> UnsupportedType:
     name = kind.__qualname__
+    if kind.__module__.startswith("laila.") and (
+        instead := getattr(kind, "_instead", "")
+    ):  # a future, an entry
+        return UnsupportedType(f"is a laila {name}, not a value: {instead}", path="", type_name=name)
     if issubclass(kind, enum.Enum) or "__dataclass_fields__" in vars(kind):
         how = f"laila.register({name})"
     else:

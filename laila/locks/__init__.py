@@ -76,3 +76,7 @@ def __getattr__(name: str) -> Any:
         warn_renamed("laila.locks.Capabilities", "LockCapabilities")
         return LockCapabilities
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from ..codec import Encoded
 from ..common.buffers import ReceiveBudget, private
+from ..common.display import Listed
 from ..common.limits import Limits
 from ..common.secret import check_secret
 from ..common.stats import Stats
@@ -52,8 +53,13 @@ _HANDSHAKE = 1.0
 """Seconds that a connection has to prove the secret; after that it may be closed when there are too many of them."""
 
 
-class Communication:
+class Communication(Listed):
     """All links of one node. `laila.communication` is that of the active policy."""
+
+    _unlisted = (
+        "abandon add_link authenticated dialers forget_dialer forked greeted instance keep lost may_part opened "
+        "reactor resolver"
+    )
 
     def __init__(
         self,

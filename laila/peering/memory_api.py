@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..codec import Buffer, Encoded
 from ..common import buffers
+from ..common.display import Shown
 from ..common.ids import nickname_id
 from ..entries import Entry, unpack_record
 from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
@@ -99,6 +100,7 @@ def left_to_parent() -> Iterator[None]:
 class CallFuture(Future):
     """The future of one call."""
 
+    _unlisted = "answered answered_in_batch entries failed ids keep named op persist plural read stored"
     __slots__ = ("ids", "keep", "op", "persist", "plural")
 
     def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
@@ -109,6 +111,11 @@ class CallFuture(Future):
         self.persist = persist
         self.keep: Callable[[CallFuture, list[Encoded]], None] | None = None
         """Stores what a peer answered in this node's default pool, and then completes the future."""
+
+    def __bool__(self) -> bool:
+        if self.op is EXISTS:  # `if laila.exists(…):` would always hold
+            raise TypeError("the future of exists is neither true nor false: its `.data` has the answer")
+        return True
 
     def __del__(self) -> None:
         if self._error is not None and not self._looked:
@@ -217,7 +224,7 @@ class Put(NamedTuple):
     """Answers the call with the error or None. It runs no code of the caller, but may return a function that does."""
 
 
-class MemoryApi(ABC):
+class MemoryApi(Shown, ABC):
     """The operations on a memory, of this process or of another node."""
 
     def memorize(

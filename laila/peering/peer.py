@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
 from ..codec import Buffer, Encoded
+from ..common.display import Facts, Shown
+from ..common.formatting import plain, size
 from ..common.limits import Limits
 from ..errors import (
     BadValue,
@@ -187,6 +189,8 @@ class RemoteMemory(MemoryApi):
 class Peer(RemoteMemory):
     """Another node. The object stays the same while the node is known, also when its link is lost and restored."""
 
+    _unlisted = "communication instance last_link link link_for_calls lost_at replaced"
+
     def __init__(self, communication: PeerOwner, global_id: str) -> None:
         super().__init__(communication)
         self.global_id = global_id
@@ -257,11 +261,18 @@ class Peer(RemoteMemory):
 
     def __repr__(self) -> str:
         state = "up" if self.connected else "lost"
-        return f"<Peer {self.name or '?'} {self.global_id} at {self.address or '?'} {state}>"
+        return plain(f"<Peer {self.name or '?'} {self.global_id} at {self.address or '?'} {state}>")
+
+    def _facts(self) -> Facts:
+        info = self.info()
+        facts = {"name": self.name or "?", "id": self.global_id, "address": self.address, "state": info.state}
+        return {**facts, "sent": size(info.bytes_out), "received": size(info.bytes_in)}
 
 
 class RelayedPeer(RemoteMemory):
     """A node that is reached through a peer, which relays the encoded bytes and never decodes them."""
+
+    _unlisted = "communication"
 
     def __init__(self, communication: PeerOwner, via: Peer, target: str) -> None:
         super().__init__(communication)
@@ -274,14 +285,19 @@ class RelayedPeer(RemoteMemory):
     def __repr__(self) -> str:
         return f"<RelayedPeer {self.target} through {self.via!r}>"
 
+    def _facts(self) -> Facts:
+        return {"target": self.target, "through": self.via.name or self.via.global_id}
 
-class PeerTable(Mapping[str, Peer]):
+
+class PeerTable(Mapping[str, Peer], Shown):
     """Peers by id, in the order in which they connected. Only `Communication` changes the table.
 
     When both nodes dial at once there are two links. Both nodes decide by the same rule, without a message: the link
     dialed by the node with the lower id stays, the other is closed once nothing is in flight on it. A lost peer that
     had dialed this node stays listed for a while, so that its proxy works again when it returns.
     """
+
+    _unlisted = "admit attach clear detach expire may_part remove"
 
     def __init__(self, own_id: str, name: str, make: Callable[[str], Peer]) -> None:
         self._own_id = own_id
@@ -410,5 +426,8 @@ class PeerTable(Mapping[str, Peer]):
         with self._lock:
             self._peers.clear()
 
-    def __repr__(self) -> str:
-        return f"<PeerTable {list(self._peers.values())}>"
+    def _tables(self) -> dict[str, list[Facts]]:
+        return {"peers": [peer._facts() for peer in list(self._peers.values())]}
+
+    __repr__ = Shown._as_table
+    _ipython_key_completions_ = __iter__

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from ..codec import Encoded
 from ..common.buffers import copy
 from ..common.closable import Closable
+from ..common.display import Facts
 from ..errors import BadValue, Closed
 from .memory_api import CallFuture, MemoryApi, Put, at_exit, left_to_parent, may_block, perform, tell_unread
 from .wire.messages import Opcode
@@ -42,6 +43,8 @@ class DefaultPolicy(MemoryApi, Closable):
     `name`: the name that peers show in messages. `identity_dir`: the directory of its identity key, which is created at
     the first start; without it the node has a new identity at each start. `limits`: see `Limits`.
     """
+
+    _unlisted = "abandon lanes owns"
 
     def __init__(
         self,
@@ -163,7 +166,23 @@ class DefaultPolicy(MemoryApi, Closable):
         return communication is not None and communication is self._communication
 
     def __repr__(self) -> str:
-        return f"<DefaultPolicy {self.name or '?'} {'closed' if self._closed else self.memory!r}>"
+        pools, peers = ", ".join(self.memory.pools), len(self._tables()["peers"])
+        state = "closed" if self._closed else f"pools: {pools}; peers: {peers}"
+        return f"<DefaultPolicy {self.name or '?'} {state}>"
+
+    def _facts(self) -> Facts:
+        # `global_id` and `communication` would make a key and load TLS.
+        listeners = self._communication.connections if self._communication else []
+        return {
+            "name": self.name or None,
+            "id": self._identity and self._identity.node_id,
+            "state": "closed" if self._closed else "open",
+            "listens at": ", ".join(listener.advertise for listener in listeners) or None,
+        }
+
+    def _tables(self) -> dict[str, list[Facts]]:
+        peers = self._communication.peers._tables() if self._communication else {"peers": []}
+        return self.memory._tables() | peers
 
     # ---- verbs ----
 

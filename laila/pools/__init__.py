@@ -37,3 +37,7 @@ def __getattr__(name: str) -> type[Pool | PoolCapabilities]:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     found: type[Pool] = getattr(import_module(f".{name.removesuffix('Pool').lower()}", __name__), name)
     return found
+
+
+def __dir__() -> list[str]:
+    return __all__

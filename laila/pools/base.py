@@ -26,6 +26,8 @@ from typing import Any, ClassVar
 
 from laila.codec import Encoded
 from laila.common.closable import Closable
+from laila.common.display import Facts, Shown
+from laila.common.formatting import size
 from laila.entries import Entry, constant
 from laila.errors import BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
 
@@ -63,7 +65,7 @@ def check_key(key: str) -> bytes:
     return encoded
 
 
-class Pool(Closable):
+class Pool(Shown, Closable):
     """A store of entries by key.
 
     `pool[key] = value` stores a value or an Entry, `pool[key]` returns the payload. `get` and `put` transfer encoded
@@ -73,6 +75,7 @@ class Pool(Closable):
     capabilities: ClassVar[PoolCapabilities]
     kind: ClassVar[str]
     """Short name of the store, such as "memory", for configuration and status pages."""
+    _unlisted = "client commits_groups leave_to_parent options put_group"
     commits_groups = False
     """Whether `put_group` is much faster than as many calls of `put` in several threads."""
     _where = ""
@@ -197,6 +200,17 @@ class Pool(Closable):
     def __repr__(self) -> str:
         words = (type(self).__name__, self._where, self.global_id[:8], "closed" if self._closed else "")
         return f"<{' '.join(filter(None, words))}>"
+
+    def _facts(self) -> Facts:
+        counted = not (self.capabilities.blocking or self._closed)  # a disk or a server may take long
+        return {
+            "kind": self.kind + " (closed)" * self._closed,
+            "place": self._where or None,
+            "durable": "yes" if self.capabilities.durable else "no",
+            "records": f"{self.count():,}" if counted else None,
+            "size": size(self.nbytes()) if counted else None,
+            "reads through to": self._upstream,
+        }
 
     @property
     def place(self) -> str:

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from types import MappingProxyType
 
+from laila.common.display import Facts, Shown
 from laila.errors import BadValue, Closed, UnknownPool
 from laila.pools.base import Pool
 from laila.pools.memory import MemoryPool
@@ -24,7 +25,7 @@ MAX_NICKNAME = 255
 _LISTED = 20  # maximum number of nicknames in an error message
 
 
-class PoolRegistry:
+class PoolRegistry(Shown):
     """Pools by nickname. Thread-safe.
 
     >>> registry = PoolRegistry()
@@ -118,8 +119,10 @@ class PoolRegistry:
             f"no pool is called {nickname!r}{hint} Pools here: {', '.join(listed[:_LISTED])}{more}"
         )
 
-    def __repr__(self) -> str:
-        return f"<PoolRegistry {', '.join(self._pools)}{' closed' if self._closed else ''}>"
+    def _tables(self) -> dict[str, list[Facts]]:
+        return {"pools": [{"nickname": name, **pool._facts()} for name, pool in self._pools.items()]}
+
+    __repr__ = Shown._as_table
 
 
 def _checked(nickname: str) -> str:

@@ -12,7 +12,8 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from importlib import util
 
-from laila.cli.output import table, tell
+from laila.cli.output import tell
+from laila.common.formatting import table
 from laila.errors import LailaError
 from laila.lab import drivers, faults, run_registry, topology_file
 from laila.lab.drivers.compose_project import SHIPPED_FILES

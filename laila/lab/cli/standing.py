@@ -13,7 +13,8 @@ import time
 from dataclasses import asdict
 from typing import Any
 
-from laila.cli.output import show, table, tell
+from laila.cli.output import show, tell
+from laila.common.formatting import table
 from laila.errors import BadConfig, LabError
 from laila.lab import (
     faults,

@@ -229,7 +229,9 @@ class Channel(ABC):
                 future.block(deadline)  # another thread has the answer and completes the future
                 return
             if not self._blocked and self._spinner.spin(self._poller.poll) and self._read():
-                continue
+                if deadline is None or future.done or time.monotonic() < deadline:
+                    continue
+                return  # bytes that come without a pause must not extend the wait
             timeout = _BLOCK if deadline is None else min(_BLOCK, deadline - time.monotonic())
             if timeout <= 0:
                 return

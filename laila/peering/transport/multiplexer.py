@@ -223,6 +223,8 @@ class Multiplexer(Channel):
             alone = not self.pending
             request_id = self.session.request(envelope, buffers)
             self.pending[request_id] = (call, time.monotonic() + timeout)
+            if self.session.waiting:
+                _follow(call, self.session.waiting.get((FrameKind.REQUEST_BODY, request_id)))
             self.requests_out += 1
             self.send_locked(alone or self.session.out_bytes >= _COALESCE)
 
@@ -348,6 +350,8 @@ class Multiplexer(Channel):
             )
             self._turn_down(event, error)
         else:
+            if event.kind is FrameKind.REPLY_BODY and (entry := self.pending.get(event.request_id)):
+                _follow(entry[0], self.session.receiving.get((event.kind, event.request_id)))
             self._budget.ask(event.size, lambda: self._accept(event))
 
     def _accept(self, event: wire.BodyOffered) -> bool:
@@ -407,6 +411,13 @@ class Multiplexer(Channel):
             call.failed(
                 DeadlineExceeded(f"{call.what}: {self.where()} gave no answer in time; it may have run")
             )
+
+
+def _follow(call: PendingCall, body: wire.OutgoingBody | wire.IncomingBody | None) -> None:
+    """Give the future of a call the body whose progress it reports."""
+    future = getattr(call, "answer", call)  # `EntryOrder` wraps a large call
+    if body is not None and isinstance(future, Future):
+        future.follow(body)
 
 
 def finish_calls(links: Iterable[Multiplexer], seconds: float) -> None:

@@ -108,7 +108,7 @@ def parse_table(payload: bytes | memoryview) -> tuple[list[int], bytes, int]:
 class OutgoingBody:
     """Buffers that are being sent in chunks."""
 
-    __slots__ = ("_views", "kind", "left", "request_id", "seen")
+    __slots__ = ("__weakref__", "_views", "kind", "left", "request_id", "seen")
 
     def __init__(self, kind: int, request_id: int, buffers: Sequence[Buffer]) -> None:
         self.kind = kind

@@ -1,0 +1,39 @@
+"""Sizes, durations and tables as text for people."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+
+def plain(text: object) -> str:
+    """Make a text of another program safe for a terminal: unprintable characters are shown like `\\x1b`."""
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in str(text))
+
+
+def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Format a table: columns as wide as their widest cell, two spaces apart."""
+    widths = [max(len(row[i]) for row in [head, *rows]) for i in range(len(head))]
+    lines = [
+        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in [head, *rows]
+    ]
+    return "\n".join(line.rstrip() for line in lines)
+
+
+def span(seconds: float) -> str:
+    """Format a duration: `12 s`, `3 min`, `5.2 h`, `2.0 d`."""
+    if seconds < 90:
+        return f"{max(0.0, seconds):.0f} s"
+    if seconds < 5400:
+        return f"{seconds / 60:.0f} min"
+    return f"{seconds / 3600:.1f} h" if seconds < 172_800 else f"{seconds / 86_400:.1f} d"
+
+
+def size(count: float | None) -> str:
+    """Format a number of bytes: `12 B`, `3.4 MiB`; `-` for None."""
+    if count is None:
+        return "-"
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:.1f} TiB"
