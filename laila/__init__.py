@@ -22,25 +22,52 @@ TYPE_CHECKING = False
 
 _MODULES = {
     "codec": "register",
+    "common.ids": "resolve_global_id",
     "common.limits": "Limits",
     "common.secret": "new_secret",
     "entries": "Entry constant variable",
     "errors": "LailaError",
     "futures": "Future FutureGroup guarantee guarantee_async",
-    "peering.policy": "exists forget keys local_policies memorize remember terminate universe using",
+    "macros.arguments": "args read_args",
+    "manifests": "Manifest manifest",
+    "peering.policy": "activate_policy add_peer exists forget keys local_policies memorize remember "
+    "remote_policies terminate universe using",
     "stores.agents": "DistributedAgent",
     "stores.replicated.store": "ReplicatedStore",
     "stores.shared": "SharedArtifactStore",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
-_SUBMODULES = ("artifacts", "codec", "errors", "locks", "macros", "maif", "pools", "testing")
+_LEFT_OUT = (
+    "build",
+    "command",
+    "enable_logging",
+    "get_logger",
+    "logger",
+    "set_default_directory",
+    "TaskForce",
+)
+"""Names of the public LAILA library whose errors say what to do instead."""
+_SUBMODULES = (
+    "artifacts",
+    "codec",
+    "data",
+    "errors",
+    "locks",
+    "macros",
+    "maif",
+    "pools",
+    "runtime",
+    "testing",
+)
 """The modules that are meant for users."""
 
 if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from collections.abc import Mapping
     from typing import Any
 
+    from . import runtime as runtime
     from .codec import register as register
+    from .common.ids import resolve_global_id as resolve_global_id
     from .common.limits import Limits as Limits
     from .common.secret import new_secret as new_secret
     from .entries import Entry as Entry
@@ -51,14 +78,21 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from .futures import FutureGroup as FutureGroup
     from .futures import guarantee as guarantee
     from .futures import guarantee_async as guarantee_async
+    from .macros.arguments import args as args
+    from .macros.arguments import read_args as read_args
+    from .manifests import Manifest as Manifest
+    from .manifests import manifest as manifest
     from .peering.communication import Communication
     from .peering.memory_api import MemoryApi
+    from .peering.policy import activate_policy as activate_policy
+    from .peering.policy import add_peer as add_peer
     from .peering.policy import exists as exists
     from .peering.policy import forget as forget
     from .peering.policy import keys as keys
     from .peering.policy import local_policies as local_policies
     from .peering.policy import memorize as memorize
     from .peering.policy import remember as remember
+    from .peering.policy import remote_policies as remote_policies
     from .peering.policy import terminate as terminate
     from .peering.policy import universe as universe
     from .peering.policy import using as using
@@ -87,7 +121,8 @@ def __getattr__(name: str) -> Any:
     elif name in (*_SUBMODULES, "common", "entries", "futures", "peering", "version"):
         return import_module(f".{name}", __name__)
     else:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        why = import_module(".macros.modules", __name__).left_out(name) if name in _LEFT_OUT else ""
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}{why}")
     globals()[name] = value
     return value
 
@@ -112,7 +147,7 @@ class _Laila(ModuleType):
 
     @active_policy.setter
     def active_policy(self, policy: MemoryApi) -> None:
-        _policy().assign(policy)
+        _policy().activate_policy(policy)
 
     memory = property(
         lambda _: _policy().local().memory, doc="The pools of this process's policy, by nickname."
@@ -121,10 +156,21 @@ class _Laila(ModuleType):
     communication = property(
         lambda _: _policy().local().communication, doc="The policy's listeners and links."
     )
-    peers = property(lambda _: _policy().local().peers, doc="Other nodes by id.")
+    peers = property(lambda _: _policy().get() and _policy().local().peers, doc="Other nodes by id.")
+
+
+class _PublicModules:
+    """Finds the modules that exist only in the public LAILA library, such as `laila.data.schema.base`."""
+
+    @staticmethod
+    def find_spec(name: str, path: object = None, target: object = None) -> Any:
+        if name.split(".")[:2] in (["laila", top] for top in ("basics", "data", "entry", "policy")):
+            return import_module(".macros.modules", __name__).find_spec(name)
+        return None
 
 
 sys.modules[__name__].__class__ = _Laila
+sys.meta_path.append(_PublicModules)
 
 # No other distribution has this file. Its package has the same import name, and pip lets both write to one directory.
 if any(os.path.exists(f"{place or '.'}/laila/basics/definitions/cli_capable.py") for place in sys.path):  # noqa: PTH110

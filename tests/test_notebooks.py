@@ -43,14 +43,25 @@ def texts(shown: object) -> list[str]:
 
 def test_modules_list_their_public_names_and_each_one_exists() -> None:
     with DefaultPolicy() as policy, laila.using(policy):
-        for module in (laila, laila.pools, laila.maif, laila.locks, laila.artifacts, laila.codec):
+        for module in (
+            laila,
+            laila.pools,
+            laila.maif,
+            laila.locks,
+            laila.artifacts,
+            laila.codec,
+            laila.data,
+            laila.macros.defaults,
+        ):
             assert all(hasattr(module, name) for name in dir(module))
             assert module is laila or dir(module) == sorted(module.__all__)
     assert set(dir(laila)) - set(laila.__all__) == {
         "active_policy", "alpha_pool", "communication", "memory", "peers",
-        "artifacts", "codec", "errors", "locks", "macros", "maif", "pools", "testing",
+        "artifacts", "codec", "data", "errors", "locks", "macros", "maif", "pools", "runtime", "testing",
     }  # fmt: skip
     assert set(laila.__all__) < set(dir(laila))
+    assert dir(laila.macros) == ["defaults"]
+    assert {"BadValue", "sys", "Any"} & set(dir(laila.errors)) == {"BadValue"}
 
 
 def test_objects_list_their_public_names(policy: DefaultPolicy) -> None:
@@ -59,19 +70,20 @@ def test_objects_list_their_public_names(policy: DefaultPolicy) -> None:
     waitable = "data done exception progress result status wait what "
     for shown, names in (
         (policy, VERBS + "alpha_pool close communication global_id identity limits memory name peers services "
-         "terminate"),
+         "terminate central command future_bank uuid"),
         (peer, VERBS + "address ask at connected global_id info invoke last_contact name peers ping pools"),
         (peer.at("x"), VERBS + "ask invoke peers ping pools target via"),
         (policy.peers, "get items keys named values"),
-        (policy.memory, "alpha_pool close extend pool pools remove"),
+        (policy.memory, "alpha_pool close extend pool pool_router pools remove"),
         (policy.communication, "access add_connection add_tcpip_peer connections events identity is_connected "
-         "limits links maintain name peers remove_connection remove_peer services stats stop"),
-        (MemoryPool(), "capabilities close closed count delete delete_many empty exists exists_many fill_failures "
+         "limits links maintain name peers remove_connection remove_peer services stats stop add_peer policy_id"),
+        (MemoryPool(), "capabilities close closed count delete delete_many empty exists contains_many fill_failures "
          "get get_many global_id keys kind last_fill_failure max_bytes max_entries nbytes place probe put put_many "
-         "swap upstream"),
+         "swap upstream index nickname proxy_to"),
         (policy.keys(), waitable + "add_done_callback detach remove_done_callback"),
         (FutureGroup([]), waitable + "count index"),
-        (laila.constant(1), "data evolution evolve global_id kind nickname state"),
+        (laila.constant(1), "data evolution evolve global_id kind nickname state creation_timestamp "
+         "locally_modified reference scopes uuid"),
     ):  # fmt: skip
         assert dir(shown) == sorted(names.split()), type(shown)
 

@@ -107,6 +107,7 @@ def _in_asyncio(end: Ending, shown: Waitable) -> Awaitable[None]:
 
     loop = asyncio.get_running_loop()
     waiter: asyncio.Future[None] = loop.create_future()
+    timer: asyncio.TimerHandle | None = None
 
     def settle() -> None:
         if not waiter.done():  # the task may have been cancelled meanwhile
@@ -127,7 +128,8 @@ def _in_asyncio(end: Ending, shown: Waitable) -> Awaitable[None]:
             timer.cancel()
             progress.display.hide(shown)
 
-    timer = loop.call_later(progress.DELAY, tick) if progress.VISIBLE else None
+    if progress.VISIBLE:
+        timer = loop.call_later(progress.DELAY, tick)
     waiter.add_done_callback(leave)
     end.add_done_callback(wake)
     return waiter
@@ -177,7 +179,7 @@ class _Waiters(NamedTuple):
     future: Waitable
 
     def append(self, waiter: object) -> None:
-        self.end.add_done_callback(_Notice(waiter, self.future))
+        self.end.add_done_callback(_Notice(waiter, self.future))  # type: ignore[arg-type]  # mypy calls no tuple
 
     def remove(self, waiter: object) -> None:
-        self.end.remove_done_callback(_Notice(waiter, self.future))
+        self.end.remove_done_callback(_Notice(waiter, self.future))  # type: ignore[arg-type]  # mypy calls no tuple

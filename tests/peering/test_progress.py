@@ -33,7 +33,7 @@ def test_a_remember_counts_the_bytes_that_have_come() -> None:
     record = laila.constant(bytes(MIB)).record
     with node("hub", limits=QUIET) as (hub, port), hand_moved(port.port) as slow:
         call = hub.peers[slow.node_id].remember("large")
-        request = slow.read_until(wire.Request)
+        request = slow.read_until(wire.Batch)
         assert call.progress is None
         slow.session.reply(request.request_id, pack([[record.head], [1]]), record.buffers)
         for chunks in range(3):
