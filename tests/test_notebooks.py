@@ -117,7 +117,7 @@ print(json.dumps([found, forms, outputs]))
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("completer", ["plain", pytest.param("jedi", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("completer", ["plain", "jedi"])
 def test_ipython_completes_and_shows_without_waiting(completer: str, tmp_path: Path) -> None:
     """The future never ends, so a look at its `data` would hang."""
     environment = {**os.environ, "HOME": str(tmp_path), "LAILA_PROGRESS": "1"}
@@ -153,7 +153,6 @@ def test_peers_and_pools_are_shown(policy: DefaultPolicy) -> None:
     assert texts(policy.alpha_pool) == ["memory", "no", "1", "1.0 MiB"]
     assert {"alpha", "store", "1.0 MiB"} <= set(texts(policy.memory)) & set(texts(policy))
     assert repr(policy) == "<DefaultPolicy here pools: alpha, store; peers: 1>"
-    assert list(policy.peers._ipython_key_completions_()) == [peer.global_id]
 
 
 def test_showing_asks_no_disk_and_starts_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -451,4 +451,3 @@ class PeerTable(Mapping[str, Peer], Shown):
         return {"peers": [peer._facts() for peer in list(self._peers.values())]}
 
     __repr__ = Shown._as_table
-    _ipython_key_completions_ = __iter__
