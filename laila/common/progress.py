@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any, NamedTuple, Protocol
 
 from .formatting import size, span
@@ -93,9 +94,7 @@ class _NotebookLine:
             "text/html": progress_line(label, share, text),
         }
         if self._handle is None:
-            self._handle = sys.modules["IPython.core.display_functions"].display(
-                forms, raw=True, display_id=True
-            )
+            self._handle = import_module("IPython.display").display(forms, raw=True, display_id=True)
         else:
             self._handle.update(forms, raw=True)
 

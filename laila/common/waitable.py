@@ -23,7 +23,7 @@ class Status(Enum):
     FAILED = "failed"
 
 
-class Ending(Protocol):
+class DoneCallbacks(Protocol):
     """The callbacks of a future. They run in any thread."""
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None: ...
@@ -59,7 +59,7 @@ class Waitable(Wrapper, Shown):
         """The status. An error does not count as seen afterwards."""
 
     @abstractmethod
-    def _end(self) -> Ending:
+    def _end(self) -> DoneCallbacks:
         """A future that is done when this object is. No thread needs to wait for it."""
 
     @abstractmethod
@@ -101,7 +101,7 @@ class Waitable(Wrapper, Shown):
 # ---- event loops ----
 
 
-def _in_asyncio(end: Ending, shown: Waitable) -> Awaitable[None]:
+def _in_asyncio(end: DoneCallbacks, shown: Waitable) -> Awaitable[None]:
     # No coroutine with a `finally`: a task that runs a future itself drops the awaiting generator after each step.
     import asyncio  # imported here, because it takes 100 ms and only `await` needs it
 
@@ -135,7 +135,7 @@ def _in_asyncio(end: Ending, shown: Waitable) -> Awaitable[None]:
     return waiter
 
 
-async def _in_trio(end: Ending, shown: Waitable) -> None:
+async def _in_trio(end: DoneCallbacks, shown: Waitable) -> None:
     trio = sys.modules["trio"]
     token, woken = trio.lowlevel.current_trio_token(), trio.Event()
 
@@ -175,7 +175,7 @@ class _Notice(NamedTuple):
 class _Waiters(NamedTuple):
     """Stands for the list in which `concurrent.futures.wait` and `as_completed` put their waiters."""
 
-    end: Ending
+    end: DoneCallbacks
     future: Waitable
 
     def append(self, waiter: object) -> None:

@@ -36,6 +36,7 @@ def test_a_remember_counts_the_bytes_that_have_come() -> None:
         request = slow.read_until(wire.Batch)
         assert call.progress is None
         slow.session.reply(request.request_id, pack([[record.head], [1]]), record.buffers)
+        slow.meet()  # the first pong may overtake the credit
         for chunks in range(3):
             slow.meet()
             assert call.progress == (chunks * wire.CHUNK, MIB)
