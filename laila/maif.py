@@ -1,8 +1,22 @@
-"""The names that programs for the public MAIF library import:
-`from laila.maif import create_maif, load_maif`."""
+"""The simple interface of the public MAIF library: write `laila.maif` in place of `maif_api`.
+
+docs/coming-from-maif.md lists what is the same, what differs and what is refused.
+"""
 
 from __future__ import annotations
 
 from .artifacts import Artifact, TrustSet, UnsignedWarning, create_maif, load_maif
+from .artifacts.shortcuts import quick_multimodal_maif, quick_text_maif
 
-__all__ = ["Artifact", "TrustSet", "UnsignedWarning", "create_maif", "load_maif"]
+MAIF = Artifact
+
+__all__ = [
+    "MAIF",
+    "Artifact",
+    "TrustSet",
+    "UnsignedWarning",
+    "create_maif",
+    "load_maif",
+    "quick_multimodal_maif",
+    "quick_text_maif",
+]

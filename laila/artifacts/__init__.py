@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from .artifact import Artifact, Saved, UnsignedWarning
+from .artifact import Artifact, UnsignedWarning
+from .file_writer import Saved
 from .head import Head, read_head
 from .layout import Version
+from .shortcuts import create_maif
 from .signing import Signer, certify, default_identity
 from .trust import TrustSet
 from .verification import Finding
@@ -25,5 +27,4 @@ __all__ = [
     "read_head",
 ]
 
-create_maif = Artifact.create
 load_maif = Artifact.load

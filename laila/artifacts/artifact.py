@@ -9,12 +9,11 @@ byte. Another key signs everything again, after everything was verified, because
 from __future__ import annotations
 
 import os
-import threading
 import time
 import uuid
 import warnings
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -23,11 +22,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..errors import ArtifactCorrupt, ArtifactError, BadValue
 from ..peering.transport.identity import Identity
-from . import contents, layout, provenance
-from .canonical import json_bytes
+from . import layout, provenance
 from .contents import PendingBlock
-from .file_writer import FileIdentity, FileOutput, FileWriter
+from .file_writer import FileIdentity, FileOutput, FileWriter, Saved
 from .input_buffer import READ_UP_TO, InputBuffer
+from .items import ItemList, also_named, now
 from .layout import Version, Versioned
 from .reading import ParsedFile, read
 from .signing import Signer, ascii_agent_id, check_agent_id, default_identity
@@ -36,45 +35,48 @@ from .verification import UNSIGNED, Finding, Verification, raise_for, untrusted
 
 T = TypeVar("T")
 Key = Signer | Identity | Ed25519PrivateKey
+DEFAULT_AGENT = "default-agent"
 
 
 class UnsignedWarning(UserWarning):
     """An artifact was saved without signatures."""
 
 
-@dataclass(frozen=True, slots=True)
-class Saved:
-    """The result of a save: path, Merkle root and SHA-256 of all before the footer (hex), size in bytes, version."""
+class Artifact(ItemList, Versioned):
+    """Content with its provenance: a new, empty artifact of this agent (printable ASCII, at most 55 bytes).
 
-    path: str
-    root: str
-    digest: str
-    size: int
-    sequence: int
+    `enable_privacy=True` makes it private: it encrypts every item that is added without `encrypt=False`, also after it
+    was loaded again. `secret`, as for `unlock`, makes it private too, unless `enable_privacy` is False.
+    Raises: BadName, WeakSecret.
+    """
 
-
-class Artifact(Versioned):
-    """Content with its provenance. Make one with `create_maif`, or load one with `load_maif`."""
-
-    def __init__(self, identity: FileIdentity, document: ParsedFile | None = None) -> None:
-        self._identity = identity
-        self._document = document
-        """The document that was loaded or saved last."""
-        self._drafts: list[PendingBlock] = []
+    def __init__(
+        self,
+        agent_id: str | FileIdentity = DEFAULT_AGENT,
+        enable_privacy: bool | None = None,
+        *,
+        secret: str | None = None,
+    ) -> None:
+        if not isinstance(agent_id, FileIdentity):
+            agent_id = FileIdentity(check_agent_id(agent_id), uuid.uuid4().bytes, uuid.uuid4().bytes, now())
+        super().__init__(agent_id)
         self._next: Version | None = None
         self._findings: list[Finding] | None = None
         self._unusual: list[Finding] = []
         self._written_sound = False
         """Whether this object made its document in memory while it was `sound`."""
-        self._lock = threading.RLock()
+        if secret is not None:
+            self.unlock(secret)
+        if enable_privacy or (enable_privacy is None and secret is not None):
+            self._make_private()
 
     @classmethod
     def create(cls, agent_id: str) -> Artifact:
-        """A new, empty artifact of this agent (printable ASCII, at most 55 bytes). Raises BadName."""
-        check_agent_id(agent_id)
-        return cls(FileIdentity(agent_id, uuid.uuid4().bytes, uuid.uuid4().bytes, _now()))
+        """The same as `Artifact(agent_id)`."""
+        return cls(agent_id)
 
     @classmethod
+    @also_named(filepath="path")
     def load(
         cls, path: str | os.PathLike[str], *, trust: TrustSet | None = None, read_up_to: int = READ_UP_TO
     ) -> Artifact:
@@ -101,7 +103,8 @@ class Artifact(Versioned):
         agent = did.removeprefix(layout.DID_PREFIX)
         if agent == did == document.security.get("signer_did") and type(signer) is str:
             agent = signer  # other programs write both a DID of any method and a plain name
-        artifact = cls(FileIdentity(agent, header.file_id, header.creator_id, header.created), document)
+        artifact = cls(FileIdentity(agent, header.file_id, header.creator_id, header.created))
+        artifact._document = document
         if trust is not None:
             artifact.require(trust)
         return artifact
@@ -109,19 +112,18 @@ class Artifact(Versioned):
     # ---- what it is ----
 
     @property
-    def agent_id(self) -> str:
-        """The agent that the artifact belongs to."""
-        return self._identity.agent_id
+    def name(self) -> str | None:
+        """The name in its lineage, which a store or `name_as` gave it."""
+        return super().name
+
+    @name.setter
+    def name(self, name: str) -> None:
+        raise BadValue(f"a name is signed together with a version number: call name_as({name!r}, sequence=1)")
 
     @property
     def file_id(self) -> str:
         """The file's id, the same in all versions; 32 hex digits."""
         return self._identity.file_id.hex()
-
-    @property
-    def path(self) -> str | None:
-        """The path that it was loaded from or saved to last."""
-        return None if self._document is None else self._document.path or None
 
     @property
     def created(self) -> float:
@@ -179,17 +181,6 @@ class Artifact(Versioned):
         return self._parsed("its provenance", partial(provenance.parse, self._document.provenance))
 
     @property
-    def weight(self) -> int:
-        """The bytes that a save would write, without the few hundred that each version adds."""
-        kept = 0 if self._document is None else self._document.source.size
-        return kept + sum(draft.size for draft in self._drafts)
-
-    @property
-    def changed(self) -> bool:
-        """Whether something was added since it was loaded or saved."""
-        return bool(self._drafts)
-
-    @property
     def sound(self) -> bool:
         """Whether a signed save of it is sure to pass verification.
 
@@ -219,51 +210,7 @@ class Artifact(Versioned):
             words = f"{self.path or 'the artifact'}: {what} cannot be read: {error}"
             raise ArtifactCorrupt(words, path=self.path or "") from error
 
-    # ---- adding ----
-
-    def add_text(self, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None) -> str:
-        """Add a text and return the block's id (32 hex digits). `title` is kept in the metadata."""
-        return self._add(
-            b"TEXT", InputBuffer(contents.text_data(text)), contents.metadata_of(title, metadata)
-        )
-
-    def add_json(
-        self, value: Any, title: str | None = None, metadata: Mapping[str, Any] | None = None
-    ) -> str:
-        """Add a value as JSON text; `get_content_list` gives the value back as `content`."""
-        raw = contents.metadata_of(title, metadata, **{contents.CONTENT_TYPE: contents.JSON})
-        return self._add(b"TEXT", InputBuffer(json_bytes("the value", value, ensure_ascii=False)), raw)
-
-    def add_binary(
-        self, data: Any, title: str | None = None, metadata: Mapping[str, Any] | None = None
-    ) -> str:
-        """Add bytes: a buffer, which is copied unless it is `bytes`, or the file at a Path, which must not change until
-        the artifact is saved. Raises: UnsupportedType, BadValue from 4 GiB on, OSError.
-        """
-        return self._add(b"BINA", contents.binary_data(data), contents.metadata_of(title, metadata))
-
-    def add_image(
-        self, data: Any, title: str | None = None, metadata: Mapping[str, Any] | None = None
-    ) -> str:
-        """Add an encoded image (PNG, JPEG, …): bytes, or the file at a Path."""
-        return self._add(b"IMAG", contents.binary_data(data), contents.metadata_of(title, metadata))
-
-    def add_embeddings(
-        self, vectors: Any, title: str | None = None, metadata: Mapping[str, Any] | None = None
-    ) -> str:
-        """Add vectors as float32, shape (rows, dimensions): lists of numbers, or a 2-D buffer of float32 or float64."""
-        data, rows, dimensions = contents.embedding_data(vectors)
-        facts = {"count": rows, "dimensions": dimensions, "dtype": "float32", "byte_order": "little"}
-        return self._add(b"EMBD", InputBuffer(data), contents.metadata_of(title, metadata, **facts))
-
-    def _add(self, kind: bytes, data: InputBuffer, metadata: bytes) -> str:
-        contents.check_size(data.size)  # a view reads the whole file
-        view: Any = data.view(0, data.size)
-        draft = PendingBlock(kind, view, metadata, uuid.uuid4().bytes, _now(), data if data.mapped else None)
-        contents.check_size(draft.size)
-        with self._lock:
-            self._drafts.append(draft)
-        return draft.block_id.hex()
+    # ---- versions and copies ----
 
     def name_as(
         self, name: str, *, sequence: int, parent: str = "", fence: int = 0, gone: bool = False
@@ -282,35 +229,17 @@ class Artifact(Versioned):
 
         An agent id from another program that is not ASCII is changed to ASCII. Raises: ArtifactCorrupt, BadName.
         """
-        other = Artifact.create(ascii_agent_id(self.agent_id) if agent_id is None else agent_id)
+        other = Artifact(ascii_agent_id(self.agent_id) if agent_id is None else agent_id)
+        other._key = self._key
         for item in self._items():
-            other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=_now()))
+            other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=now()))
         return other
 
     def as_loaded(self) -> Artifact:
         """Another object for the file that was loaded or saved last, which is not parsed or verified again."""
-        other = Artifact(self._identity, self._document)
-        other._findings, other._unusual = self._findings, self._unusual
+        other = Artifact(self._identity)
+        other._document, other._findings, other._unusual = self._document, self._findings, self._unusual
         return other
-
-    # ---- content ----
-
-    def get_content_list(self) -> list[dict[str, Any]]:
-        """All items in order: maps with index, type, title, text, content, metadata, id. Lineage blocks are left out.
-
-        Raises: ArtifactCorrupt when the loaded file fails verification.
-        """
-        return [contents.item(index, item) for index, item in enumerate(self._items())]
-
-    def _items(self) -> Iterator[PendingBlock]:
-        """The blocks of the file, which is verified first, without its lineage; then those that were added since."""
-        document = self._document
-        if document is not None:
-            self._require_checked()
-            yield from (
-                document.content(block) for block in document.blocks if not document.is_lineage(block)
-            )
-        yield from self._drafts
 
     # ---- verifying ----
 
@@ -365,6 +294,13 @@ class Artifact(Versioned):
         """The same as `verify`: without a signature there is no proof of integrity."""
         return self.verify(trust)
 
+    def is_tampered(self, trust: TrustSet | None = None) -> bool:
+        """Whether the file that was loaded or saved last fails `verify`. An unsigned file does: it proves nothing."""
+        if self._document is None:
+            return False
+        self._checked(self._document)
+        return not self.as_loaded().verify(trust)  # without what was added since
+
     def require(self, trust: TrustSet | None = None) -> None:
         """Verify it as `check` does. Raises: ArtifactCorrupt, Unsigned, UntrustedSigner."""
         key = None if self._document is None else self._document.public_key
@@ -380,6 +316,7 @@ class Artifact(Versioned):
 
     # ---- saving ----
 
+    @also_named(filepath="path")
     def save(
         self,
         path: str | os.PathLike[str],
@@ -403,7 +340,7 @@ class Artifact(Versioned):
         target = Path(path)
         if not target.name or "\0" in str(target):
             raise BadValue(f"{os.fspath(path)!r} names no file; give the path of the .maif file to write")
-        signer = self._signer(sign, key)
+        signer = self._signer(sign, key, stacklevel=4)  # `also_named` adds a frame
         with self._lock, FileOutput(target, read_up_to) as sheet:
             added, asked = len(self._drafts), self._next
             writing = self._writing(signer)
@@ -433,7 +370,7 @@ class Artifact(Versioned):
             self._written_sound = sound
             return data
 
-    def _signer(self, sign: bool, key: Key | None) -> Signer | None:
+    def _signer(self, sign: bool, key: Key | None, stacklevel: int = 3) -> Signer | None:
         if sign:
             return key if isinstance(key, Signer) else Signer(default_identity() if key is None else key)
         if key is not None:
@@ -442,7 +379,7 @@ class Artifact(Versioned):
             "saved without signatures: the author of this artifact cannot be proved, and a changed copy can have "
             "valid hashes",
             UnsignedWarning,
-            stacklevel=3,
+            stacklevel=stacklevel,
         )
         return None
 
@@ -469,7 +406,7 @@ class Artifact(Versioned):
                     "form that is only read here: go on with a copy()"
                 )
         if version is not None:
-            drafts.append(PendingBlock(b"META", version.encode(), layout.LINEAGE, uuid.uuid4().bytes, _now()))
+            drafts.append(PendingBlock(b"META", version.encode(), layout.LINEAGE, uuid.uuid4().bytes, now()))
         return FileWriter(self._identity, signer, drafts, old, again=old is not None and not same)
 
     def _version(self, signer: Signer | None) -> Version | None:
@@ -501,7 +438,3 @@ class Artifact(Versioned):
         self._drafts = self._drafts[added:]
         self._next = None if self._next is asked else self._next
         self._findings, self._written_sound = None, False
-
-
-def _now() -> int:
-    return time.time_ns() // 1000

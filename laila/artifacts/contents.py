@@ -7,18 +7,24 @@ import json
 import math
 import os
 import sys
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ..errors import BadValue, UnsupportedType
+from ..errors import BadValue, NotAnArtifact, UnsupportedType
 from .canonical import MAX_METADATA, canonical, parse_metadata
 from .input_buffer import InputBuffer
 from .layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, word_of
 
 JSON = "application/json"
 CONTENT_TYPE = "content_type"
-"""The metadata key that marks a JSON text."""
+"""The metadata key that marks a JSON text, and compressed embeddings."""
+COMPRESSED = "application/x-laila-embeddings+zlib"
+MAX_RATIO = 8
+"""The most that compressed embeddings grow when they are read: a Huffman code has at least one bit for each byte."""
+Metadata = Mapping[str, Any] | None
+Title = str | Metadata
 
 
 @dataclass(slots=True)
@@ -47,13 +53,22 @@ class PendingBlock:
         return self.offset + BLOCK_HEADER
 
 
-def metadata_of(title: str | None, metadata: Mapping[str, Any] | None, **more: Any) -> bytes:
-    """A block's metadata as stored: the caller's, the title under "title", and the fields of the kind of block."""
+def labels(title: Title, metadata: Metadata) -> dict[str, Any]:
+    """The caller's metadata, with the title under "title". `maif_api` has the metadata in the place of the title."""
     if metadata is not None and not isinstance(metadata, Mapping):
-        raise UnsupportedType(f"metadata is a map with text keys, not {type(metadata).__name__}")
-    if title is not None and not isinstance(title, str):
-        raise UnsupportedType(f"a title is text, not {type(title).__name__}")
-    whole = {**(metadata or {}), **({} if title is None else {"title": title}), **more}
+        raise UnsupportedType(
+            f"metadata is a map with text keys, not {type(metadata).__name__}; give options by name, as in encrypt=True"
+        )
+    if title is None or isinstance(title, str):
+        return {**(metadata or {}), **({} if title is None else {"title": title})}
+    if isinstance(title, Mapping) and metadata is None:
+        return dict(title)
+    raise UnsupportedType(f"a title is text, not {type(title).__name__}")
+
+
+def metadata_of(title: Title, metadata: Metadata, **more: Any) -> bytes:
+    """A block's metadata as stored: the caller's `labels`, and the fields of the kind of block."""
+    whole = labels(title, metadata) | more
     if wrong := [key for key in whole if not isinstance(key, str)]:
         raise UnsupportedType(f"metadata is a map with text keys, not {wrong[0]!r}")
     raw = canonical(whole)
@@ -85,7 +100,12 @@ def binary_data(data: object) -> InputBuffer:
     if isinstance(data, bytes):
         return InputBuffer(data)
     if isinstance(data, os.PathLike):
-        return InputBuffer.open(data)
+        try:
+            return InputBuffer.open(data)
+        except NotAnArtifact:
+            raise BadValue(
+                f"{os.fspath(data)} is no regular file; give the path of a file, or its bytes"
+            ) from None
     try:
         return InputBuffer(bytes(memoryview(data)))  # type: ignore[arg-type]  # memoryview refuses what has no bytes
     except TypeError as error:
@@ -99,15 +119,16 @@ def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
     import array
 
     dimensions = 0
-    with contextlib.suppress(TypeError):  # no buffer
+    with contextlib.suppress(TypeError, NotImplementedError):  # no buffer, or one with an unusual format
         view = memoryview(vectors)
-        if view.ndim != 2 or view.format not in ("f", "d"):
-            raise BadValue("embeddings are rows of float32 or float64, shape (rows, dimensions)")
-        vectors, dimensions = view.tolist(), (view.shape or (0, 0))[1]
+        if view.ndim != 2:
+            raise BadValue("embeddings are rows of numbers, shape (rows, dimensions)")
+        # A memoryview cannot list float16; an array can.
+        vectors, dimensions = getattr(vectors, "tolist", view.tolist)(), (view.shape or (0, 0))[1]
     try:
         rows = [_row(row) for row in vectors]
         values = array.array("f", [float(number) for row in rows for number in row])
-    except (TypeError, ValueError, OverflowError) as error:
+    except (TypeError, ValueError, OverflowError, NotImplementedError) as error:
         raise BadValue(
             f"embeddings are rows of numbers, such as [[0.1, 0.2], [0.3, 0.4]]: {error}"
         ) from error
@@ -124,6 +145,34 @@ def _row(row: Any) -> list[Any]:
     if isinstance(row, str | bytes):
         raise TypeError(f"{row!r} is no row of numbers")
     return list(row)
+
+
+def compressed(floats: bytes) -> bytes | None:
+    """Float32 values in fewer bytes, without loss; None when they do not get smaller.
+
+    The first bytes of all values come first, then the second ones, and so on. Each of these planes gets its own Huffman
+    code, because only sign and exponent are predictable.
+    """
+    packer = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)
+    planes = [packer.compress(floats[plane::4]) + packer.flush(zlib.Z_BLOCK) for plane in range(4)]
+    data = b"".join([*planes, packer.flush()])
+    return data if len(data) + len(CONTENT_TYPE) + len(COMPRESSED) + 8 < len(floats) else None
+
+
+def _decompressed(data: memoryview) -> memoryview | None:
+    """The values that `compressed` was given; None for bytes that it cannot have made."""
+    unpacker = zlib.decompressobj()
+    try:
+        planes = unpacker.decompress(data, MAX_RATIO * len(data))
+    except zlib.error:
+        return None
+    count, odd = divmod(len(planes), 4)
+    if odd or not unpacker.eof:
+        return None
+    floats = bytearray(len(planes))
+    for plane in range(4):
+        floats[plane::4] = planes[plane * count : (plane + 1) * count]
+    return memoryview(floats).toreadonly()
 
 
 def check_size(size: int) -> None:
@@ -148,6 +197,8 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
             word, content = "json", _parsed(text)
     elif word == "embeddings":
         content = _matrix(data, metadata)
+    elif metadata.get(CONTENT_TYPE) == COMPRESSED and (floats := _decompressed(data)) is not None:
+        word, content = "embeddings", _matrix(floats, metadata)
     return {
         "index": index,
         "type": word,

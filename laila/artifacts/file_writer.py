@@ -151,6 +151,22 @@ class FileIdentity:
     created: int
 
 
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The result of a save: path, Merkle root and SHA-256 of all before the footer (hex), size in bytes, version."""
+
+    path: str
+    root: str
+    digest: str
+    size: int
+    sequence: int
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    __str__ = __fspath__
+
+
 @dataclass(slots=True)
 class FileWriter:
     """Writes one file. The blocks of the document `old` come first; `again`: sign them with this key."""

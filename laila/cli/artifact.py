@@ -115,7 +115,7 @@ def _show(artifact: Artifact, whole: bool, verdict: str) -> View:
     title = f"artifact of {plain(artifact.agent_id)}{named}\n{verdict}; saved {when(artifact.modified)}"
     if not whole:
         return {"items": []}, title, ["its content is not shown, because the artifact is damaged"]
-    items = [_row(item) for item in artifact.get_content_list()]
+    items = [_row(item) for item in artifact.get_content_list(decrypt=False)]
     rows = [
         [str(item["index"]), item["type"], size(item["bytes"]), plain(item["title"]), plain(item["preview"])]
         for item in items

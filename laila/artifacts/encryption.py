@@ -1,0 +1,90 @@
+"""Encrypted items: AES-256-GCM over a block's type, metadata and data. docs/maif.md describes the bytes.
+
+An encrypted item is stored as a BINA block, and signed like any other. So every MAIF reader verifies the file without
+the key, and none takes the ciphertext for text. The format's flag "encrypted" is not set: it names no cipher and no
+key, and earlier releases of laila refuse a file that has it.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import replace
+
+from ..errors import ArtifactCorrupt, BadValue, Denied
+from .canonical import MAX_METADATA, canonical, parse_metadata
+from .contents import PendingBlock
+from .signing import default_identity
+
+CIPHER = "AES-256-GCM"
+PRIVATE = canonical({"type": "laila.private"})
+"""The metadata of the first block of a private artifact. The block's data is the id of the key."""
+MAX_ENCRYPTED = (1 << 31) - 64
+"""Bytes of one item; `cryptography` takes less than 2 GiB in one call."""
+_SCHEME = b"laila items, version 1"
+_NONCE, _TAG, _FRONT = 12, 16, 8
+_METADATA = b'{"cipher": "AES-256-GCM", "key_id": "%b", "type": "laila.encrypted"}'
+_ENCRYPTED = re.compile(_METADATA % b"([0-9a-f]{16})")
+
+
+def key_id_of(block: PendingBlock) -> bytes | None:
+    """The id of the key that encrypted this block, 16 hex digits; None for a block that is not encrypted."""
+    found = _ENCRYPTED.fullmatch(block.metadata) if block.kind == b"BINA" else None
+    return None if found is None else found[1]
+
+
+class ItemKey:
+    """The key that is derived from `secret`, or without one from the identity of this node or user.
+
+    Raises StorageError and BadConfig when the identity cannot be loaded.
+    """
+
+    def __init__(self, secret: str | None) -> None:
+        # Most programs encrypt nothing, and should not pay for these imports.
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+        from cryptography.hazmat.primitives.hashes import SHA256
+        from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+        if secret is None:
+            self._origin, source = "identity", default_identity().key.private_bytes_raw()
+        else:
+            self._origin, source = "secret", secret.encode()
+        derived = HKDF(SHA256(), 40, _SCHEME, self._origin.encode()).derive(source)
+        self._cipher, self.id = AESGCM(derived[:32]), derived[32:].hex().encode()
+
+    def require(self, key_id: bytes, path: str) -> None:
+        """Raise Denied unless this key has that id."""
+        if key_id != self.id:
+            raise Denied(
+                f"{path or 'the artifact'} is encrypted with another key than that of this program's {self._origin}: "
+                "call unlock(secret) with its writer's secret; if the writer gave none, run as that user or node "
+                "(its identity.key, LAILA_STATE_DIR). get_content_list(decrypt=False) needs no key"
+            )
+
+    def encrypt(self, block: PendingBlock) -> PendingBlock:
+        """The BINA block that holds this one. Raises BadValue over `MAX_ENCRYPTED` bytes."""
+        if (size := len(block.data) + len(block.metadata)) > MAX_ENCRYPTED:
+            raise BadValue(f"an item of {size} bytes; an encrypted one stays under 2 GiB: split the data")
+        nonce = os.urandom(_NONCE)
+        plain = b"".join((block.kind, len(block.metadata).to_bytes(4, "big"), block.metadata, block.data))
+        data = nonce + self._cipher.encrypt(nonce, plain, _SCHEME)
+        return replace(block, kind=b"BINA", data=data, metadata=_METADATA % self.id, source=None)
+
+    def decrypt(self, block: PendingBlock, path: str) -> PendingBlock:
+        """The block that `encrypt` was given. Raises ArtifactCorrupt."""
+        from cryptography.exceptions import InvalidTag
+
+        try:
+            if not _NONCE + _FRONT + _TAG <= len(block.data) < 1 << 31:
+                raise ValueError("no encrypted item has its size")
+            plain = memoryview(self._cipher.decrypt(block.data[:_NONCE], block.data[_NONCE:], _SCHEME))
+            end = _FRONT + int.from_bytes(plain[4:_FRONT], "big")
+            metadata = bytes(plain[_FRONT : min(end, _FRONT + MAX_METADATA)])
+            parse_metadata(metadata)
+        except (InvalidTag, ValueError) as error:
+            raise ArtifactCorrupt(
+                f"{path or 'the artifact'} has an item that was changed after its encryption, or has a second key; "
+                "restore it from a replica or a copy",
+                path=path,
+            ) from error
+        return replace(block, kind=bytes(plain[:4]), data=plain[end:], metadata=metadata, source=None)

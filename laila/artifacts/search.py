@@ -1,0 +1,63 @@
+"""Rank the items of an artifact by the words of a query: Okapi BM25 (Robertson and Zaragoza, 2009).
+
+Words are compared without case, and without the plural endings of English. Chinese and Japanese have no spaces, so
+each of their characters counts as a word. There is no language model: a synonym is not found.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+from ..errors import BadValue, UnsupportedType
+
+K1, B = 1.2, 0.75
+"""The usual parameters of BM25: how soon repeats of a word stop counting, and how much a long text is discounted."""
+_UNSPACED = "\u3040-\u30ff\u3400-\u9fff"
+_WORD = re.compile(f"[{_UNSPACED}]|[^\\W_{_UNSPACED}]+")
+_IES = re.compile(r"(?<=\w\w)ies?$")
+_PLURAL = re.compile(r"(?:(?<=[cs]h|ss)|(?<=x))es?$|(?<=\w\w[^su])s$")
+"""Both also change a singular such as "movie" or "cache", so that it equals its plural."""
+Item = dict[str, Any]
+
+
+def ranked(items: list[Item], query: str, top_k: int) -> list[Item]:
+    """The `top_k` best items that have a word of the query, each with its `score`. Equal ones keep their order."""
+    if not isinstance(query, str):
+        raise UnsupportedType(f"search takes words, not {type(query).__name__}; it does not compare vectors")
+    if not isinstance(top_k, int) or top_k < 0:
+        raise BadValue(f"top_k is the most results to return, a whole number from 0, not {top_k!r}")
+    counted = [(item, words) for item in items if (words := Counter(_words_of(item)))]
+    total = sum(words.total() for _, words in counted)
+    holders = {word: sum(word in words for _, words in counted) for word in _words(query)}
+    rarity = {word: math.log1p((len(counted) - n + 0.5) / (n + 0.5)) for word, n in holders.items() if n}
+    found = []
+    for item, words in counted:
+        damping = K1 * (1 - B + B * words.total() * len(counted) / total)
+        if score := sum(
+            rare * words[word] * (K1 + 1) / (words[word] + damping) for word, rare in rarity.items()
+        ):
+            found.append(item | {"score": score})
+    return sorted(found, key=lambda item: -item["score"])[:top_k]
+
+
+def _words(text: str) -> list[str]:
+    words = _WORD.findall(unicodedata.normalize("NFKC", text).casefold())
+    return [_PLURAL.sub("", _IES.sub("y", word)) if word[-1] in "es" else word for word in words]
+
+
+def _words_of(item: Item) -> Iterator[str]:
+    """The words of the title, and of the text or of the keys and values of JSON."""
+    values = [item["title"], item["content"] if item["type"] == "json" else item["text"]]
+    while values:
+        value = values.pop()
+        if isinstance(value, dict):
+            values += [*value, *value.values()]
+        elif isinstance(value, list):
+            values += value
+        elif value is not None:
+            yield from _words(str(value))

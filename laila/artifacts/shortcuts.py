@@ -1,0 +1,105 @@
+"""The functions of the simple interface that make an artifact, or write a whole file in one call."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from typing import Any, overload
+
+from ..errors import BadValue, UnsupportedType
+from .artifact import DEFAULT_AGENT, Artifact
+
+FilePath = str | os.PathLike[str]
+
+
+@overload
+def create_maif(
+    agent_id: str = ..., enable_privacy: bool | None = ..., *, secret: str | None = ...
+) -> Artifact: ...
+@overload
+def create_maif(
+    output_path: FilePath, texts: Iterable[str], embeddings: Any = ..., agent_id: str = ...
+) -> str: ...
+@overload
+def create_maif(output_path: FilePath, *, embeddings: Any, agent_id: str = ...) -> str: ...
+def create_maif(*args: Any, **options: Any) -> Artifact | str:
+    """Make an empty artifact, or write a file with the given content.
+
+    `create_maif(agent_id, enable_privacy=False, secret=None)` returns a new `Artifact`, which describes the arguments.
+    `create_maif(output_path, texts=None, embeddings=None, agent_id=…)` saves a signed file and returns its path.
+    A single text is always an agent's id, also if it ends with ".maif".
+    """
+    writes = (
+        not options.keys().isdisjoint(("output_path", "texts", "embeddings"))
+        or (args and (isinstance(args[0], os.PathLike) or "agent_id" in options))
+        or len(args) > 2
+        or (len(args) == 2 and not isinstance(args[1], bool | None))
+    )
+    return _write(*args, **options) if writes else Artifact(*args, **options)
+
+
+def _write(
+    output_path: FilePath,
+    texts: Iterable[str] | None = None,
+    embeddings: Any = None,
+    agent_id: str = DEFAULT_AGENT,
+) -> str:
+    if isinstance(texts, str | Mapping):
+        raise UnsupportedType("texts is a list of texts; put the one text in brackets")
+    artifact = Artifact(agent_id)
+    for text in () if texts is None else texts:
+        artifact.add_text(text)
+    if embeddings is not None and not (isinstance(embeddings, list) and not embeddings):
+        artifact.add_embeddings(embeddings)
+    return artifact.save(output_path).path
+
+
+def quick_text_maif(
+    text: str, output_path: FilePath, *unnamed: object, title: str | None = None, agent_id: str = "quick"
+) -> str:
+    """Save a signed file with one text, and return its path. Raises as `add_text` and `save` of `Artifact`."""
+    if unnamed:
+        raise BadValue(
+            "the third argument is the title in the MAIF documentation, and the agent in maif_api; "
+            "give it by name: title= or agent_id="
+        )
+    artifact = Artifact(agent_id)
+    artifact.add_text(text, title)
+    return artifact.save(output_path).path
+
+
+@overload
+def quick_multimodal_maif(
+    content: Mapping[str, Any], output_path: FilePath, title: str | None = ..., *, agent_id: str = ...
+) -> str: ...
+@overload
+def quick_multimodal_maif(
+    texts: Iterable[str], embeddings: Any, output_path: FilePath, agent_id: str = ...
+) -> str: ...
+def quick_multimodal_maif(*args: Any, **options: Any) -> str:
+    """Save a signed file with several kinds of content, and return its path.
+
+    `quick_multimodal_maif(content, output_path, title=None)` takes a map, as `Artifact.add_multimodal` does.
+    `quick_multimodal_maif(texts, embeddings, output_path, agent_id=…)` takes lists, as `create_maif` does.
+    """
+    if "content" in options or (args and isinstance(args[0], Mapping)):
+        return _write_map(*args, **options)
+    return _write_lists(*args, **options)
+
+
+def _write_map(
+    content: Mapping[str, Any],
+    output_path: FilePath,
+    title: str | None = None,
+    *,
+    agent_id: str = "multimodal",
+) -> str:
+    artifact = Artifact(agent_id)
+    artifact.add_multimodal(content, title)
+    return artifact.save(output_path).path
+
+
+def _write_lists(
+    texts: Iterable[str], embeddings: Any, output_path: FilePath, agent_id: str = "multimodal"
+) -> str:
+    return _write(output_path, texts, embeddings, agent_id)
