@@ -38,10 +38,11 @@ def also_named(**ours: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            for other in ours.keys() & kwargs if kwargs else ():
-                if ours[other] in kwargs:
-                    raise BadValue(f"{other}= is another name for {ours[other]}=; give only one of them")
-                kwargs[ours[other]] = kwargs.pop(other)
+            for other in ours:
+                if other in kwargs:
+                    if ours[other] in kwargs:
+                        raise BadValue(f"{other}= is another name for {ours[other]}=; give only one of them")
+                    kwargs[ours[other]] = kwargs.pop(other)
             return function(*args, **kwargs)
 
         return call
@@ -292,11 +293,11 @@ class ItemList(ABC):
     @property
     def _private(self) -> bool:
         """Whether its first block marks it as private."""
-        with self._lock:
-            document, first = self._document, self._drafts[:1]
-        if document is not None and document.blocks:
-            first = [document.content(block) for block in document.blocks[:1] if block.kind == b"META"]
-        return bool(first) and _marks_private(first[0])
+        drafts = self._drafts  # before the document: a save replaces the document first
+        document = self._document
+        if document is None or not document.blocks:
+            return bool(drafts) and _marks_private(drafts[0])
+        return document.blocks[0].kind == b"META" and _marks_private(document.content(document.blocks[0]))
 
     def get_privacy_report(self) -> dict[str, Any]:
         """`privacy_enabled`, the counts `total_blocks` and `encrypted_blocks` of items, and `cipher`. Needs no key."""

@@ -29,6 +29,8 @@ def create_maif(*args: Any, **options: Any) -> Artifact | str:
     `create_maif(output_path, texts=None, embeddings=None, agent_id=…)` saves a signed file and returns its path.
     A single text is always an agent's id, also if it ends with ".maif".
     """
+    if len(args) == 1 and not options and isinstance(args[0], str):  # the stores do this for each save
+        return Artifact(args[0])
     writes = (
         not options.keys().isdisjoint(("output_path", "texts", "embeddings"))
         or (args and (isinstance(args[0], os.PathLike) or "agent_id" in options))
