@@ -26,8 +26,8 @@ from ...errors import (
     ProtocolError,
 )
 from ...futures import Future
+from ..call_future import CallFuture
 from ..keyed_executor import EntryOrder, PendingCall
-from ..memory_api import CallFuture
 from ..wire import frames as wire
 from ..wire.frames import MAX_INLINE, FrameKind, needs_credit
 from ..wire.messages import MEMORIZE, REMEMBER, Hello, Opcode, pack_error, pack_item, unpack_error
@@ -176,7 +176,9 @@ class Multiplexer(Channel):
             if op is not MEMORIZE:
                 return False
             head, buffers = arguments[1][0]
-            if buffers or len(head) > _ITEM_HEAD:
+            if (
+                buffers or len(head) > _ITEM_HEAD or "@" in item
+            ):  # a batch does not list a version in its index
                 return False
             item, size = (item, head), size + len(head)
         with self.lock:
