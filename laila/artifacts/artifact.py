@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import EllipsisType
 from typing import Any, TypeVar
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -24,6 +25,7 @@ from ..errors import ArtifactCorrupt, ArtifactError, BadValue
 from ..peering.transport.identity import Identity
 from . import layout, provenance
 from .contents import PendingBlock
+from .encryption import ItemKey, check_switch
 from .file_writer import FileIdentity, FileOutput, FileWriter, Saved
 from .input_buffer import READ_UP_TO, InputBuffer
 from .items import ItemList, also_named, now
@@ -46,8 +48,8 @@ class Artifact(ItemList, Versioned):
     """Content with its provenance: a new, empty artifact of this agent (printable ASCII, at most 55 bytes).
 
     `enable_privacy=True` makes it private: it encrypts every item that is added without `encrypt=False`, also after it
-    was loaded again. `secret`, as for `unlock`, makes it private too, unless `enable_privacy` is False.
-    Raises: BadName, WeakSecret.
+    was loaded again. `secret`, as for `unlock`, makes it private too. Raises: BadName, BadValue, WeakSecret (also for
+    `secret=None`: an unset variable must not turn encryption off).
     """
 
     def __init__(
@@ -55,7 +57,7 @@ class Artifact(ItemList, Versioned):
         agent_id: str | FileIdentity = DEFAULT_AGENT,
         enable_privacy: bool | None = None,
         *,
-        secret: str | None = None,
+        secret: str | EllipsisType = ...,
     ) -> None:
         if not isinstance(agent_id, FileIdentity):
             agent_id = FileIdentity(check_agent_id(agent_id), uuid.uuid4().bytes, uuid.uuid4().bytes, now())
@@ -65,10 +67,15 @@ class Artifact(ItemList, Versioned):
         self._unusual: list[Finding] = []
         self._written_sound = False
         """Whether this object made its document in memory while it was `sound`."""
-        if secret is not None:
+        private = (
+            secret is not ... if enable_privacy is None else check_switch("enable_privacy", enable_privacy)
+        )
+        if secret is not ...:
+            if not private:
+                raise BadValue("a secret makes the artifact private; add its open items with encrypt=False")
             self.unlock(secret)
-        if enable_privacy or (enable_privacy is None and secret is not None):
-            self._make_private()
+        elif private:
+            self._make_private(ItemKey(None))
 
     @classmethod
     def create(cls, agent_id: str) -> Artifact:

@@ -11,7 +11,7 @@ import os
 import re
 from dataclasses import replace
 
-from ..errors import ArtifactCorrupt, BadValue, Denied
+from ..errors import ArtifactCorrupt, BadValue, Denied, UnsupportedType
 from .canonical import MAX_METADATA, canonical, parse_metadata
 from .contents import PendingBlock
 from .signing import default_identity
@@ -33,6 +33,15 @@ def key_id_of(block: PendingBlock) -> bytes | None:
     return None if found is None else found[1]
 
 
+def check_switch(name: str, value: object) -> bool:
+    """Return True or False. Raises UnsupportedType: a secret in its place would select the identity's key."""
+    if not isinstance(value, bool):
+        raise UnsupportedType(
+            f"{name} is True or False, not {type(value).__name__}; give a secret to create_maif(secret=) or unlock()"
+        )
+    return value
+
+
 class ItemKey:
     """The key that is derived from `secret`, or without one from the identity of this node or user.
 
@@ -46,17 +55,17 @@ class ItemKey:
         from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
         if secret is None:
-            self._origin, source = "identity", default_identity().key.private_bytes_raw()
+            self.origin, source = "identity", default_identity().key.private_bytes_raw()
         else:
-            self._origin, source = "secret", secret.encode()
-        derived = HKDF(SHA256(), 40, _SCHEME, self._origin.encode()).derive(source)
+            self.origin, source = "secret", secret.encode()
+        derived = HKDF(SHA256(), 40, _SCHEME, self.origin.encode()).derive(source)
         self._cipher, self.id = AESGCM(derived[:32]), derived[32:].hex().encode()
 
     def require(self, key_id: bytes, path: str) -> None:
         """Raise Denied unless this key has that id."""
         if key_id != self.id:
             raise Denied(
-                f"{path or 'the artifact'} is encrypted with another key than that of this program's {self._origin}: "
+                f"{path or 'the artifact'} is encrypted with another key than that of this program's {self.origin}: "
                 "call unlock(secret) with its writer's secret; if the writer gave none, run as that user or node "
                 "(its identity.key, LAILA_STATE_DIR). get_content_list(decrypt=False) needs no key"
             )

@@ -7,6 +7,7 @@ module `maif_api`. The methods take the arguments of both; docs/coming-from-maif
 from __future__ import annotations
 
 import functools
+import io
 import os
 import threading
 import time
@@ -23,7 +24,7 @@ from ..errors import BadValue, UnsupportedType
 from . import contents, layout
 from .canonical import json_bytes, parse_metadata
 from .contents import Metadata, PendingBlock, Title
-from .encryption import CIPHER, PRIVATE, ItemKey, key_id_of
+from .encryption import CIPHER, PRIVATE, ItemKey, check_switch, key_id_of
 from .file_writer import FileIdentity
 from .input_buffer import InputBuffer
 from .reading import ParsedFile
@@ -59,8 +60,8 @@ class ItemList(ABC):
     """The items of a file, and those that were added since it was loaded or saved.
 
     Each `add_` method returns the new item's id (32 hex digits). `title` is kept in the metadata; a map in its place is
-    the metadata. `encrypt=True` encrypts the item with its title and metadata; it is the default in a private artifact.
-    They raise UnsupportedType and BadValue for what cannot be stored, and Denied when they lack the key to encrypt.
+    the metadata. `encrypt=True` encrypts the item with its title and metadata; it is the default in a private artifact
+    and after `unlock`. They raise UnsupportedType and BadValue for what cannot be stored, and Denied without the key.
     """
 
     def __init__(self, identity: FileIdentity) -> None:
@@ -142,13 +143,13 @@ class ItemList(ABC):
         title: Title = None,
         metadata: Metadata = None,
         *,
-        extract_metadata: bool | None = None,
+        extract_metadata: bool = False,
         encrypt: bool | None = None,
     ) -> str:
         """Add an encoded image: bytes, or the file at a path (text or Path), as `add_binary` does.
 
-        The metadata gets `filename`, and for PNG, JPEG, GIF and WebP `format`, `mime_type`, `width` and `height`.
-        `extract_metadata=False` leaves these four out; True raises BadValue when they cannot be read.
+        The metadata gets `filename`; with `extract_metadata=True` also `format`, `mime_type`, `width` and `height`,
+        which Pillow reads. That raises BadConfig without Pillow, and BadValue when they cannot be read.
         """
         return self._add_media(b"IMAG", data, contents.labels(title, metadata), extract_metadata, encrypt)
 
@@ -159,27 +160,24 @@ class ItemList(ABC):
         title: Title = None,
         metadata: Metadata = None,
         *,
-        extract_metadata: bool | None = None,
+        extract_metadata: bool = False,
         encrypt: bool | None = None,
     ) -> str:
-        """Add an encoded video, as `add_image` adds an image. MP4 and MOV also get their `duration`, in seconds."""
+        """Add an encoded video, like `add_image`. PyAV extracts `codec`, `width`, `height` and `duration` (seconds)."""
         return self._add_media(b"VIDE", data, contents.labels(title, metadata), extract_metadata, encrypt)
 
     def _add_media(
-        self, kind: bytes, data: Any, labels: dict[str, Any], extract: bool | None, encrypt: bool | None
+        self, kind: bytes, data: Any, labels: dict[str, Any], extract: bool, encrypt: bool | None
     ) -> str:
-        from . import media  # few programs need it
-
         file = Path(data) if isinstance(data, str | os.PathLike) else None
         source = contents.binary_data(data if file is None else file)
-        facts = media.describe(source) if extract or extract is None else {}
-        if extract and not facts:
-            raise BadValue(
-                f"the metadata of {file or 'these bytes'} cannot be extracted: laila reads undamaged headers of "
-                f"{media.FORMATS}; leave out extract_metadata=True, and give the values as metadata="
-            )
-        named = {} if file is None else {"filename": file.name}
-        return self._add(kind, source, contents.metadata_of(None, facts | named | labels), encrypt)
+        facts = {} if file is None else {"filename": file.name}
+        if extract:
+            from .media import describe  # few programs need it
+
+            with io.BytesIO(source.view(0, source.size)) if file is None else file.open("rb") as opened:
+                facts |= describe(opened, video=kind == b"VIDE")
+        return self._add(kind, source, contents.metadata_of(None, facts | labels), encrypt)
 
     @also_named(embeddings="vectors")
     def add_embeddings(
@@ -258,7 +256,9 @@ class ItemList(ABC):
         view: Any = data.view(0, data.size)
         draft = PendingBlock(kind, view, metadata, uuid.uuid4().bytes, now(), data if data.mapped else None)
         contents.check_size(draft.size)
-        if encrypt or (encrypt is None and self._private):
+        if encrypt is None:  # also after `unlock`: any writer of the file can remove its first block
+            encrypt = self._private or (self._key is not None and self._key.origin == "secret")
+        if check_switch("encrypt", encrypt):
             draft = self._own_key().encrypt(draft)
         with self._lock:
             self._drafts.append(draft)
@@ -269,10 +269,16 @@ class ItemList(ABC):
     def unlock(self, secret: str) -> Self:
         """Encrypt and decrypt with the key that is derived from this secret, and return the artifact.
 
-        Without a secret the key is derived from the identity of this node or user.
+        From now on this object encrypts every item that is added without `encrypt=False`. A new artifact without
+        items becomes private. Without a secret the key is derived from the identity of this node or user.
         Raises: WeakSecret, Denied when the artifact has another key, ArtifactCorrupt.
         """
-        self._adopt(ItemKey(check_secret(secret)))
+        key = ItemKey(check_secret(secret))
+        with self._lock:
+            if self._document is None and all(map(_marks_private, self._drafts)):
+                self._make_private(key)
+            else:
+                self._adopt(key)
         return self
 
     def _own_key(self) -> ItemKey:
@@ -287,8 +293,9 @@ class ItemList(ABC):
         self._key = key
         return key
 
-    def _make_private(self) -> None:
-        self._add(b"META", InputBuffer(self._own_key().id), PRIVATE)
+    def _make_private(self, key: ItemKey) -> None:
+        """Begin a new artifact with the block that names its key."""
+        self._key, self._drafts = key, [PendingBlock(b"META", key.id, PRIVATE, uuid.uuid4().bytes, now())]
 
     @property
     def _private(self) -> bool:
@@ -377,14 +384,16 @@ class ItemList(ABC):
     def file_info(self) -> dict[str, Any]:
         """The agent, counts of the items that are not encrypted, and after a load or save the file header's fields.
 
-        `embedding_count` counts vectors; times are microseconds of the epoch. Raises ArtifactCorrupt.
+        `embedding_count` counts vectors of known dimensions; times are microseconds of the epoch.
+        Raises ArtifactCorrupt.
         """
         items = self.get_content_list(decrypt=False)
         types = Counter(item["type"] for item in items)
+        vectors = (item["content"] for item in items if item["type"] == "embeddings")
         info = {
             "agent_id": self.agent_id,
             "text_count": types["text"],
-            "embedding_count": sum(len(item["content"]) for item in items if item["type"] == "embeddings"),
+            "embedding_count": sum(len(rows) for rows in vectors if getattr(rows, "ndim", 0) == 2),
             "binary_count": types["binary"] + types["image"] + types["video"] + types["audio"],
         }
         if (document := self._document) is None:

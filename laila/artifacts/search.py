@@ -18,7 +18,12 @@ from ..errors import BadValue, UnsupportedType
 K1, B = 1.2, 0.75
 """The usual parameters of BM25: how soon repeats of a word stop counting, and how much a long text is discounted."""
 _UNSPACED = "\u3040-\u30ff\u3400-\u9fff"
-_WORD = re.compile(f"[{_UNSPACED}]|[^\\W_{_UNSPACED}]+")
+_INDIC = (
+    "\u0900-\u0963\u0966-\u0dff"  # their vowel signs are no letters for `re`; 0964 and 0965 end a sentence
+)
+_WORD = re.compile(f"[{_UNSPACED}]|(?:[^\\W_{_UNSPACED}]+|[{_INDIC}]+)+")
+_PIECE = re.compile(r".{1,255}(?:\s|\Z)|.{1,256}", re.DOTALL)
+"""Texts are normalized in pieces, cut at white space if possible, so that the time is linear in their length."""
 _IES = re.compile(r"(?<=\w\w)ies?$")
 _PLURAL = re.compile(r"(?:(?<=[cs]h|ss)|(?<=x))es?$|(?<=\w\w[^su])s$")
 """Both also change a singular such as "movie" or "cache", so that it equals its plural."""
@@ -46,7 +51,8 @@ def ranked(items: list[Item], query: str, top_k: int) -> list[Item]:
 
 
 def _words(text: str) -> list[str]:
-    words = _WORD.findall(unicodedata.normalize("NFKC", text).casefold())
+    normal = "".join(unicodedata.normalize("NFKC", piece) for piece in _PIECE.findall(text))
+    words = _WORD.findall(normal.casefold())
     return [_PLURAL.sub("", _IES.sub("y", word)) if word[-1] in "es" else word for word in words]
 
 

@@ -13,9 +13,7 @@ FilePath = str | os.PathLike[str]
 
 
 @overload
-def create_maif(
-    agent_id: str = ..., enable_privacy: bool | None = ..., *, secret: str | None = ...
-) -> Artifact: ...
+def create_maif(agent_id: str = ..., enable_privacy: bool | None = ..., *, secret: str = ...) -> Artifact: ...
 @overload
 def create_maif(
     output_path: FilePath, texts: Iterable[str], embeddings: Any = ..., agent_id: str = ...
@@ -25,7 +23,7 @@ def create_maif(output_path: FilePath, *, embeddings: Any, agent_id: str = ...) 
 def create_maif(*args: Any, **options: Any) -> Artifact | str:
     """Make an empty artifact, or write a file with the given content.
 
-    `create_maif(agent_id, enable_privacy=False, secret=None)` returns a new `Artifact`, which describes the arguments.
+    `create_maif(agent_id, enable_privacy=None, secret=…)` returns a new `Artifact`, which describes the arguments.
     `create_maif(output_path, texts=None, embeddings=None, agent_id=…)` saves a signed file and returns its path.
     A single text is always an agent's id, also if it ends with ".maif".
     """

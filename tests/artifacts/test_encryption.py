@@ -49,7 +49,7 @@ def test_every_kind_is_hidden_with_its_title_and_metadata() -> None:
 def test_the_bytes_are_those_of_the_page(origin: str) -> None:
     """Decrypted with nothing but docs/maif.md. A change here makes existing files unreadable."""
     secret = new_secret() if origin == "secret" else None
-    artifact = create_maif("agent", True, secret=secret)
+    artifact = create_maif("agent", secret=secret) if secret else create_maif("agent", True)
     artifact.add_text("same", "T")
     artifact.add_text("same", "T")
     mark, (_, one), (_, two) = independent.verify(artifact.to_bytes())
@@ -81,7 +81,35 @@ def test_a_private_artifact_stays_private_when_it_is_loaded_or_copied() -> None:
             (1, "open"),
         ]
         assert artifact.get_privacy_report()["privacy_enabled"]
-    assert not create_maif("agent", False, secret=secret).get_privacy_report()["privacy_enabled"]
+
+
+def test_nothing_is_stored_in_the_open_after_a_secret_was_given(tmp_path: Path) -> None:
+    secret, plain = new_secret(), create_maif("agent")
+    plain.add_text("open")
+    with SharedArtifactStore(str(tmp_path / "shared"), str(tmp_path / "cache")) as store:
+        store.put("replaced", plain)  # as when another writer replaces a private artifact
+        for name, texts in (("new", ["hidden"]), ("replaced", ["open", "hidden"])):
+            with store.edit(name, create=True) as edited:
+                edited.unlock(secret).add_text("hidden")
+            assert b"hidden" not in (tmp_path / "shared" / f"{name}.maif").read_bytes()
+            assert store.load(name).unlock(secret).texts == texts
+        with pytest.raises(Denied):
+            store.add("new", "would be open")
+
+
+def test_a_secret_never_selects_the_key_of_the_identity() -> None:
+    secret = new_secret()
+    for call in (
+        lambda: Artifact("agent", secret),
+        lambda: create_maif("agent").add_text("x", encrypt=secret),
+        lambda: create_maif("agent", False, secret=secret),  # the file would not name its key
+    ):
+        with pytest.raises(BadValue, match="a secret") as refused:
+            call()
+        assert secret not in str(refused.value)
+    artifact = create_maif("agent", enable_privacy=True).unlock(secret)
+    artifact.add_text("hidden")
+    assert Artifact.from_bytes(artifact.to_bytes()).unlock(secret).texts == ["hidden"]
 
 
 @pytest.mark.parametrize("private", [True, False])
@@ -112,7 +140,7 @@ def test_another_user_verifies_but_neither_reads_nor_adds_a_second_key(
 
 
 def test_a_weak_secret_is_refused() -> None:
-    for secret in ("", "password"):
+    for secret in ("", "password", None):  # an unset variable must not turn encryption off
         with pytest.raises(WeakSecret):
             create_maif("agent", secret=secret)
     with pytest.raises(WeakSecret):

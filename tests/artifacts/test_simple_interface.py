@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-import random
+import io
 import re
 import struct
+import sys
+import unicodedata
 import zlib
 from pathlib import Path
 from typing import Any
@@ -13,7 +15,8 @@ import pytest
 
 from laila import maif
 from laila.artifacts import contents
-from laila.errors import ArtifactCorrupt, BadValue, UnsupportedType
+from laila.artifacts.input_buffer import InputBuffer
+from laila.errors import ArtifactCorrupt, BadConfig, BadValue, UnsupportedType
 from laila.maif import (
     MAIF,
     TrustSet,
@@ -115,34 +118,29 @@ def test_the_warning_about_an_unsigned_save_names_the_caller() -> None:
         assert [warning.filename for warning in warned] == [__file__]
 
 
-# The files in media/ were written by Pillow and FFmpeg: 48 by 32 pixels, the videos 2 s long.
+# The files in media/ were written by Pillow and FFmpeg: 48 by 32 pixels, the video 2 s long.
 @pytest.mark.parametrize(
-    ("name", "facts"),
+    ("kind", "name", "facts"),
     [
-        ("image.png", {"format": "PNG", "mime_type": "image/png"}),
-        ("image.gif", {"format": "GIF", "mime_type": "image/gif"}),
-        ("baseline.jpg", {"format": "JPEG", "mime_type": "image/jpeg"}),
-        ("progressive.jpg", {"format": "JPEG", "mime_type": "image/jpeg"}),
-        ("lossy.webp", {"format": "WEBP", "mime_type": "image/webp"}),
-        ("lossless.webp", {"format": "WEBP", "mime_type": "image/webp"}),
-        ("extended.webp", {"format": "WEBP", "mime_type": "image/webp"}),
-        ("video.mp4", {"format": "MP4", "mime_type": "video/mp4", "duration": 2.0}),
-        ("sound-first.mov", {"format": "MOV", "mime_type": "video/quicktime", "duration": 2.0}),
-        ("fragmented.mp4", {"format": "MP4", "mime_type": "video/mp4"}),
+        ("image", "image.png", {"format": "PNG", "mime_type": "image/png"}),
+        ("image", "baseline.jpg", {"format": "JPEG", "mime_type": "image/jpeg"}),
+        ("video", "video.mp4", {"codec": "mpeg4", "duration": 2.0}),
     ],
 )
-def test_media_are_stored_whole_with_the_facts_of_their_headers(name: str, facts: dict[str, Any]) -> None:
-    kind, artifact = facts["mime_type"][:5], MAIF()
-    getattr(artifact, f"add_{kind}")(str(MEDIA / name), extract_metadata=True)
-    (item,) = stored(artifact)
-    assert (item["type"], item["content"]) == (kind, (MEDIA / name).read_bytes())
-    assert item["metadata"] == facts | {"filename": name, "width": 48, "height": 32}
+def test_media_are_stored_whole_with_their_facts(kind: str, name: str, facts: dict[str, Any]) -> None:
+    artifact, data = MAIF(), (MEDIA / name).read_bytes()
+    for given in (str(MEDIA / name), data):
+        getattr(artifact, f"add_{kind}")(given, extract_metadata=True)
+    by_path, by_bytes = stored(artifact)
+    assert (by_path["type"], by_path["content"]) == (kind, data)
+    assert by_bytes["metadata"] == facts | {"width": 48, "height": 32}
+    assert by_path["metadata"] == by_bytes["metadata"] | {"filename": name}
 
 
-def test_extraction_can_be_turned_off_and_overruled() -> None:
+def test_extraction_is_off_by_default_and_can_be_overruled() -> None:
     artifact = MAIF()
-    artifact.add_image(PNG, extract_metadata=False)
-    artifact.add_image(PNG.read_bytes(), metadata={"width": 1})
+    artifact.add_image(PNG)
+    artifact.add_image(PNG.read_bytes(), metadata={"width": 1}, extract_metadata=True)
     off, overruled = (item["metadata"] for item in artifact.get_content_list())
     assert off == {"filename": "image.png"}
     assert overruled == {"format": "PNG", "mime_type": "image/png", "width": 1, "height": 32}
@@ -152,17 +150,20 @@ def test_extraction_can_be_turned_off_and_overruled() -> None:
         artifact.add_video(str(MEDIA))
 
 
-def test_damaged_media_are_stored_without_an_error() -> None:
-    chance, artifact = random.Random(1), MAIF()  # noqa: S311  no secret
-    for file in sorted(MEDIA.iterdir()):
-        whole = file.read_bytes()
-        for _ in range(100):
-            changed = bytearray(whole)
-            for at in chance.sample(range(len(whole)), len(whole) // 30):
-                changed[at] = chance.choice((0, 1, 255))
-            artifact.add_video(changed)
-            artifact.add_image(whole[: chance.randrange(len(whole))])
-    assert artifact.get_privacy_report()["total_blocks"] == 2000
+def test_extraction_refuses_other_formats_and_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    from PIL import Image
+
+    artifact, other = MAIF(), io.BytesIO()
+    Image.new("RGB", (2, 2)).save(other, "PPM")  # both libraries could read it
+    for add, module in ((artifact.add_image, "PIL.Image"), (artifact.add_video, "av")):
+        for data in (other.getvalue(), b"", MP4.read_bytes()[:40]):
+            with pytest.raises(BadValue, match="leave out extract_metadata"):
+                add(data, extract_metadata=True)
+        monkeypatch.setitem(sys.modules, module, None)
+        with pytest.raises(BadConfig, match=r"laila-kit\[media\]"):
+            add(PNG, extract_metadata=True)
+        add(PNG)
+    assert len(stored(artifact)) == 2
 
 
 def test_several_kinds_at_once_lose_no_key() -> None:
@@ -259,6 +260,16 @@ def test_search_ignores_case_and_plurals_only() -> None:
     for one, other in map(str.split, same.split(", ")):
         assert found([one], other) == found([other], one) == [0], one
     assert found(["not", "car", "catalog", "i"], "notes care cat is") == []
+    assert found(["कुत्ता बड़ा है।", "यह किताब।"], "किताब") == [1]
+
+
+def test_search_normalizes_a_long_text_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, normalize = [], unicodedata.normalize
+    monkeypatch.setattr(
+        unicodedata, "normalize", lambda form, text: sizes.append(len(text)) or normalize(form, text)
+    )
+    assert found(["a " * 126 + "cafe\u0301", "ü" * 1000], "café " + "ü" * 1000) == [1, 0]
+    assert max(sizes) == 256
 
 
 def test_search_covers_titles_and_json_before_and_after_a_save() -> None:
@@ -286,6 +297,13 @@ def test_a_public_file_is_described() -> None:
     assert [block["hash"] for block in blocks] == [entry["block_hash"] for entry in loaded.provenance[1:-1]]
     assert loaded.summary().endswith(", signed\nItems: 1 text, 1 audio, 1 video, 1 image, 1 embeddings")
     assert (MAIF().blocks, MAIF("x").summary()) == ([], "Agent: x\nItems: none")
+
+
+def test_bytes_of_embeddings_without_dimensions_are_not_counted_as_vectors() -> None:
+    artifact = MAIF()
+    artifact._add(b"EMBD", InputBuffer(bytes(400)), b"{}")  # as another program may write it
+    artifact.add_embeddings([[1], [2]])
+    assert artifact.file_info["embedding_count"] == 2
 
 
 def test_a_changed_unsigned_or_foreign_file_is_tampered(stranger: Identity) -> None:
