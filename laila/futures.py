@@ -61,6 +61,8 @@ class Future(Waitable):
         "driver",
     )
 
+    done: bool
+    """Whether the call has ended, with or without an error."""
     _body: tuple[int, weakref.ref[_Body]]
     """The size of the call's large body, and the body. Only `follow` sets it."""
 

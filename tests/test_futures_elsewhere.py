@@ -270,3 +270,10 @@ def test_futures_and_entries_stay_ordinary_objects() -> None:
             assert one in {one}
         assert np.array(entries, dtype=object)[1] is entries[1]
         assert not FutureGroup([])
+
+
+def test_a_list_is_extended_by_a_group_or_a_manifest() -> None:
+    future, found = Future(), []
+    found += FutureGroup([future])
+    found += laila.manifest({"a": "id"})
+    assert found == [future, "id"]

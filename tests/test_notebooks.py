@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import MagicMock
 from xml.etree import ElementTree
 
 import pytest
@@ -19,7 +20,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.support import SECRET, node
 
-HOSTILE = "<img src=x onerror=alert(1)>$x$\x1b[2J"
+HOSTILE = "<img src=x onerror=alert(1)>$x$\\(y\\)\x1b[2J"
 VERBS = "exists forget keys memorize remember "
 
 
@@ -85,7 +86,8 @@ def test_objects_list_their_public_names(policy: DefaultPolicy) -> None:
         (laila.constant(1), "data evolution evolve global_id kind nickname state creation_timestamp "
          "locally_modified reference scopes uuid"),
     ):  # fmt: skip
-        assert dir(shown) == sorted(names.split()), type(shown)
+        assert [name for name in dir(shown) if name[:2] != "__"] == sorted(names.split()), type(shown)
+    assert "key" not in MagicMock(spec=MemoryPool())
 
 
 IN_IPYTHON = """
@@ -140,7 +142,7 @@ def test_peers_and_pools_are_shown(policy: DefaultPolicy) -> None:
     name = HOSTILE.replace("\x1b", "\\x1b")
     for shown in (peer, policy.peers, policy):
         assert {name, peer.global_id, peer.address, "up"} <= set(texts(shown))
-        assert "$x$" not in shown._repr_html_()
+        assert not any(formula in shown._repr_html_() for formula in ("$x$", "\\("))
         assert "\x1b" not in repr(shown)
         assert SECRET not in shown._repr_html_()
     assert {"x", name} <= set(texts(peer.at("x")))
@@ -171,6 +173,9 @@ def test_a_pool_that_fails_is_shown_as_text(monkeypatch: pytest.MonkeyPatch) -> 
     pool = MemoryPool()
     monkeypatch.setattr(pool, "count", lambda: 1 / 0)
     assert pool._repr_html_() is None
+    with DefaultPolicy() as policy:
+        policy.memory.extend(pool, "failing")
+        assert "alpha, failing" in repr(policy)
 
 
 def test_showing_a_future_neither_waits_nor_counts_as_seeing_its_error() -> None:

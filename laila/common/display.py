@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from typing import ClassVar, NoReturn
+from collections.abc import Callable, Iterable, Sequence
+from typing import ClassVar
 
 from .formatting import plain, table
 
@@ -15,7 +15,10 @@ MAX_ROWS = 50
 
 
 class Listed:
-    """`dir`, and so tab completion, gives only the names that are meant for users."""
+    """`dir`, and so tab completion, gives only the names that are meant for users.
+
+    Special names such as `__getitem__` stay: completers hide them, and `MagicMock(spec=pool)` needs them.
+    """
 
     __slots__ = ()
     _unlisted: ClassVar[str] = ""
@@ -30,7 +33,8 @@ class Listed:
         return [
             name
             for name in super().__dir__()
-            if name[0] != "_" and name not in hidden and type(getattr(kind, name, None)) is not _OfTheValue
+            if name[:2] == "__"
+            or (name[0] != "_" and name not in hidden and type(getattr(kind, name, None)) is not _OfTheValue)
         ]
 
 
@@ -107,8 +111,10 @@ def _sentence(wrapper: Wrapper, problem: str) -> str:
     return f"this {type(wrapper).__name__} {problem}. It is not the value itself: {wrapper._instead}"
 
 
-def _refusal(problem: str) -> Callable[..., NoReturn]:
-    def refuse(self: Wrapper, *arguments: object) -> NoReturn:
+def _refusal(operation: str, problem: str) -> Callable[..., object]:
+    def refuse(self: Wrapper, *arguments: object) -> object:
+        if operation == "radd" and isinstance(self, Iterable):
+            return NotImplemented  # `a_list += group` asks the group first
         raise TypeError(_sentence(self, problem))
 
     return refuse
@@ -127,6 +133,9 @@ class _OfTheValue:
         if wrapper is None:
             return self
         raise AttributeError(_sentence(wrapper, f"has no attribute {self._name!r}"))
+
+    def __repr__(self) -> str:
+        return f"<not available: use .data.{self._name}>"  # `help` lists it
 
 
 _BINARY = "add sub mul matmul truediv floordiv mod pow and or xor"
@@ -147,6 +156,6 @@ _ATTRIBUTES = (
 # They are set here, so that type checkers do not see them and go on reporting these mistakes.
 for _problem, _names in _OPERATIONS.items():
     for _name in _names.split():
-        setattr(Wrapper, f"__{_name}__", _refusal(_problem))
+        setattr(Wrapper, f"__{_name}__", _refusal(_name, _problem))
 for _name in _ATTRIBUTES.split():
     setattr(Wrapper, _name, _OfTheValue(_name))

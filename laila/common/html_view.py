@@ -55,5 +55,6 @@ def _value(label: str, value: object) -> str:
 
 def _text(value: object) -> str:
     text = str(value)
-    # Notebooks read text between two dollar signs as a formula, unless they are in different elements.
-    return escape(plain(text[:_MAX_TEXT]) + "…" * (len(text) > _MAX_TEXT)).replace("$", "<span>$</span>")
+    text = escape(plain(text[:_MAX_TEXT]) + "…" * (len(text) > _MAX_TEXT))
+    # Notebooks read `$…$` and `\(…\)` as a formula, unless its characters are in different elements.
+    return text.replace("$", "<span>$</span>").replace("\\", "<span>\\</span>")

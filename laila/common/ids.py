@@ -87,4 +87,4 @@ def ids_meant(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
     if nicknames and len(references) <= MAX_NICKNAMES:
         others = (split_reference(one)[0] for one in references if not re.fullmatch(_UUID, one))
         names += map(resolve_global_id, others)
-    return list({*references, *names}) if names else references
+    return [*references, *set(names).difference(references)] if names else references

@@ -39,6 +39,8 @@ class Call(Protocol):
     @property
     def what(self) -> str: ...
     @property
+    def done(self) -> bool: ...
+    @property
     def progress(self) -> Transfer | None: ...
 
 
@@ -67,9 +69,12 @@ def bar(share: float, width: int) -> str:
 
 
 class TerminalLine:
-    """One line of standard error that is rewritten in place."""
+    """One line of standard error that is rewritten in place. A background job writes nothing."""
 
     def write(self, line: str) -> None:
+        with contextlib.suppress(OSError):  # it is not the controlling terminal of this process
+            if os.tcgetpgrp(sys.stderr.fileno()) != os.getpgrp():
+                return  # the line belongs to the shell's prompt or to another program
         room = os.get_terminal_size(sys.stderr.fileno()).columns or 80  # 0: the width is unknown
         print("\r" + line[: max(1, room - 1)] + "\x1b[K", end="", file=sys.stderr, flush=True)
 
@@ -140,7 +145,8 @@ class _Display:
         self._count(call)
         last = self._seen.pop(call)
         self._total -= last.total - last.done
-        if not self._seen:
+        # An event loop that was stopped never ends the waits of its tasks.
+        if all(other.done for other in self._seen):
             line = self._line
             self._reset()
             with contextlib.suppress(OSError, ValueError):  # as above
@@ -173,6 +179,17 @@ def _in_main_thread() -> bool:
 
 
 display = _Display()
+
+
+def _forked() -> None:
+    """Show no progress in a forked child: its terminal line or notebook cell belongs to the parent."""
+    global VISIBLE
+    VISIBLE = False
+    display._reset()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forked)
 
 
 def wait(call: Call, wait_until: Callable[[float | None], bool], deadline: float | None) -> None:

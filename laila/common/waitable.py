@@ -48,6 +48,10 @@ class Waitable(Wrapper, Shown):
 
     @property
     @abstractmethod
+    def done(self) -> bool: ...
+
+    @property
+    @abstractmethod
     def progress(self) -> Transfer | None: ...
 
     @property
@@ -91,9 +95,8 @@ class Waitable(Wrapper, Shown):
 
     def _ended(self) -> Awaitable[None]:
         """Suspend the running task until the end, without looking at the outcome."""
-        sniffio = sys.modules.get(
-            "sniffio"
-        )  # trio imports it, and names itself there while one of its tasks runs
+        # trio imports it, and names itself there while one of its tasks runs.
+        sniffio = sys.modules.get("sniffio")
         in_trio = sniffio is not None and sniffio.thread_local.name == "trio"
         return (_in_trio if in_trio else _in_asyncio)(self._end(), self)
 

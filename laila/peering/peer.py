@@ -7,7 +7,7 @@ import threading
 import time
 import traceback
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
@@ -339,6 +339,13 @@ class PeerTable(Mapping[str, Peer], Shown):
 
     def __len__(self) -> int:
         return len(self._peers)
+
+    # Of a copy, because a peer may leave during the caller's loop.
+    def items(self) -> ItemsView[str, Peer]:
+        return self._peers.copy().items()
+
+    def values(self) -> ValuesView[Peer]:
+        return self._peers.copy().values()
 
     def named(self, target: str) -> Peer:
         """A peer by id or name. Raises UnknownPeer, also for a name that several peers use."""

@@ -15,7 +15,7 @@ import os
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -208,7 +208,7 @@ class DefaultPolicy(MemoryApi, Closable):
         return communication is not None and communication is self._communication
 
     def __repr__(self) -> str:
-        pools, peers = ", ".join(self.memory.pools), len(self._tables()["peers"])
+        pools, peers = ", ".join(self.memory.pools), len(self.peers) if self._communication else 0
         state = "closed" if self._closed else f"pools: {pools}; peers: {peers}"
         return f"<DefaultPolicy {self.name or '?'} {state}>"
 
@@ -431,6 +431,12 @@ class Nodes(Mapping[str, Node]):
 
     def __len__(self) -> int:
         return len(self._find())
+
+    def items(self) -> ItemsView[str, Node]:
+        return self._find().items()
+
+    def values(self) -> ValuesView[Node]:
+        return self._find().values()
 
     def __call__(self) -> dict[str, Node]:
         """A copy that does not change."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import os
 import select
@@ -9,7 +10,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stderr
+from contextlib import closing, contextmanager, redirect_stderr
 from types import SimpleNamespace
 from typing import Any
 
@@ -99,6 +100,7 @@ def halfway(what: str = "remember x") -> Future:
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"VISIBLE": True, "DELAY": 0.01, "EVERY": 0.01}.items():
         monkeypatch.setattr(progress, name, value)
+    monkeypatch.setattr(progress, "display", progress._Display())
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("LAILA_PROGRESS", raising=False)
 
@@ -186,12 +188,13 @@ def test_ctrl_c_clears_the_line() -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-@pytest.mark.parametrize("case", ["short", "small", "off", "dumb", "pipe", "thread"])
+@pytest.mark.parametrize("case", ["short", "small", "off", "dumb", "pipe", "thread", "background"])
 def test_nothing_is_drawn(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     call, pipe = Future("keys") if case == "small" else halfway(), io.StringIO()
     monkeypatch.setattr(progress, "DELAY", 1000.0 if case == "short" else 0.01)
     monkeypatch.setenv("LAILA_PROGRESS", "0" if case == "off" else "1")
     monkeypatch.setenv("TERM", "dumb" if case == "dumb" else "xterm")
+    monkeypatch.setattr(os, "tcgetpgrp", lambda _: os.getpgrp() + (case == "background"))
 
     def wait() -> None:
         with pytest.raises(DeadlineExceeded, match=r"no answer within 0\.1 s"):
@@ -202,3 +205,25 @@ def test_nothing_is_drawn(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
         print("end", file=sys.stderr, flush=True)
         until(lambda: "end" in screen() + pipe.getvalue())
         assert (screen() + pipe.getvalue()).strip() == "end"
+
+
+@pytest.mark.usefixtures("impatient")
+def test_a_task_of_a_stopped_loop_does_not_keep_the_line() -> None:
+    """Ctrl-C in `run_until_complete` leaves the loop so."""
+    left, later = halfway(), halfway("memorize x")
+    with terminal() as screen, closing(asyncio.new_event_loop()) as loop:
+        task = loop.create_task(left)
+        until(lambda: loop.run_until_complete(asyncio.sleep(0)) or "remember" in screen())
+        left.resolve(1)
+        with ending_when(lambda: "of 4.0 MiB" in screen(), later):
+            later.wait(60)
+        until(lambda: screen().endswith(CLEARED))
+        loop.run_until_complete(task)
+
+
+@pytest.mark.usefixtures("impatient")
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_forked_child_shows_no_progress() -> None:
+    if not (child := os.fork()):
+        os._exit(progress.VISIBLE)
+    assert (os.waitpid(child, 0)[1], progress.VISIBLE) == (0, True)

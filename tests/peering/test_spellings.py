@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import signal
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +17,7 @@ import laila
 from laila import errors
 from laila.codec import encode
 from laila.macros.defaults import DefaultPolicy
+from laila.peering import policy as policies
 from laila.peering.memory_api import MemoryApi
 from laila.peering.peer import Peer
 from laila.pools import FilesystemPool, MemoryPool, Pool, variable_index
@@ -132,6 +134,15 @@ def test_addresses_of_peers() -> None:
             assert SECRET not in str(caught.value)
 
 
+def test_a_peer_may_leave_during_a_loop_over_the_peers(pair: Pair) -> None:
+    here, there, peer = pair
+    views = [(table.values(), table.items()) for table in (here.peers, laila.remote_policies)]
+    here.communication.remove_peer(there.global_id)
+    for values, items in views:
+        assert peer in list(values)
+        assert (there.global_id, peer) in list(items)
+
+
 def test_an_assigned_uuid_becomes_the_name_and_never_the_id(pair: Pair) -> None:
     with DefaultPolicy() as named:
         with pytest.warns(UserWarning, match="comes from its key"):
@@ -211,6 +222,13 @@ def test_a_text_that_is_no_id_is_a_nickname(place: tuple[MemoryApi, Pool]) -> No
     assert called.remember("weights").data == "an id comes first"
     assert [called.forget("weights").data for _ in range(2)] == [1, 1]
     assert not called.exists("weights").data
+
+
+def test_of_two_entries_with_one_id_the_last_is_stored(place: tuple[MemoryApi, Pool]) -> None:
+    """A call with two entries is no part of a group commit, which takes one entry of each call."""
+    called, pool = place
+    called.memorize([laila.constant(n, global_id="user@host") for n in (1, 2)]).wait()
+    assert pool["user@host"] == 2
 
 
 # ---- the history of variables ----
@@ -414,18 +432,22 @@ def test_a_thread_that_began_inside_using_is_told_once(pair: Pair, caplog: pytes
             thread = threading.Thread(target=work, name=name)
             thread.start()
             thread.join()
-    (told,) = caplog.messages
+    (told,) = (text for text in caplog.messages if "laila.using" in text)
     assert "the thread careless began during `with laila.using" in told
 
 
-def test_after_terminate_a_new_memory_says_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_after_terminate_a_new_memory_says_so(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"_policies": [], "_active": None, "_why_new": ""}.items():
+        monkeypatch.setattr(policies, name, value)  # the policies of other tests stay open
     for begin_anew, count in ((DefaultPolicy, 0), (lambda: laila.memory, 0), (lambda: None, 1)):
         DefaultPolicy()
         laila.terminate()
         begin_anew()
         assert laila.keys().data == laila.keys().data == []
-        assert len(caplog.messages) == count
-    assert "laila.terminate() has closed the earlier one" in caplog.text
+        assert caplog.text.count("laila.terminate() has closed the earlier one") == count
+    laila.terminate()
 
 
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
@@ -433,6 +455,7 @@ def test_a_forked_child_is_told_why_it_has_no_peers(pair: Pair, caplog: pytest.L
     here, _, peer = pair
     if not (child := os.fork()):
         try:
+            signal.alarm(120)  # another thread may have held a lock of a library
             told = [str(one.keys().exception) for one in (here, peer)]
             thread = threading.Thread(target=lambda: laila.peers)  # outside the block of `using`
             thread.start()
