@@ -55,7 +55,9 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
             _require(ids, keys, nickname)
         present = [key for key in keys if key is not None]
         pool.index.remove(present)
-        return pool.delete_many(present)
+        count = pool.delete_many(present)
+        pool.index.discard(present)
+        return count
     if op is EXISTS:
         return [key is not None for key in _keys(pool, arguments, pool.contains_many(arguments))]
     return sorted(pool.keys())

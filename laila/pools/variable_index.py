@@ -7,8 +7,9 @@ exception: a version that is stored while another program forgets the variable m
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import compress, islice
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress, islice, pairwise
 from typing import Protocol
 
 import msgpack
@@ -28,6 +29,7 @@ _PER_CALL = 2 * MAX_VERSIONS
 _CHUNK = 16
 _TRIES = 1000
 Ranges = list[list[int]]
+Change = Callable[[Ranges, list[int]], Ranges]
 
 
 class RecordStore(Protocol):
@@ -119,21 +121,28 @@ class VariableIndex:
 
     def add(self, keys: Sequence[str]) -> None:
         """List the versions among these keys, before they are stored. Raises Busy, and the errors of `swap`."""
-        new: dict[str, Ranges] = {}
+        self._change(keys, lambda listed, numbers: _merged([*listed, *([one, one] for one in numbers)]))
+
+    def discard(self, keys: Sequence[str]) -> None:
+        """Take the versions among these keys off the list, after they were deleted. Raises as `add` does."""
+        self._change(keys, _without)
+
+    def _change(self, keys: Sequence[str], change: Change) -> None:
+        found: dict[str, list[int]] = {}
         for global_id, selector in (split_reference(key) for key in keys if "@" in key):
             if (number := selector.removeprefix(EVOLUTION)).isdecimal():
                 self._spend(1)
-                new.setdefault(global_id, []).append([int(number)] * 2)
-        for global_id, ranges in new.items():
-            if len(global_id) > MAX_ID:
-                raise BadValue(f"a variable with a history has an id of at most {MAX_ID} characters")
-            if not any(self._added(global_id, ranges) for _ in range(_TRIES)):
-                raise Busy(f"too many programs memorize the variable {global_id} at once; try again")
+                found.setdefault(global_id, []).append(int(number))
+        for global_id, numbers in found.items():
+            if not any(self._changed(global_id, numbers, change) for _ in range(_TRIES)):
+                raise Busy(f"too many programs change the variable {global_id} at once; try again")
 
-    def _added(self, global_id: str, new: Ranges) -> bool:
+    def _changed(self, global_id: str, numbers: list[int], change: Change) -> bool:
         before = self._pool._get_many([global_id + INDEX])[0]
         listed = [] if before is None else self._ranges(global_id, before)
-        ranges = _merged([*listed, *new])
+        ranges = change(listed, numbers)
+        if ranges and len(global_id) > MAX_ID:
+            raise BadValue(f"a variable with a history has an id of at most {MAX_ID} characters")
         if _count(ranges) > MAX_VERSIONS:
             raise LimitExceeded(
                 f"the variable {global_id} has {MAX_VERSIONS} versions; forget it, or make it with history=False",
@@ -161,7 +170,7 @@ class VariableIndex:
             valid = False
         if not valid or _count(ranges) > MAX_VERSIONS:
             raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")
-        return ranges
+        return _merged(ranges)
 
     def _spend(self, versions: int) -> None:
         self._left -= versions
@@ -180,6 +189,15 @@ def _merged(ranges: Iterable[list[int]]) -> Ranges:
         else:
             merged.append([first, last])
     return merged
+
+
+def _without(ranges: Ranges, numbers: list[int]) -> Ranges:
+    gone, kept = sorted(numbers), []
+    for first, last in ranges:
+        inside = gone[bisect_left(gone, first) : bisect_right(gone, last)]
+        edges = pairwise([first - 1, *inside, last + 1])
+        kept += [[before + 1, after - 1] for before, after in edges if after - before > 1]
+    return kept
 
 
 def _count(ranges: Ranges) -> int:

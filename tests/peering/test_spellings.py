@@ -251,6 +251,7 @@ def test_a_variable_keeps_its_versions(place: tuple[MemoryApi, Pool]) -> None:
     assert len(pool.keys(include_index=True)) == 6
     assert pool.index.latest(variable.global_id) == variable.reference
     assert called.forget(variable, evolution=2).data == 1
+    assert pool[f"{variable.global_id}@index"] == [[0, 1], [3, 3]]
     assert called.remember("v@evolution=-2").data == 10
     assert (called.forget(nickname="v").data, pool.count()) == (1, 0)
 
