@@ -85,6 +85,7 @@ def left_to_parent() -> Iterator[None]:
 class CallFuture(Future):
     """The future of one call."""
 
+    _unlisted = "answered answered_in_batch entries failed ids keep named op persist plural read stored"
     __slots__ = ("entries", "ids", "keep", "named", "op", "persist", "plural")
 
     def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
@@ -98,6 +99,11 @@ class CallFuture(Future):
         self.persist = persist
         self.keep: Callable[[CallFuture, list[Encoded]], None] | None = None
         """Stores what a peer answered in this node's default pool, and then completes the future."""
+
+    def __bool__(self) -> bool:
+        if self.op is EXISTS:  # `if laila.exists(…):` would always hold
+            raise TypeError("the future of exists is neither true nor false: its `.data` has the answer")
+        return True
 
     def __del__(self) -> None:
         if self._error is not None and not self._looked:

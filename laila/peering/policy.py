@@ -15,7 +15,7 @@ import os
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..codec import Encoded
 from ..common.buffers import copy
 from ..common.closable import Closable
+from ..common.display import Facts
 from ..common.ids import has_name, ids_meant
 from ..errors import BadValue, Closed, UnknownPeer
 from .call_future import CallFuture, at_exit, left_to_parent, tell_unread
@@ -50,6 +51,8 @@ class DefaultPolicy(MemoryApi, Closable):
     `name`: the name that peers show in messages. `identity_dir`: the directory of its identity key, which is created at
     the first start; without it the node has a new identity at each start. `limits`: see `Limits`.
     """
+
+    _unlisted = "abandon lanes owns"
 
     def __init__(
         self,
@@ -205,7 +208,23 @@ class DefaultPolicy(MemoryApi, Closable):
         return communication is not None and communication is self._communication
 
     def __repr__(self) -> str:
-        return f"<DefaultPolicy {self.name or '?'} {'closed' if self._closed else self.memory!r}>"
+        pools, peers = ", ".join(self.memory.pools), len(self.peers) if self._communication else 0
+        state = "closed" if self._closed else f"pools: {pools}; peers: {peers}"
+        return f"<DefaultPolicy {self.name or '?'} {state}>"
+
+    def _facts(self) -> Facts:
+        # `global_id` and `communication` would make a key and load TLS.
+        listeners = self._communication.connections if self._communication else []
+        return {
+            "name": self.name or None,
+            "id": self._identity and self._identity.node_id,
+            "state": "closed" if self._closed else "open",
+            "listens at": ", ".join(listener.advertise for listener in listeners) or None,
+        }
+
+    def _tables(self) -> dict[str, list[Facts]]:
+        peers = self._communication.peers._tables() if self._communication else {"peers": []}
+        return self.memory._tables() | peers
 
     # ---- verbs ----
 
@@ -412,6 +431,12 @@ class Nodes(Mapping[str, Node]):
 
     def __len__(self) -> int:
         return len(self._find())
+
+    def items(self) -> ItemsView[str, Node]:
+        return self._find().items()
+
+    def values(self) -> ValuesView[Node]:
+        return self._find().values()
 
     def __call__(self) -> dict[str, Node]:
         """A copy that does not change."""

@@ -40,3 +40,7 @@ def __getattr__(name: str) -> type[Pool | PoolCapabilities]:
     module = "key_value" if name == "KeyValuePool" else name.removesuffix("Pool").lower()
     found: type[Pool] = getattr(import_module(f".{module}", __name__), name)
     return found
+
+
+def __dir__() -> list[str]:
+    return __all__

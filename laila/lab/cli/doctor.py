@@ -11,7 +11,8 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from importlib import util
 
-from laila.cli.output import table, tell
+from laila.cli.output import tell
+from laila.common.formatting import table
 from laila.common.macos import IS_MACOS
 from laila.errors import LailaError
 from laila.lab import drivers, faults, run_registry, topology_file

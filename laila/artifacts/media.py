@@ -1,0 +1,34 @@
+"""Read the format and the size in pixels of images with Pillow, and of videos with PyAV (the extra `media`)."""
+
+from __future__ import annotations
+
+from typing import Any, BinaryIO
+
+from ..common.server_address import client_library
+from ..errors import BadValue
+
+# Both libraries know more formats, among them playlists, which name other files and addresses.
+_IMAGES = ("PNG", "JPEG", "GIF", "WEBP", "TIFF", "BMP")
+_VIDEOS = "mp4,mov,matroska,webm,avi"
+
+
+def describe(file: BinaryIO, *, video: bool) -> dict[str, Any]:
+    """`width` and `height` in pixels; of an image `format` and `mime_type`, of a video `codec` and `duration` (s).
+
+    Raises: BadConfig without the library, BadValue for other formats and damaged files.
+    """
+    library = client_library("extract_metadata=True", "av" if video else "PIL.Image", "media")
+    try:
+        if not video:
+            with library.open(file, formats=_IMAGES) as image:
+                kind = {"format": image.format, "mime_type": image.get_format_mimetype()}
+                return kind | {"width": image.width, "height": image.height}
+        with library.open(file, "r", container_options={"format_whitelist": _VIDEOS}) as movie:
+            codec = movie.streams.video[0].codec_context
+            facts = {"codec": codec.name, "width": codec.width, "height": codec.height}
+            return facts | ({"duration": movie.duration / library.time_base} if movie.duration else {})
+    except Exception as error:  # neither library has one class for the errors of a damaged file
+        raise BadValue(
+            f"the metadata cannot be extracted ({error}): laila reads {_VIDEOS if video else ','.join(_IMAGES)}; "
+            "leave out extract_metadata=True, and give the values as metadata="
+        ) from error
