@@ -172,9 +172,9 @@ def unpack_record(record: Encoded) -> list[Any]:
 
 
 def _freeze(data: Any) -> None:
-    flags = getattr(data, "flags", None)
-    if flags is None or getattr(data, "base", None) is not None or not hasattr(flags, "writeable"):
+    if not codec.arrays.is_array(type(data)) or data.base is not None or data.dtype.hasobject:
         raise BadValue(
-            "copy=False takes a numpy array that owns its memory; this is another value, or a view of another array"
+            "copy=False takes a numpy array of numbers that owns its memory, because only that can be made read-only; "
+            "leave it out for a view, a tensor or any other value"
         )
-    flags.writeable = False
+    data.flags.writeable = False

@@ -31,8 +31,10 @@ if TYPE_CHECKING:
 
 ALONE = "alone"
 CONTAINER = "container "  # how the groups of such tests begin
-WAITING = ("tests/locks/", "tests/volumes/")
-"""These tests mostly wait. They run early, while images are built; later they left the processors idle for 80 s."""
+WAITING = ("tests/locks/", "tests/volumes/", "tests/test_data_types.py")
+"""These tests mostly wait. They run early, while images are built; later they left the processors idle for 80 s. The
+last is one file that imports torch and JAX, and would end after all others.
+"""
 PREPARING = (
     Path(__file__).parents[1] / ".build" / "containers.lock"
 )  # held by tools/test for as long as it prepares

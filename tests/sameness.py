@@ -17,7 +17,8 @@ import numpy as np
 import pytest
 
 from laila import codec
-from laila.codec import msgpack_head
+from laila.codec import decoder, msgpack_head
+from laila.codec.encoder import Encoder
 
 
 @contextmanager
@@ -30,9 +31,22 @@ def limited(**limits: int) -> Iterator[None]:
         yield
 
 
+def forged(*parts: Any) -> codec.Encoded:
+    """The encoding of a value of another package with any name and parts."""
+    encoder = Encoder()
+    node = encoder.extend([decoder.ADAPTED.packed], parts, 1, str)
+    return codec.Encoded(msgpack_head.pack(node), tuple(encoder.buffers))
+
+
 def essence(value: Any) -> Any:
     """Nested tuples that are equal exactly when the values are the same."""
     kind = type(value)
+    if value is np.ma.masked:
+        return (kind,)
+    if isinstance(value, np.ma.MaskedArray):
+        return kind, essence((value.data, value.mask, value.copy().fill_value, value.hardmask))
+    if isinstance(value, np.ndarray) and value.dtype == object:
+        return kind, value.shape, tuple(map(essence, value.flat))
     if isinstance(value, np.ndarray):
         flags = (value.flags.fnc, value.dtype.isalignedstruct, value.dtype.type)
         return kind, repr(value.dtype), value.dtype.char, flags, value.shape, value.tobytes()

@@ -17,6 +17,7 @@ from tools.benchmarks import (
     command_group,
     command_works,
     controller_group,
+    data_group,
     environments,
     lock_group,
     older_build,
@@ -49,6 +50,7 @@ GROUPS = (
     controller_group.GROUP,
     pool_group.GROUP,
     command_group.GROUP,
+    data_group.GROUP,
 )
 
 
@@ -284,6 +286,19 @@ def test_commands_are_timed(work: str, tmp_path: Path, monkeypatch: pytest.Monke
 def test_a_command_that_fails_is_not_timed(tmp_path: Path) -> None:
     with pytest.raises(ChildFailed, match="exit code 2"):
         command_works.Shell(sys.executable, tmp_path, {}).laila("nonsense")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("name", data_group.CONTENDERS)
+@pytest.mark.thorough(but=["raw-tls"])  # the others import torch again
+def test_data_is_measured_whole(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
+    for size in ("VALUE_BYTES", "LINK_BYTES"):
+        monkeypatch.setattr(data_group, size, 1 << 18)
+    once = replace(plan(tmp_path), repetitions=1)
+    for _, works, _ in data_group.steps(once, Results(data_group.GROUP.works, (name,))):
+        metrics = {metric for work in works for metric, _, _ in data_group.TABLES[work][0].columns}
+        assert set(data_group.do(once, works, name)) == metrics
 
 
 def test_messages_of_etcd_are_written_and_read() -> None:

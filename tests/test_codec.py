@@ -207,13 +207,13 @@ class SubInt(int):
         (object(), "value", "laila.register(object, encode=..., decode=...)"),
         ({"a": [0, 1, 2, Point(object(), 0)]}, "value['a'][3].x", "laila.register(object"),
         ([Stranger()], "value[0]", "laila.register(Stranger)"),
-        ((1, (2, Pair(1, 2))), "value[1][1]", "laila.register(Pair"),
+        ((1, (2, Pair(1, SubInt(2)))), "value[1][1]['right']", "laila.register(SubInt"),
         ({"k": {"n": SubInt(3)}}, "value['k']['n']", "laila.register(SubInt"),
         ({(1, SubInt(3)): 0}, "value.keys(){(1, 3)}[1]", "SubInt"),
         ({1: {SubInt(3)}}, "value[1]{3}", "SubInt"),
         ({1: frozenset({SubInt(3)})}, "value[1]{3}", "SubInt"),
         (slice(0, SubInt(1)), "value.stop", "SubInt"),
-        (collections.OrderedDict(a=1), "value", "OrderedDict"),
+        (collections.OrderedDict(a=collections.deque([0, len])), "value['a'][1]", "builtin_function"),
         (collections.defaultdict(int), "value", "defaultdict"),
         ([memoryview(b"x")], "value[0]", "memoryview"),
         ([datetime(2020, 1, 1, tzinfo=Odd())], "value[0].tzinfo", "ZoneInfo"),
@@ -243,10 +243,11 @@ def test_a_key_that_cannot_be_printed_is_refused_all_the_same() -> None:
 def test_msgpacks_own_types_are_not_let_through() -> None:
     import msgpack
 
-    for value in (msgpack.ExtType(1, b"x"), msgpack.Timestamp(1, 2)):
-        for place in (value, [value], {"a": value}, {value: 1}):
-            with pytest.raises(UnsupportedType):
-                encode(place)
+    for place in (lambda v: v, lambda v: [v], lambda v: {"a": v}, lambda v: {v: 1}):
+        with pytest.raises(UnsupportedType):
+            encode(place(msgpack.Timestamp(1, 2)))
+        named_tuple = place(msgpack.ExtType(0, b"\x01"))
+        assert essence(decode(encode(named_tuple))) == essence(named_tuple)
 
 
 # Registering
@@ -272,13 +273,81 @@ def test_register_works_as_a_decorator() -> None:
 
 
 def test_a_subclass_of_a_builtin_can_be_registered() -> None:
-    codec.register(Pair, encode=tuple, decode=lambda parts: Pair(*parts))
+    codec.register(SubInt, encode=int, decode=SubInt)
     try:
-        assert essence(decode(encode([Pair(1, 2)]))) == essence([Pair(1, 2)])
+        assert essence(decode(encode([SubInt(1)]))) == essence([SubInt(1)])
     finally:
-        codec.unregister(Pair)
+        codec.unregister(SubInt)
     with pytest.raises(UnsupportedType):
-        encode(Pair(1, 2))
+        encode(SubInt(1))
+
+
+def test_registered_functions_come_before_an_adapter() -> None:
+    with pytest.raises(BadValue, match="supported already"):
+        codec.register(collections.deque)
+    codec.register(collections.deque, encode=list, decode=tuple)
+    try:
+        assert decode(encode(collections.deque([1]))) == (1,)
+    finally:
+        codec.unregister(collections.deque)
+
+
+CELL = """
+import dataclasses, enum, typing
+from laila import register
+
+@register
+@dataclasses.dataclass
+class Run:
+    {0}: int
+
+@register(name="stage")
+class Stage(enum.Enum):
+    {0} = 1
+
+@register
+class Row(typing.NamedTuple):
+    {0}: int
+
+class Cents:
+    def __init__(self, {0}): self.{0} = {0}
+register(Cents, encode=lambda cents: cents.{0}, decode=Cents)
+
+values = [Run(1), Stage(1), Row(1), Cents(1)]
+"""
+
+
+@pytest.fixture
+def run_cell() -> Iterator[Any]:
+    """Runs CELL with a name for its fields, and returns its values."""
+    names = {"__name__": __name__}
+    yield lambda field: exec(CELL.format(field), names) or names["values"]  # noqa: S102
+    for value in names["values"]:
+        codec.unregister(type(value))
+
+
+def test_a_cell_that_registers_classes_runs_twice(run_cell: Any) -> None:
+    old = run_cell("x")
+    stored = encode(old)
+    new = run_cell("x")
+    for encoded in (stored, encode(old), encode(new)):
+        assert list(map(type, decode(encoded))) == list(map(type, new))
+
+
+def test_objects_of_an_earlier_definition_with_other_fields_are_refused(run_cell: Any) -> None:
+    old = run_cell("x")
+    stored = [encode(value) for value in old[:3]]
+    new = run_cell("y")
+    assert list(map(type, decode(encode(new)))) == list(map(type, new))
+    for value, encoded in zip(old[:3], stored, strict=True):
+        with pytest.raises(
+            UnsupportedType, match=r"value\[0\] is a .* defined and registered again.*create it again"
+        ):
+            encode([value])
+        with pytest.raises(Corrupt, match="fields y, not x|no member 'x'"):
+            decode(encoded)
+    with pytest.raises(BadValue, match="encode function of .*Cents failed"):
+        encode(old[3])
 
 
 def test_one_name_stands_for_one_class() -> None:
@@ -311,7 +380,7 @@ class DictAndFields(dict):  # type: ignore[type-arg]  # its content does not mat
     x: int = 0
 
 
-@pytest.mark.parametrize("cls", [object, Pair, NeedsInitVar, OwnInit, DictAndFields])
+@pytest.mark.parametrize("cls", [object, SubInt, NeedsInitVar, OwnInit, DictAndFields])
 def test_a_class_that_needs_functions_is_not_registered_without(cls: type) -> None:
     with pytest.raises(BadValue, match="encode="):
         codec.register(cls)

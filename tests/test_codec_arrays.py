@@ -120,13 +120,12 @@ def test_large_bytes_are_bytes_whatever_the_buffer_is() -> None:
 @pytest.mark.parametrize(
     "array",
     [
-        np.array([object()]),
         np.zeros(2, [("a", "i4"), ("b", object)]),
         np.zeros(2, [("a", "i4"), ("b", object)])[["a"]],
         np.array(["a"], np.dtypes.StringDType()),
         np.zeros(1, np.dtype([((1, "a"), "i4")])),
     ],
-    ids=["object", "structured with object", "view beside an object", "StringDType", "title that is no str"],
+    ids=["structured with object", "view beside an object", "StringDType", "title that is no str"],
 )
 def test_a_dtype_without_a_codec_is_refused(array: np.ndarray) -> None:
     with pytest.raises(UnsupportedType) as caught:
@@ -143,7 +142,7 @@ def test_a_dtype_of_another_library_is_not_taken_for_bytes() -> None:
 
 
 def test_a_subclass_of_an_array_is_refused() -> None:
-    for value in (np.ma.masked_array([1], [True]), np.zeros(2).view(np.recarray)):
+    for value in (np.zeros(2).view(np.memmap), np.zeros(2).view(np.recarray)):
         with pytest.raises(UnsupportedType, match=r"numpy\.asarray"):
             encode(value)
 

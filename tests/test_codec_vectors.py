@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -128,6 +129,8 @@ VECTORS: list[tuple[Any, str]] = [
     ),
     (np.float32(1.5), "93 d4 00 0d a3 3c 66 34 c4 04 00 00 c0 3f"),
     (np.str_("a"), "93 d4 00 0d a1 55 a1 61"),
+    (OrderedDict(a=1), f"94 d4 00 0e b7 {b'collections.OrderedDict'.hex(' ')} 81 a1 61 01 80"),
+    (deque([1], 2), f"94 d4 00 0e b1 {b'collections.deque'.hex(' ')} 91 01 02"),
 ]
 
 Y = b"y" * 65536

@@ -78,7 +78,13 @@ def test_an_array_can_be_handed_over() -> None:
     with pytest.raises(ValueError, match="read-only"):
         array[0] = 1
     assert np.shares_memory(entry.data, array)
-    for value in (np.arange(10.0)[::2], [1, 2], b"x"):
+    for value in (
+        np.arange(10.0)[::2],
+        [1, 2],
+        b"x",
+        np.array([array, None], object),
+        np.ma.array([1]).copy(),
+    ):
         with pytest.raises(BadValue, match="owns its memory"):
             laila.constant(value, copy=False)
 

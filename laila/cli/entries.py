@@ -13,6 +13,7 @@ import json
 import math
 import os
 import sys
+from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -67,7 +68,9 @@ def plain(value: Any) -> Any:
         return _mapping(value)
     if isinstance(value, bytes | bytearray | memoryview):
         return {"$type": "bytes", "base64": base64.b64encode(value).decode("ascii")}
-    if isinstance(value, tuple | set | frozenset):
+    if isinstance(value, dict):
+        return {"$type": type(value).__name__, "value": _mapping(value)}
+    if isinstance(value, tuple | set | frozenset | deque):
         return {"$type": type(value).__name__, "value": [plain(item) for item in value]}
     if hasattr(value, "dtype") and hasattr(value, "tolist"):
         return _array(value)
@@ -82,8 +85,9 @@ def _mapping(value: dict[Any, Any]) -> Any:
 
 def _array(value: Any) -> dict[str, Any]:
     found = {"$type": type(value).__name__, "dtype": str(value.dtype), "shape": list(value.shape)}
-    if value.size <= MAX_ARRAY:
-        found["value"] = plain(value.tolist())
+    if math.prod(value.shape) <= MAX_ARRAY:
+        with contextlib.suppress(RuntimeError):  # a sparse tensor has no list
+            found["value"] = plain(value.tolist())
     return found
 
 

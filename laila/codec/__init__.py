@@ -8,12 +8,14 @@ or LimitExceeded.
 from __future__ import annotations
 
 import reprlib
+import sys
+import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, overload
 
 import msgpack
 
-from laila.codec import msgpack_head, type_registry
+from laila.codec import adapter, msgpack_head, type_registry
 from laila.codec.decoder import MARK, Decoder, extension, is_deeper
 from laila.codec.encoder import BYTES_OUT_OF_BAND, Encoder, is_native
 from laila.codec.msgpack_head import (
@@ -59,10 +61,10 @@ class Encoded(NamedTuple):
 
 
 def encode(value: Any) -> Encoded:
-    """Encode a value. Buffers are views of its large arrays, bytes and bytearrays, not copies.
+    """Encode a value. Buffers are views of its large arrays, tensors, bytes and bytearrays, not copies.
 
     Raises UnsupportedType with the path of a value that cannot be encoded, LimitExceeded, and BadValue when an object
-    lacks a field or a registered function fails. See also `decode`.
+    lacks a field or a registered function fails. Warns once if it copies from a GPU. See also `decode`.
     """
     if not _is_plain(value):
         return _encode_tree(value)
@@ -112,14 +114,29 @@ def _encode_tree(value: Any) -> Encoded:
     except MemoryError as error:
         raise out_of_memory() from error
     check_bytes(len(head) + encoder.nbytes)
+    if encoder.device:
+        _warn_of_copy(encoder.device)
     return Encoded(head, tuple(encoder.buffers))
 
 
-def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:
-    """Decode a value. Large arrays use the given buffers directly, and are writable if those are.
+def _warn_of_copy(device: str) -> None:
+    """Warn in the name of the first caller outside laila, so that Python shows the warning once for that line."""
+    level, frame = 1, sys._getframe()
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("laila."):
+        level, frame = level + 1, frame.f_back
+    warnings.warn(
+        f"laila copied data from {device} to main memory, and does not store the device: move the value back after "
+        "reading it. To avoid this warning, move it to the CPU first",
+        stacklevel=level,
+    )
 
-    Raises Corrupt for data that `encode` does not write, LimitExceeded, and UnsupportedType for an array when numpy is
-    not installed.
+
+def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:
+    """Decode a value. Large arrays use the given buffers directly, and are writable if those are. Types that
+    cannot be read-only, such as tensors, copy a read-only buffer.
+
+    Raises Corrupt for data that `encode` does not write, LimitExceeded, and UnsupportedType for a value whose package
+    is not installed or whose named tuple or model is not known here.
     """
     head, buffers = encoded
     if type(head) is not bytes:
@@ -138,8 +155,10 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:
         if depth > msgpack_head.MAX_DEPTH and is_deeper(tree, msgpack_head.MAX_DEPTH):
             raise too_deep()
         return tree
-    except (Corrupt, LimitExceeded, UnsupportedType):
+    except (Corrupt, LimitExceeded):
         raise
+    except UnsupportedType as error:
+        raise UnsupportedType(f"the value {error.message}", type_name=error.type_name) from error.__cause__
     except (msgpack.StackError, RecursionError) as error:
         raise too_deep() from error
     except MemoryError as error:
@@ -159,16 +178,20 @@ def register(
 ) -> T | Callable[[T], T]:
     """Register a class, so that its objects can be encoded. Also a decorator, with or without arguments.
 
-    Enums and dataclasses need no functions. For other classes, `encode` turns an object into a supported value, and
-    `decode` turns that value into an object. `name` identifies the class in the bytes, by default by module and
-    qualified name; all processes that exchange the class must register it under the same name. A dataclass is rebuilt
-    by calling it with its fields, so its `__post_init__` runs. Raises BadValue when the name or the class is taken.
+    Enums, dataclasses, named tuples and pydantic models need no functions. For other classes, `encode` turns an object
+    into a supported value, and `decode` turns that value into an object. `name` identifies the class in the bytes, by
+    default by module and qualified name; all processes that exchange the class must register it under the same name. A
+    dataclass is rebuilt by calling it with its fields, so its `__post_init__` runs.
+
+    A class that is defined again, as in a notebook's cell that runs twice, replaces its earlier definition. Raises
+    BadValue when another class has the name, or when this class has another name.
     """
     if cls is None:
         return lambda decorated: register(decorated, name=name, encode=encode, decode=decode)
     if not isinstance(cls, type):
         raise BadValue(f"register takes a class, not {reprlib.repr(cls)}")
-    if is_native(cls):
+    of_user = type_registry.is_namedtuple(cls) or type_registry.is_model(cls)
+    if is_native(cls) or (encode is None and not of_user and adapter.for_type(cls) is not None):
         raise BadValue(f"{cls.__qualname__} is supported already and cannot be registered")
     type_registry.add(type_registry.describe(cls, name, encode, decode))
     return cls

@@ -3,7 +3,7 @@
 The bytes are not copied when the array is one block of memory, and a decoded array uses the received bytes directly. A
 dtype has its own description: a short text for plain types, a packed list for structured ones. Both are checked before
 numpy sees them. When encoding, the dtype is rebuilt from its description and compared, so that an unknown dtype is
-refused and never becomes a similar one. `object` has no description.
+refused and never becomes a similar one. `object` has no description: see `adapters.numpy_objects`.
 
 numpy is used only when the program has imported it already, or when an array is decoded.
 """
@@ -49,14 +49,6 @@ def is_array(kind: type) -> bool:
     return kind is getattr(sys.modules.get("numpy"), "ndarray", None)
 
 
-def advice_for(kind: type) -> str:
-    """Advice for a subclass of ndarray, else an empty text."""
-    array = getattr(sys.modules.get("numpy"), "ndarray", None)
-    if array is None or not issubclass(kind, array):
-        return ""
-    return "convert it with numpy.asarray(), or "
-
-
 def is_scalar(kind: type) -> bool:
     """Whether a type is one of numpy's own scalar types, not a subclass from other code."""
     np = sys.modules.get("numpy")
@@ -70,10 +62,12 @@ def describe_dtype(dtype: Any) -> str | bytes:
 
     Raises UnsupportedType for object, for dtypes of other libraries, and for dtypes that cannot be rebuilt exactly.
     """
+    # A view of some fields may have objects in the bytes between them, which its description does not show.
+    if dtype.hasobject:
+        raise _refuse(dtype, "has no codec")
     description = _describe(dtype, 0)
     again = _build(numpy(), description, 0)
-    # A view of some fields may have objects in the bytes between them, which its description does not show.
-    if dtype.hasobject or again != dtype or again.type is not dtype.type:
+    if again != dtype or again.type is not dtype.type:
         raise _refuse(dtype, "has no codec")
     return description if isinstance(description, str) else msgpack_head.pack(description)
 
@@ -107,9 +101,12 @@ def _describe_plain(dtype: Any) -> str:
 
 
 def _refuse(dtype: Any, why: str) -> UnsupportedType:
-    advice = (
-        "convert it with .tolist(), or to a dtype of fixed size" if dtype.hasobject else "convert it first"
-    )
+    if dtype.names is not None:
+        advice = "store a dict of its fields, {name: array[name] for name in array.dtype.names}"
+    elif dtype.hasobject:
+        advice = "convert it with .astype(object)"
+    else:
+        advice = f"store its .view('V{dtype.itemsize}'), and view that as {dtype} after reading"
     return UnsupportedType(
         f"has the numpy dtype {dtype}, which {why}: {advice}", path="", type_name=f"dtype {dtype}"
     )
@@ -143,7 +140,7 @@ def _build(np: Any, description: Any, nesting: int) -> Any:
         raise ValueError("neither a text nor a list")
     if description[0] == "array":
         _, base, shape = description
-        return np.dtype((_build(np, base, nesting + 1), _check_shape(shape)))
+        return np.dtype((_build(np, base, nesting + 1), check_shape(shape)))
     return _build_struct(np, description, nesting)
 
 
@@ -183,7 +180,8 @@ def _build_struct(np: Any, description: list[Any], nesting: int) -> Any:
     return np.dtype((np.record, dtype)) if record else dtype
 
 
-def _check_shape(shape: Any) -> tuple[int, ...]:
+def check_shape(shape: Any) -> tuple[int, ...]:
+    """The lengths in a decoded list. Raises Corrupt for anything else."""
     if type(shape) is not list or len(shape) > _MAX_DIMENSIONS:
         raise Corrupt("an array shape that is not a list of lengths")
     if any(type(length) is not int or length < 0 for length in shape):
@@ -208,9 +206,9 @@ def block_of(array: Any) -> tuple[str, memoryview]:
 def build_array(description: Any, order: Any, shape: list[Any], data: Any, nbytes: int) -> Any:
     """Create an array on `data` without a copy; it is writable if `data` is. Raises Corrupt when sizes do not match."""
     dtype = build_dtype(description)
-    if order != "C" and order != "F":
+    if type(order) is not str or order not in ("C", "F"):
         raise Corrupt("an array that is neither in C nor in F order")
-    lengths = _check_shape(shape)
+    lengths = check_shape(shape)
     needed = math.prod(lengths) * dtype.itemsize
     if needed != nbytes:
         raise Corrupt(
@@ -220,6 +218,28 @@ def build_array(description: Any, order: Any, shape: list[Any], data: Any, nbyte
         return numpy().ndarray(lengths, dtype, buffer=data, order=order)
     except (TypeError, ValueError, OverflowError) as error:
         raise Corrupt(f"an array that this machine cannot build: {error}") from error
+
+
+def writable(array: Any, ndim: int | None, kinds: str = "") -> Any:
+    """A decoded array, or a copy if it is read-only or not aligned. Raises Corrupt unless it is an array and has, where
+    these are given, `ndim` dimensions and a dtype of one of the `kinds`.
+    """
+    if not is_array(type(array)) or ndim not in (None, array.ndim) or not array.itemsize:
+        raise Corrupt("a part that is no array, or has other dimensions")
+    if kinds and array.dtype.kind not in kinds:
+        raise Corrupt(f"a part with the wrong dtype {str(array.dtype)[:100]}")
+    return array if array.flags.writeable and array.flags.aligned else array.copy(order="K")
+
+
+def aligned(buffer: msgpack_head.Buffer, *, write: bool) -> memoryview:
+    """A view of a buffer, or of a copy if its address is no multiple of 16, or if it is read-only and `write`."""
+    view = memoryview(buffer).cast("B")
+    np = sys.modules.get("numpy")
+    if np is None:  # only Pillow and pyarrow work without it
+        return memoryview(bytearray(view)) if write or type(buffer) is not bytes else view
+    array = np.frombuffer(view, "u1")
+    # numpy copies to huge pages, and other threads run meanwhile.
+    return memoryview(array.copy()) if (write and view.readonly) or array.ctypes.data % 16 else view
 
 
 def describe_scalar(value: Any) -> tuple[str | bytes, str | bytes]:
@@ -236,6 +256,8 @@ def describe_scalar(value: Any) -> tuple[str | bytes, str | bytes]:
 def build_scalar(description: Any, data: Any) -> Any:
     """Build the scalar from its description. Raises Corrupt when the bytes do not match."""
     np = numpy()
+    if type(description) not in (str, bytes):
+        raise Corrupt("a numpy scalar without a dtype")
     if description == "U" and type(data) is str:
         return np.str_(data)
     if type(data) is not bytes:

@@ -1,7 +1,7 @@
 """Decoder: builds a value from the tree that msgpack unpacked, and its buffers.
 
 The tree is rebuilt in place, from the outside in; parts without marks are not changed. Depth is counted on the way
-down, and every buffer must be used exactly once.
+down, and every buffer must be used exactly once; only tensors may share one.
 
 A mark (type tag) is the first item of an array that stands for another type than list. See docs/codec.md. It is
 extension 0 with one byte, so every head with marks contains the bytes d4 00, and a head without them can be decoded by
@@ -16,11 +16,11 @@ from typing import Any
 
 from msgpack import ExtType
 
-from laila.codec import arrays, msgpack_head, type_registry
+from laila.codec import adapter, arrays, msgpack_head, type_registry
 from laila.codec.msgpack_head import ATOMS, Buffer, nbytes_of, too_deep
 from laila.codec.scalars import decode_scalar
 from laila.codec.type_registry import RegisteredClass
-from laila.errors import Corrupt
+from laila.errors import Corrupt, LimitExceeded, UnsupportedType
 
 FLAT = ATOMS | {bytes}
 _CODE = 0
@@ -75,11 +75,12 @@ def is_deeper(tree: Any, allowed: int) -> bool:
 class Decoder:
     """The state of one decoding: the buffers, and which of them are not used yet."""
 
-    __slots__ = ("buffers", "unused")
+    __slots__ = ("buffers", "shared", "unused")
 
     def __init__(self, buffers: Sequence[Buffer]) -> None:
         self.buffers = buffers
         self.unused = set(range(len(buffers)))
+        self.shared: dict[int, memoryview] = {}
 
     def value(self, tree: Any) -> Any:
         """Decode the whole tree. Raises Corrupt when a buffer is left over."""
@@ -127,6 +128,19 @@ class Decoder:
         if size is not None and (type(size) is not int or size != nbytes_of(buffer)):
             raise Corrupt(f"buffer {number} has {nbytes_of(buffer)} bytes, but the head says otherwise")
         return buffer
+
+    def block(self, data: Any, shared: bool) -> memoryview:
+        """The memory of a block, given as bytes or as a buffer's number. A shared one is writable, and is the same
+        memory each time that it is asked for: so tied weights stay tied.
+        """
+        if type(data) is bytes:
+            return arrays.aligned(data, write=shared)
+        if shared and type(data) is int and data in self.shared:
+            return self.shared[data]
+        memory = arrays.aligned(self.take(data, None), write=shared)
+        if shared:
+            self.shared[data] = memory
+        return memory
 
 
 def _parts(node: list[Any], count: int) -> list[Any]:
@@ -248,6 +262,22 @@ def _numpy_scalar(decoder: Decoder, node: list[Any]) -> Any:
     return arrays.build_scalar(*_parts(node, 2))
 
 
+def _adapted(decoder: Decoder, node: list[Any]) -> Any:
+    how = adapter.named(node[1] if len(node) > 1 else None)
+    parts = _parts(node, len(how.parts) + 1)[1:]
+    for index, kind in enumerate(how.parts):
+        if kind is adapter.RawBytes or kind is adapter.SharedBytes:
+            parts[index] = decoder.block(parts[index], kind is adapter.SharedBytes)
+        elif not isinstance(parts[index], kind):  # a range, for example, would give any number of items
+            raise Corrupt(f"part {index} of a {how.name} is a {type(parts[index]).__qualname__}")
+    try:
+        return how.join(*parts)
+    except (Corrupt, LimitExceeded, UnsupportedType, MemoryError):
+        raise
+    except Exception as error:
+        raise Corrupt(f"a {how.name} cannot be built: {str(error)[:200] or type(error).__name__}") from error
+
+
 TUPLE = TypeTag(1, "tuple", _tuple)
 SET = TypeTag(2, "set", _set)
 FROZENSET = TypeTag(3, "frozenset", _frozenset)
@@ -261,4 +291,5 @@ DATACLASS = TypeTag(10, "dataclass", _dataclass)
 CUSTOM = TypeTag(11, "registered class", _custom)
 NDARRAY = TypeTag(12, "numpy array", _array)
 NPSCALAR = TypeTag(13, "numpy scalar", _numpy_scalar)
+ADAPTED = TypeTag(14, "value of another package", _adapted)
 _BY_BYTE = {mark.packed.data: mark for mark in list(globals().values()) if type(mark) is TypeTag}

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import enum
 import reprlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from itertools import chain, islice
 from typing import Any
 
 from msgpack import ExtType
 
-from laila.codec import arrays, msgpack_head, type_registry
+from laila.codec import adapter, arrays, msgpack_head, type_registry
 from laila.codec import decoder as tags
 from laila.codec.msgpack_head import (
     ATOMS,
@@ -28,7 +28,7 @@ from laila.codec.msgpack_head import (
 )
 from laila.codec.scalars import CODE_BYTEARRAY, SCALARS, Pack, find_scalar
 from laila.codec.type_registry import RegisteredClass
-from laila.errors import BadValue, UnsupportedType
+from laila.errors import BadValue, LailaError, UnsupportedType
 
 ARRAY_OUT_OF_BAND = 4096  # bytes; larger array data becomes a buffer
 BYTES_OUT_OF_BAND = 65536  # bytes; larger bytes and bytearrays become buffers
@@ -40,12 +40,16 @@ Step = Callable[[int], str]  # index of an item -> its part of the path
 class Encoder:
     """The state of one encoding: the counts for the limits, and the buffers so far."""
 
-    __slots__ = ("buffers", "items", "nbytes")
+    __slots__ = ("buffers", "device", "items", "nbytes", "places")
 
     def __init__(self) -> None:
         self.buffers: list[Buffer] = []
         self.items = 0
         self.nbytes = 0
+        self.device = ""
+        """A GPU that data was copied from."""
+        self.places: dict[Hashable, tuple[list[Any], int, adapter.RawBytes]] = {}
+        """The node and index of each block's data. The block keeps its memory, so no other gets its place."""
 
     def tree(self, value: Any, depth: int) -> Any:
         """The node for `value`, which lies within `depth` containers."""
@@ -87,11 +91,26 @@ class Encoder:
         self.buffers.append(buffer)
         return len(self.buffers) - 1
 
+    def append_block(self, node: list[Any], block: adapter.RawBytes) -> None:
+        """Append the bytes of a block, or the number of its buffer. Blocks at one place get the same buffer."""
+        if block.place in self.places:
+            first, index, _ = self.places[block.place]
+            if type(first[index]) is bytes:
+                first[index] = self.attach(first[index])
+            node.append(first[index])
+            return
+        check_bytes(self.nbytes + block.nbytes)  # before a copy is made
+        if block.place is not None:
+            self.places[block.place] = node, len(node), block
+        self.device = self.device or block.device
+        data = block.read()
+        node.append(bytes(data) if block.nbytes < ARRAY_OUT_OF_BAND else self.attach(data))
+
 
 def _find_handler(kind: type) -> Handler:
     """The handler of a type that is not in the table: a registered one, or one of a module that is imported late."""
     registration = type_registry.by_class.get(kind)
-    if registration is not None:
+    if registration is not None and registration.kind in _REGISTERED:
         return partial(_REGISTERED[registration.kind], registration)
     scalar = find_scalar(kind)
     if scalar is not None:
@@ -100,6 +119,8 @@ def _find_handler(kind: type) -> Handler:
         return _array
     if arrays.is_scalar(kind):
         return _numpy_scalar
+    if adapter.for_type(kind) is not None:
+        return _adapted
     raise _unsupported(kind)
 
 
@@ -110,7 +131,7 @@ def _unsupported(kind: type) -> UnsupportedType:
     else:
         how = f"laila.register({name}, encode=..., decode=...)"
     return UnsupportedType(
-        f"is a {name}, which has no codec: {arrays.advice_for(kind)}call {how}", path="", type_name=name
+        f"is a {name}, which has no codec: {adapter.advice_for(kind)}call {how}", path="", type_name=name
     )
 
 
@@ -188,6 +209,8 @@ def _bounds(tag: tags.TypeTag) -> Handler:
 
 
 def _array(encoder: Encoder, value: Any, depth: int) -> list[Any]:
+    if value.dtype.kind == "O":
+        return _adapted(encoder, value, depth)
     encoder.enter(depth, 4 + value.ndim)
     dtype = arrays.describe_dtype(value.dtype)
     check_bytes(encoder.nbytes + value.nbytes)  # before a copy is made
@@ -199,6 +222,30 @@ def _array(encoder: Encoder, value: Any, depth: int) -> list[Any]:
 def _numpy_scalar(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     encoder.enter(depth, 3)
     return [tags.NPSCALAR.packed, *arrays.describe_scalar(value)]
+
+
+def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
+    kind: type = type(value)
+    how = adapter.for_type(kind)
+    assert how is not None
+    inner = encoder.enter(depth, 2 + len(how.parts))
+    node = [tags.ADAPTED.packed, how.name]
+    try:
+        parts = how.split(value)
+        if parts and type(parts[0]) is adapter.RawBytes:
+            encoder.append_block(node, parts[0])
+    except (LailaError, MemoryError, RecursionError):
+        raise
+    except Exception as error:
+        raise adapter.refusal(value, f"that cannot be encoded: {error}") from error
+    return encoder.extend(node, parts[len(node) - 2 :], inner, lambda index: how.step)
+
+
+def _replaced(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:
+    raise adapter.refusal(
+        value,
+        "from before its class was defined and registered again with other fields or members: create it again",
+    )
 
 
 def _enum(registration: RegisteredClass, encoder: Encoder, value: enum.Enum, depth: int) -> list[Any]:
@@ -252,10 +299,11 @@ _REGISTERED: dict[str, Callable[..., Any]] = {
     "flag": _enum,
     "dataclass": _dataclass,
     "custom": _custom,
+    "replaced": _replaced,
 }
 
 
 def is_native(kind: type) -> bool:
-    """Whether values of exactly this type can be encoded without registration."""
+    """Whether values of exactly this type have a layout of their own, which no registration can replace."""
     found = kind in ATOMS or kind in _HANDLERS or find_scalar(kind) is not None
     return found or arrays.is_array(kind) or arrays.is_scalar(kind)

@@ -149,7 +149,9 @@ def nbytes_of(buffer: Buffer) -> int:
 def check_bytes(size: int) -> None:
     """Raise LimitExceeded when `size` is above max_bytes."""
     if size > MAX_BYTES:
-        message = f"the value has {size} bytes, more than max_bytes={MAX_BYTES}"
+        message = (
+            f"the value has {size} bytes, more than max_bytes={MAX_BYTES}: split it into several entries"
+        )
         raise LimitExceeded(message, limit="max_bytes", allowed=MAX_BYTES, got=size)
 
 

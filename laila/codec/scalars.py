@@ -79,9 +79,13 @@ def _describe_zone(zone: tzinfo | None) -> tuple[int, bytes]:
         if key is not None:
             return _KEYED, key.encode("utf-8", "surrogatepass")
     name = type(zone).__qualname__
+    if name == "TzInfo" and _is_from(
+        "pydantic_core", type(zone)
+    ):  # pydantic parses every offset to this class
+        return _describe_zone(timezone(zone.utcoffset(None) or timedelta(0)))
     raise UnsupportedType(
         f"is a {name}, which is neither a datetime.timezone nor a zoneinfo.ZoneInfo with a key: "
-        "use datetime.astimezone() with one of those",
+        "convert to one of those, with astimezone() or tz_convert()",
         path=".tzinfo",
         type_name=name,
     )

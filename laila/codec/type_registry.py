@@ -1,25 +1,30 @@
 """Registry: the user's classes that can be encoded, by class and by name.
 
 Bytes name a class, and only names that this process registered are accepted; nothing is imported or called by name.
+Named tuples and pydantic models are restored without a call of their class, and `class_for_reading` knows more of them.
 Writers hold a lock and replace whole tables, so readers need no lock.
 """
 
 from __future__ import annotations
 
 import enum
+import sys
 import threading
 from collections.abc import Callable
-from typing import Any, Literal, NamedTuple
+from types import FunctionType, ModuleType
+from typing import Any, Generic, Literal, NamedTuple
 
-from laila.errors import BadValue
+from laila.errors import BadValue, Corrupt, UnsupportedType
 
-Kind = Literal["enum", "flag", "dataclass", "custom"]
+Kind = Literal["enum", "flag", "dataclass", "namedtuple", "pydantic model", "custom", "replaced"]
 Convert = Callable[[Any], Any] | None
 """A function of the user that turns an object into a supported value, or back."""
 
 
 class RegisteredClass(NamedTuple):
-    """How one class is encoded. `fields`: the fields of a dataclass; `late`: those that its __init__ does not take."""
+    """How one class is encoded. `fields`: its fields, or the members of an enum; `late`: the fields of a dataclass that
+    its __init__ does not take.
+    """
 
     cls: type
     name: str
@@ -33,16 +38,17 @@ class RegisteredClass(NamedTuple):
 _lock = threading.Lock()
 by_class: dict[type, RegisteredClass] = {}
 by_name: dict[str, RegisteredClass] = {}
+_written: dict[tuple[str, tuple[str, ...]], type] = {}
+"""Name and fields -> the named tuple or model that this process has encoded without registering it."""
+_OF_EVERY_NAMEDTUPLE = {"__repr__", "__getnewargs__", "__replace__", "__annotate__", "__annotate_func__"}
 
 
 def add(new: RegisteredClass) -> None:
-    """Add a class. Raises BadValue when its name or the class is taken; adding it again replaces only its
-    functions.
-    """
+    """Add a class, or replace its earlier definition. Raises BadValue when its name or the class is taken."""
     global by_class, by_name
     with _lock:
         holder = by_name.get(new.name)
-        if holder is not None and holder.cls is not new.cls:
+        if holder is not None and _describe(holder.cls) != _describe(new.cls):
             raise BadValue(
                 f"the name {new.name!r} is taken by {_describe(holder.cls)}: "
                 f"register {_describe(new.cls)} under another with name=..., or unregister the first"
@@ -50,18 +56,28 @@ def add(new: RegisteredClass) -> None:
         known = by_class.get(new.cls)
         if known is not None and known.name != new.name:
             raise BadValue(f"{_describe(new.cls)} is already registered, as {known.name!r}")
-        by_class = {**by_class, new.cls: new}
+        earlier = {cls: _succeed(old, new) for cls, old in by_class.items() if old.name == new.name}
+        by_class = {**by_class, **earlier, new.cls: new}
         by_name = {**by_name, new.name: new}
 
 
+def _succeed(old: RegisteredClass, new: RegisteredClass) -> RegisteredClass:
+    """How objects of an earlier definition are encoded: as the new one, or not at all if that could not read them."""
+    fits = set(old.fields) <= set(new.fields) if new.kind in ("enum", "flag") else old.fields == new.fields
+    if fits and old.kind == new.kind:
+        return old._replace(encode=new.encode)
+    return old._replace(kind="replaced")
+
+
 def unregister(cls: type) -> None:
-    """Remove a registered class, for example to define it again. Raises BadValue when it is not registered."""
+    """Remove a registered class with its earlier definitions. Raises BadValue when it is not registered."""
     global by_class, by_name
     with _lock:
         if cls not in by_class:
             raise BadValue(f"{_describe(cls)} is not registered")
-        by_class = {key: value for key, value in by_class.items() if key is not cls}
-        by_name = {key: value for key, value in by_name.items() if value.cls is not cls}
+        name = by_class[cls].name
+        by_class = {key: value for key, value in by_class.items() if value.name != name}
+        by_name = {key: value for key, value in by_name.items() if key != name}
 
 
 def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> RegisteredClass:
@@ -77,9 +93,15 @@ def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> R
             raise BadValue("encode= and decode= are functions")
         return RegisteredClass(cls, name, "custom", encode=encode, decode=decode)
     if issubclass(cls, enum.Flag):
-        return RegisteredClass(cls, name, "flag")
+        return RegisteredClass(
+            cls, name, "flag", tuple(f"{k}={v._value_}" for k, v in cls.__members__.items())
+        )
     if issubclass(cls, enum.Enum):
-        return RegisteredClass(cls, name, "enum")
+        return RegisteredClass(cls, name, "enum", tuple(cls.__members__))
+    if is_namedtuple(cls) or is_model(cls):
+        return RegisteredClass(
+            cls, name, "namedtuple" if is_namedtuple(cls) else "pydantic model", _fields(cls)
+        )
     if "__dataclass_fields__" in vars(cls):
         return _describe_dataclass(cls, name)
     raise BadValue(
@@ -109,6 +131,79 @@ def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
         raise BadValue(f"{_describe(cls)} cannot be built from its fields alone: give encode= and decode=")
     names = tuple(field.name for field in fields)
     return RegisteredClass(cls, name, "dataclass", fields=names, late=frozenset(names) - taken)
+
+
+def is_namedtuple(cls: type) -> bool:
+    """Whether a class was made by `collections.namedtuple` or `typing.NamedTuple`, or is derived from such a class."""
+    return issubclass(cls, tuple) and hasattr(cls, "_make") and type(getattr(cls, "_fields", None)) is tuple
+
+
+def is_model(cls: type) -> bool:
+    """Whether a class is a model of pydantic 2."""
+    base = getattr(sys.modules.get("pydantic.main"), "BaseModel", None)
+    return base is not None and base in cls.__mro__ and hasattr(cls, "model_fields")
+
+
+def _fields(cls: Any) -> tuple[str, ...]:
+    return tuple(cls._fields if issubclass(cls, tuple) else cls.model_fields)
+
+
+def name_for_writing(cls: type, fields: tuple[str, ...]) -> str:
+    """The name of a named tuple or model in the bytes. From now on this process also reads that class."""
+    known = by_class.get(cls)
+    if known is not None:
+        return known.name
+    name = _describe(cls)
+    _written[name, fields] = cls
+    return name
+
+
+def class_for_reading(name: str, kind: Kind, fields: dict[Any, Any]) -> type[Any]:
+    """The named tuple or model for a name in the bytes. Raises UnsupportedType if there is none, and Corrupt.
+
+    That is a registered class, one that this process has written, or a plain named tuple of an imported module.
+    """
+    if any(type(field) is not str for field in fields):
+        raise Corrupt(f"a {kind} whose fields have no names")
+    names, known = tuple(fields), by_name.get(name)
+    if known is not None and (known.kind, known.fields) == (kind, names):
+        return known.cls
+    is_kind = is_namedtuple if kind == "namedtuple" else is_model
+    written, current = _written.get((name, names)), _imported(name)
+    # The module's class comes first, because it is newer if a cell ran twice.
+    for cls in (current if written or (current and _is_plain(current)) else None, written):
+        if cls is not None and is_kind(cls) and _fields(cls) == names:
+            return cls
+    name, shown = name[:200], ", ".join(names)[:200]
+    if known is not None:
+        raise Corrupt(
+            f"{name} is registered as {known.kind} with the fields {', '.join(known.fields)}, not {shown}"
+        )
+    raise UnsupportedType(
+        f"holds a {kind} {name} with the fields {shown}, and laila loads no class that stored data names: "
+        f"import or define that class, and call laila.register({name.rpartition('.')[2]}, name={name!r})",
+        type_name=name,
+    )
+
+
+def _imported(name: str) -> type | None:
+    """The class with this name in a module that is imported already. Runs no code, also not that of a lazy module."""
+    where, _, last = name.rpartition(".")
+    module = sys.modules.get(where)
+    if not issubclass(type(module), ModuleType):
+        return None
+    found: type = object.__getattribute__(module, "__dict__").get(last)
+    return found if issubclass(type(found), type) else None
+
+
+def _is_plain(cls: type) -> bool:
+    """Whether a class is a tuple without a constructor or operators of its own, which Python might call."""
+    if type(cls) is not type or cls.__bases__ not in ((tuple,), (tuple, Generic)):
+        return False
+    special = {
+        key for key, value in vars(cls).items() if key.startswith("__") and type(value) is FunctionType
+    }
+    return special <= _OF_EVERY_NAMEDTUPLE
 
 
 def _describe(cls: type) -> str:

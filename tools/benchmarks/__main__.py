@@ -21,6 +21,7 @@ from . import (
     checker_group,
     command_group,
     controller_group,
+    data_group,
     environments,
     lock_group,
     older_build,
@@ -46,6 +47,7 @@ GROUPS: dict[str, Group] = {
         controller_group,
         pool_group,
         command_group,
+        data_group,
     )
 }
 CONTENDER_NAMES = tuple(dict.fromkeys(name for group in GROUPS.values() for name in group.contenders))

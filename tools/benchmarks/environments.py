@@ -1,7 +1,8 @@
 """The virtual environments and the redis-server that the run needs, made once under `.build/bench/`.
 
 Each group has one, into which the checkout is installed editable, beside its peers. laila-core has another: its
-import name is `laila` too. redis-server is found on PATH; as root on a Debian-like system it is
+import name is `laila` too. The group `data` uses the checkout's `.venv`, where the tests have torch and the others.
+redis-server is found on PATH; as root on a Debian-like system it is
 fetched with apt, from the package that holds the program and starts no service.
 """
 
@@ -37,7 +38,7 @@ class SetupFailed(RuntimeError):
 
 def python(environment: str) -> str:
     """The interpreter of an environment."""
-    return str(BUILD / environment / "bin" / "python")
+    return str((CHECKOUT / ".venv" if environment == "data" else BUILD / environment) / "bin" / "python")
 
 
 def ensure(environment: str, say: Say, *, checkout: bool) -> None:
@@ -45,6 +46,10 @@ def ensure(environment: str, say: Say, *, checkout: bool) -> None:
     folder = BUILD / environment
     BUILD.mkdir(parents=True, exist_ok=True)
     (BUILD / ".gitignore").write_text("*\n")
+    if environment == "data":
+        if subprocess.run([CHECKOUT / "tools" / "data-packages"]).returncode:
+            raise SetupFailed("tools/data-packages failed: see above, or choose other groups than `data`")
+        return
     wanted = "\n".join((sys.version, *REQUIREMENTS[environment]))
     _once(folder / "stamp-peers", wanted, lambda: _make(environment, say))
     if checkout:

@@ -341,7 +341,8 @@ class Multiplexer(Channel):
     def _on_offered(self, event: wire.BodyOffered) -> None:
         if event.size > self._limits.max_body:
             error = LimitExceeded(
-                f"a body of {event.size} bytes is larger than max_body={self._limits.max_body} allows",
+                f"a body of {event.size} bytes is larger than max_body={self._limits.max_body} allows: "
+                "split the value into several entries, or give the receiver a larger Limits(max_body=…)",
                 limit="max_body",
                 allowed=self._limits.max_body,
                 got=event.size,

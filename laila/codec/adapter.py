@@ -1,0 +1,137 @@
+"""Adapters: each splits the values of one type into parts that the codec knows, and joins them again.
+
+The modules of `adapters/` hold them, one for each package. Such a module imports its package, so it is loaded only for
+a value of that package. Bytes name an adapter, and the fixed table `_PACKAGES` decides what that name imports.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable, Hashable, Sequence
+from importlib import import_module
+from typing import Any, NamedTuple
+
+from laila.codec.msgpack_head import Buffer
+from laila.errors import Corrupt, UnsupportedType
+
+
+class RawBytes(NamedTuple):
+    """A first part that is a block of bytes. `join` gets a memoryview for it, which is aligned and may be read-only.
+
+    `read` runs after the limits were checked, because it may copy. Blocks with the same `place` are stored once.
+    `device` names the GPU that `read` copies from.
+    """
+
+    nbytes: int
+    read: Callable[[], Buffer]
+    place: Hashable = None
+    device: str = ""
+
+
+class SharedBytes:
+    """In `Adapter.parts`: RawBytes that may have a `place`. `join` gets writable memory, the same for each use of a
+    buffer, and must not copy it: a short head could use a large buffer any number of times.
+    """
+
+
+class Adapter(NamedTuple):
+    """How one type is encoded.
+
+    `accepts` is the exact type, or a test of a type. `parts` has a class or a union for each part; the decoder checks
+    them before it calls `join`. `step` stands for the parts in the path of an error.
+    """
+
+    name: str
+    accepts: type | Callable[[type], bool]
+    split: Callable[[Any], Sequence[Any]]
+    join: Callable[..., Any]
+    parts: tuple[Any, ...]
+    step: str = ".<encoded>"
+
+
+_PACKAGES = {
+    "collections": ("containers", ""),
+    "numpy": ("numpy_objects", "numpy"),
+    "torch": ("torch_tensors", "torch"),
+    "jax": ("jax_arrays", "jax"),
+    "pandas": ("pandas_frames", "pandas"),
+    "polars": ("polars_frames", "polars"),
+    "pyarrow": ("arrow_tables", "arrow"),
+    "xarray": ("xarray_datasets", "xarray"),
+    "scipy": ("scipy_matrices", "scipy"),
+    "PIL": ("pillow_images", "pillow"),
+    "pydantic": ("pydantic_models", "pydantic"),
+}
+"""Package -> its module in `adapters/`, and the extra that installs what this module imports."""
+_SERVED_BY = {"builtins": "collections", "jaxlib": "jax"}
+
+_ADVICE = {
+    ("torch", "Module"): "store its state_dict()",
+    ("torch", "Optimizer"): "store its state_dict()",
+    ("polars", "LazyFrame"): "store its collect()",
+    ("xarray", "DataTree"): "store its to_dict()",
+    ("pandas", "SparseArray"): "store its to_dense()",
+    ("numpy", "matrix"): "convert it with numpy.asarray()",
+    ("numpy", "memmap"): "convert it with numpy.asarray()",
+    ("numpy", "recarray"): "convert it with numpy.asarray()",
+}
+"""Package and name of a base class without an adapter -> how its content can be stored."""
+
+
+def _package_of(kind: type) -> str:
+    package = str(kind.__module__).partition(".")[0]
+    return _SERVED_BY.get(package, package)
+
+
+@functools.cache
+def _load(package: str) -> dict[str, Adapter]:
+    module, extra = _PACKAGES[package]
+    try:
+        adapters = import_module(f"laila.codec.adapters.{module}").ADAPTERS
+    except ImportError as error:
+        raise UnsupportedType(
+            f"holds a value of {package}, for which a package is missing ({error}): pip install 'laila-kit[{extra}]'",
+            path="",
+            type_name=package,
+        ) from error
+    return {adapter.name: adapter for adapter in adapters}
+
+
+@functools.lru_cache(256)
+def for_type(kind: type) -> Adapter | None:
+    """The adapter of a type, or None. Raises UnsupportedType when a package that it needs is not installed."""
+    for package in dict.fromkeys(map(_package_of, kind.__mro__)):
+        for adapter in _load(package).values() if package in _PACKAGES and package in sys.modules else ():
+            if kind is adapter.accepts if isinstance(adapter.accepts, type) else adapter.accepts(kind):
+                return adapter
+    return None
+
+
+def named(name: Any) -> Adapter:
+    """The adapter with this name. Raises Corrupt, and UnsupportedType when its package is not installed."""
+    if type(name) is not str:
+        raise Corrupt("a type whose name is no text")
+    package = name.partition(".")[0]
+    adapter = _load(package).get(name) if package in _PACKAGES else None
+    if adapter is None:
+        raise Corrupt(f"this version of laila has no type {name[:200]!r}: upgrade it")
+    return adapter
+
+
+def advice_for(kind: type) -> str:
+    """The beginning of the advice for a type without a codec; empty for most types."""
+    found = (_ADVICE.get((_package_of(base), base.__name__)) for base in kind.__mro__)
+    return next((f"{advice}, or " for advice in found if advice), "")
+
+
+def refusal(value: Any, why: str) -> UnsupportedType:
+    """The error for a value that its adapter cannot split. `why` ends with the advice."""
+    name = type(value).__qualname__
+    return UnsupportedType(f"is a {name} {why}", path="", type_name=name)
+
+
+def require(condition: Any, fault: str) -> None:
+    """Raise ValueError with the text `fault` unless the condition holds. The decoder turns it into Corrupt."""
+    if not condition:
+        raise ValueError(fault)

@@ -1,0 +1,88 @@
+"""Checks the metadata of an Arrow IPC message, so that reading the message needs no more memory than its size allows.
+
+pyarrow believes the sizes in a message: it decompresses to any announced length, and copies a text once for each
+reference to it. It has no option against either. The numbers of the fields are those of Arrow's Message.fbs and
+Schema.fbs.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+
+from laila.codec.adapter import require
+
+_VERSION_5 = 4
+_SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
+_TIMESTAMP, _UNION = 10, 14
+_PAIR = struct.Struct("<QQ")
+
+
+class _Table:
+    """A table of a FlatBuffer. Reading beyond the data raises struct.error."""
+
+    def __init__(self, data: bytes, at: int) -> None:
+        self.data = data
+        self.at = at + self._read("<I", at)
+
+    def _read(self, form: str, at: int) -> int:
+        return int(struct.unpack_from(form, self.data, at)[0])
+
+    def place(self, field: int) -> int:
+        """The position of a field; 0 if it is absent."""
+        fields = self.at - self._read("<i", self.at)
+        offset = self._read("<H", fields + 4 + 2 * field) if 4 + 2 * field < self._read("<H", fields) else 0
+        return offset and self.at + offset
+
+    def byte(self, field: int) -> int:
+        return self.place(field) and self.data[self.place(field)]
+
+    def table(self, field: int) -> _Table:
+        require(self.place(field), "a message lacks a part")
+        return _Table(self.data, self.place(field))
+
+    def vector(self, field: int, width: int = 1) -> range:
+        """The positions of the items of a vector, or of the bytes of a text."""
+        at = self.place(field)
+        if not at:
+            return range(0)
+        at += self._read("<I", at)
+        return range(at + 4, at + 4 + width * self._read("<I", at), width)
+
+    def tables(self, field: int) -> Iterator[_Table]:
+        return (_Table(self.data, at) for at in self.vector(field, 4))
+
+    def pairs(self, field: int) -> list[tuple[int, int]]:
+        return [_PAIR.unpack_from(self.data, at) for at in self.vector(field, _PAIR.size)]
+
+
+def count_items(metadata: bytes, body_bytes: int) -> int:
+    """Check one message, and return the number of items in its arrays. Raises ValueError or struct.error."""
+    message = _Table(metadata, 0)
+    require(message.byte(0) == _VERSION_5, "a message has another version than 5")
+    kind, header = message.byte(1), message.table(2)
+    require(not message.vector(4), "a message has metadata of its own")
+    if kind == _SCHEMA:
+        room = len(metadata)
+        for size in _sizes(header, 1, 2):
+            room -= size
+            require(room >= 0, "its schema uses the same bytes several times")
+        return 0
+    require(kind in (_DICTIONARY, _BATCH), "a message is no part of a table")
+    if kind == _DICTIONARY:
+        require(not header.byte(2), "a dictionary comes in parts")
+        header = header.table(1)
+    require(not header.place(3), "it is compressed")
+    require(sum(size for _, size in header.pairs(2)) <= body_bytes, "its buffers overlap")
+    return sum(length for length, _ in header.pairs(1))
+
+
+def _sizes(owner: _Table, children: int, metadata: int) -> Iterator[int]:
+    """Yield the least number of bytes that each part of a schema, or of one of its fields, takes."""
+    for pair in owner.tables(metadata):
+        yield 4 + len(pair.vector(0)) + len(pair.vector(1))
+    for field in owner.tables(children):
+        yield 4 + len(field.vector(0))
+        if field.byte(2) in (_TIMESTAMP, _UNION):
+            yield len(field.table(3).vector(1))  # the zone, or the codes of the members
+        yield from _sizes(field, 5, 6)

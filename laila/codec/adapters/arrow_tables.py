@@ -1,0 +1,116 @@
+"""Adapters for pyarrow: each value is one stream of Arrow IPC, without compression.
+
+A decoded value lies on the received bytes, because Arrow's arrays are immutable. It is validated in full first: Arrow's
+functions trust every offset.
+"""
+
+from __future__ import annotations
+
+import io
+from typing import Any
+
+import pyarrow as pa
+
+from laila.codec import msgpack_head
+from laila.codec.adapter import Adapter, RawBytes, require
+from laila.codec.adapters import arrow_ipc
+
+_PIECE = 4 << 20
+
+
+class _Sink(io.BytesIO):
+    """Collects a stream as `bytes`, which an entry need not copy again. Other threads can run between two pieces."""
+
+    def write(self, data: Any) -> int:
+        view = memoryview(data)
+        for at in range(0, view.nbytes, _PIECE):
+            super().write(view[at : at + _PIECE])
+        return view.nbytes
+
+
+def _write(sink: Any, table: Any) -> Any:
+    with pa.ipc.new_stream(sink, table.schema, options=pa.ipc.IpcWriteOptions()) as writer:
+        writer.write(table)
+    return sink
+
+
+def split_table(table: Any) -> tuple[RawBytes]:
+    """The stream of a table or record batch."""
+
+    def read() -> bytes:
+        stream: bytes = _write(_Sink(), table).getvalue()
+        _read(memoryview(stream))  # else an invalid array could be stored, and never read
+        return stream
+
+    return (RawBytes(_write(pa.MockOutputStream(), table).size(), read),)
+
+
+def _check(stream: Any) -> None:
+    items = 0
+    for message in pa.ipc.MessageReader.open_stream(stream):
+        metadata = message.metadata.to_pybytes()
+        require(b"arrow.py_extension_type" not in metadata, "it has a pickled type")
+        items += arrow_ipc.count_items(metadata, message.body.size if message.body else 0)
+    # Each item has a bit at least, except nulls and runs. Other packages allocate memory for those too.
+    msgpack_head.check_items(items - 8 * stream.size, msgpack_head.MAX_ITEMS)
+
+
+def join_table(data: memoryview) -> Any:
+    """The table in a stream. Raises the errors of pyarrow, ValueError and LimitExceeded."""
+    return pa.Table.from_batches(*_read(data))
+
+
+def _read(data: memoryview) -> tuple[list[Any], Any]:
+    stream = pa.py_buffer(data.toreadonly())
+    _check(stream)
+    reader = pa.ipc.open_stream(stream)
+    batches = list(reader)
+    for batch in batches:
+        batch.validate(full=True)
+    return batches, reader.schema
+
+
+def _join_batch(data: memoryview) -> Any:
+    (batch,), _ = _read(data)
+    return batch
+
+
+def _join_column(data: memoryview) -> Any:
+    (column,) = join_table(data).columns
+    return column
+
+
+def _join_array(data: memoryview) -> Any:
+    (array,) = _join_column(data).chunks
+    return array
+
+
+def _is_array(kind: type) -> bool:
+    return issubclass(kind, pa.Array) and kind.__module__.startswith("pyarrow.")
+
+
+ADAPTERS = (
+    Adapter("pyarrow.Table", pa.Table, split_table, join_table, (RawBytes,)),
+    Adapter("pyarrow.RecordBatch", pa.RecordBatch, split_table, _join_batch, (RawBytes,)),
+    Adapter(
+        "pyarrow.ChunkedArray",
+        pa.ChunkedArray,
+        lambda v: split_table(pa.table([v], [""])),
+        _join_column,
+        (RawBytes,),
+    ),
+    Adapter(
+        "pyarrow.Array",
+        _is_array,
+        lambda v: split_table(pa.record_batch([v], [""])),
+        _join_array,
+        (RawBytes,),
+    ),
+    Adapter(
+        "pyarrow.Schema",
+        pa.Schema,
+        lambda schema: split_table(pa.Table.from_batches([], schema)),
+        lambda data: join_table(data).schema,
+        (RawBytes,),
+    ),
+)

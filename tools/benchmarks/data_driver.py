@@ -1,0 +1,152 @@
+"""The process of the group `data`: `python -m benchmarks.data_driver NAME WORKS BYTES [ADDRESS]`."""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import json
+import os
+import pickle
+import statistics
+import sys
+import time
+import zlib
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+import laila
+from laila.common import buffers
+
+from . import data_values, memory
+from .contender import load
+from .data_group import CONTENDERS, LARGE
+from .driver import last_work, say
+from .processes import begin_child
+from .works import Numbers, check
+
+ROUNDS = 3
+
+
+class Laila:
+    """An entry and its `data`. `receive` gives the record as a link does: in writable buffers."""
+
+    write = staticmethod(laila.constant)
+
+    def size(self, entry: Any) -> int:
+        return entry.record.nbytes
+
+    def read(self, entry: Any) -> Any:
+        return entry.data
+
+    def receive(self, entry: Any) -> Any:
+        return entry.record.head, tuple(map(buffers.copy, entry.record.buffers))
+
+    def read_received(self, record: Any) -> Any:
+        return laila.codec.decode(record)[3]
+
+
+class Pickle:
+    """`dumps` and `loads`. Buffers out of band would be views of the value, which its changes reach."""
+
+    size = staticmethod(len)
+    read = read_received = staticmethod(pickle.loads)
+    receive = staticmethod(bytes)
+
+    def write(self, value: Any) -> bytes:
+        return pickle.dumps(value, 5)
+
+
+class Safetensors(Pickle):
+    """`save` and `load` of safetensors.torch, in memory."""
+
+    def __init__(self) -> None:
+        import safetensors.torch
+
+        self.torch = safetensors.torch
+
+    def write(self, value: Any) -> bytes:
+        self.single = not isinstance(value, dict)
+        return self.torch.save({"": value} if self.single else value)
+
+    def read(self, data: bytes) -> Any:
+        tensors = self.torch.load(data)
+        return tensors[""] if self.single else tensors
+
+    read_received = read
+
+
+def timed(call: Callable[..., Any], *arguments: Any) -> tuple[Any, float, int]:
+    """The result, the seconds, and the bytes by which resident memory rose at its peak."""
+    gc.collect()
+    ctypes.CDLL(None).malloc_trim(0)
+    memory.reset_peak(os.getpid())
+    before, began = memory.resident(os.getpid()), time.perf_counter()
+    result = call(*arguments)
+    getattr(type(result), "block_until_ready", id)(result)  # JAX copies in another thread
+    return result, time.perf_counter() - began, memory.peak(os.getpid()) - before
+
+
+def one_type(way: Any, work: str, size: int) -> Numbers:
+    """Medians of the times after a small round for the imports; the largest rise of memory."""
+    make, same = data_values.TYPES[work]
+    way.read(way.write(make(4096)))
+    value = make(size)
+    gc.freeze()
+    times, rises = defaultdict(list), defaultdict(list)
+
+    def step(name: str, call: Callable[[Any], Any], argument: Any) -> Any:
+        result, seconds, rise = timed(call, argument)
+        times[name].append(1000 * seconds)
+        rises[name].append(rise)
+        return result
+
+    for _ in range(ROUNDS):
+        stored = step("write", way.write, value)
+        check(same(step("read", way.read, stored), value), work)
+        check(same(step("received", way.read_received, way.receive(stored)), value), work)
+    nbytes = way.size(stored)
+    copies = {f"{work}.{name}.copies": max(each) / nbytes for name, each in rises.items() if work in LARGE}
+    return {
+        f"{work}.bytes": nbytes,
+        **{f"{work}.{n}": statistics.median(t) for n, t in times.items()},
+        **copies,
+    }
+
+
+def link(name: str, size: int, address: dict[str, Any]) -> Numbers:
+    """MB/s to a peer's memory and back. Raw TLS sends the same bytes as one array, without a copy."""
+    client = load(name)()
+    client.connect(address)
+    value: Any = data_values.state(size) if name == "laila" else data_values.numbers(size // 8)
+
+    def checksums(one: Any) -> list[int]:
+        parts = [np.from_dlpack(t) for t in one.values()] if isinstance(one, OrderedDict) else [one]
+        return list(map(zlib.crc32, parts))
+
+    expected, seconds = checksums(value), defaultdict(list)
+    gc.freeze()
+    for _ in range(ROUNDS):
+        prepared, copying, _ = timed(laila.constant if name == "laila" else client.prepare, value)
+        key, putting, _ = timed(client.put_array, prepared)
+        del prepared
+        got, getting, _ = timed(client.get_array, key)
+        check(checksums(got) == expected, "the state dict")
+        del got
+        client.forget(key)
+        for metric, took in (("put", putting), ("whole", copying + putting), ("get", getting)):
+            seconds[metric].append(took)
+    return {f"link.{metric}": size / 1e6 / statistics.median(each) for metric, each in seconds.items()}
+
+
+if __name__ == "__main__":
+    begin_child()
+    name, works, size = sys.argv[1], sys.argv[2].split(","), int(sys.argv[3])
+    with last_work():
+        if works == ["link"]:
+            say(dict(link(name, size, json.loads(sys.argv[4]))))
+        else:
+            way = CONTENDERS[name].load()()
+            say({metric: number for work in works for metric, number in one_type(way, work, size).items()})
