@@ -238,8 +238,13 @@ def aligned(buffer: msgpack_head.Buffer, *, write: bool) -> memoryview:
     if np is None:  # only Pillow and pyarrow work without it
         return memoryview(bytearray(view)) if write or type(buffer) is not bytes else view
     array = np.frombuffer(view, "u1")
-    # numpy copies to huge pages, and other threads run meanwhile.
-    return memoryview(array.copy()) if (write and view.readonly) or array.ctypes.data % 16 else view
+    if not ((write and view.readonly) or array.ctypes.data % 16):
+        return view
+    # numpy copies to huge pages, and other threads run meanwhile. JAX would copy again unless aligned to 64 bytes.
+    copy = np.empty(array.size + 64, "u1")
+    copy = copy[-copy.ctypes.data % 64 :][: array.size]
+    copy[:] = array
+    return memoryview(copy)
 
 
 def describe_scalar(value: Any) -> tuple[str | bytes, str | bytes]:

@@ -367,7 +367,7 @@ def test_a_body_over_the_limit_is_a_clear_error() -> None:
     with DefaultPolicy(name="a", limits=limits) as a, node("b", limits=limits) as (b, at_b):
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)]
         big = laila.constant(np.zeros(2**18), nickname="big")
-        with pytest.raises(LimitExceeded, match="max_body"):
+        with pytest.raises(LimitExceeded, match="max_body.*several entries"):
             peer.memorize(big, pool_nickname="store").wait(60)
         b.memorize(big, pool_nickname="store").wait()
         with pytest.raises(LimitExceeded, match="max_body"):

@@ -93,7 +93,7 @@ def one_type(way: Any, work: str, size: int) -> Numbers:
     """Medians of the times after a small round for the imports; the largest rise of memory."""
     make, same = data_values.TYPES[work]
     way.read(way.write(make(4096)))
-    value = make(size)
+    value, _, _ = timed(make, size)
     gc.freeze()
     times, rises = defaultdict(list), defaultdict(list)
 

@@ -36,13 +36,14 @@ def _write(sink: Any, table: Any) -> Any:
 
 def split_table(table: Any) -> tuple[RawBytes]:
     """The stream of a table or record batch."""
+    size = _write(pa.MockOutputStream(), table).size()
 
     def read() -> bytes:
-        stream: bytes = _write(_Sink(), table).getvalue()
+        stream: bytes = _write(_Sink(bytes(size)), table).getvalue()  # a sink that grows would copy
         _read(memoryview(stream))  # else an invalid array could be stored, and never read
         return stream
 
-    return (RawBytes(_write(pa.MockOutputStream(), table).size(), read),)
+    return (RawBytes(size, read),)
 
 
 def _check(stream: Any) -> None:

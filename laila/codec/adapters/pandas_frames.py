@@ -138,13 +138,16 @@ def _join_categorical(codes: Any, categories: Any, ordered: bool) -> Any:
 
 
 def _zone(value: Any) -> time:
-    """A time that carries the zone of `value`. pandas 2 has the zones of pytz, which become those of zoneinfo."""
+    """A time that carries the zone of `value`. pandas 2 has the zones of pytz, whose name is `zone`."""
     key = getattr(value.tz, "zone", None)
     return time(tzinfo=value.tz if key is None else ZoneInfo(key))
 
 
 def _in_zone(utc: Any, zone: time) -> Any:
-    return utc if zone.tzinfo is None else utc.tz_localize("UTC").tz_convert(zone.tzinfo)
+    if zone.tzinfo is None:
+        return utc
+    # By its name, so that the zone has the class that this version of pandas gives to all others.
+    return utc.tz_localize("UTC").tz_convert(getattr(zone.tzinfo, "key", zone.tzinfo))
 
 
 def _split_times(times: Any) -> tuple[Any, ...]:

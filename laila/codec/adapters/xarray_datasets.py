@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import xarray as xr
+from xarray.indexes import PandasIndex, PandasMultiIndex
 
 from laila.codec.adapter import Adapter, refusal, require
 
@@ -31,10 +32,10 @@ def _split_coordinates(owner: Any) -> tuple[Any, ...]:
     variables, indexes = dict(owner.coords.variables), []
     for index, members in owner.xindexes.group_by_index():
         names = list(members)
-        if type(index) is xr.indexes.PandasMultiIndex:
+        if type(index) is PandasMultiIndex:
             names.remove(index.dim)
             del variables[index.dim]  # the tuples of the levels
-        elif type(index) is not xr.indexes.PandasIndex:
+        elif type(index) is not PandasIndex:
             advice = f"store its drop_indexes({names}), and set that index again after reading"
             raise refusal(owner, f"with a {type(index).__qualname__}: {advice}")
         indexes.append(names)
