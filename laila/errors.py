@@ -3,6 +3,7 @@
 LailaError
 ├── BadValue (also ValueError)          the caller's value cannot be used
 │   ├── UnsupportedType (also TypeError)    no codec for a type; says where it is in the value
+│   ├── Immutable (also AttributeError)     a constant, or a field of an entry, cannot change
 │   ├── LimitExceeded                   a named limit was crossed
 │   ├── WeakSecret                      a secret that could be guessed
 │   ├── BadName                         an invalid name for an artifact, agent, task or lock
@@ -22,9 +23,9 @@ LailaError
 │   ├── LockReentered                       the holder asked for it again, which would wait for ever
 │   └── LockUnavailable                     the lock service, or the volume, cannot lock now
 ├── NotFound (also LookupError)
-│   ├── EntryNotFound (also KeyError)
+│   ├── EntryNotFound (also KeyError, and RuntimeError as in the public library)
 │   ├── UnknownPool (also KeyError)
-│   ├── UnknownPeer (also KeyError)
+│   ├── UnknownPeer (also KeyError, and ConnectionError as in the public library)
 │   ├── UnknownService (also KeyError)
 │   └── ArtifactNotFound (also FileNotFoundError)
 ├── Denied (also PermissionError)
@@ -57,8 +58,16 @@ as the same class on the other side.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
+
+# Every part imports this module, so this check also runs where `laila/__init__.py` is no longer that of laila-kit.
+if "_MODULE_OF" not in vars(sys.modules["laila"]):
+    raise ImportError(
+        "laila-core and laila-kit both have the import name laila, and installing or removing laila-core has replaced "
+        "or removed files of laila-kit. Run `pip uninstall laila-core laila-kit`, then install only one of them"
+    )
 
 
 class LailaError(Exception):
@@ -90,6 +99,10 @@ class UnsupportedType(BadValue, TypeError):
         super().__init__(message)
         self.path = path
         self.type_name = type_name
+
+
+class Immutable(BadValue, AttributeError):
+    """A constant, or a field of an entry, cannot change."""
 
 
 class LimitExceeded(BadValue):
@@ -166,7 +179,7 @@ class NotFound(LailaError, LookupError):
     """The requested thing does not exist."""
 
 
-class EntryNotFound(NotFound, KeyError):
+class EntryNotFound(NotFound, KeyError, RuntimeError):
     """No entry has this id; `missing` lists the ids (the first few), `pool` is where they were sought."""
 
     def __init__(self, message: str, *, missing: tuple[str, ...] = (), pool: str = "") -> None:
@@ -179,7 +192,7 @@ class UnknownPool(NotFound, KeyError):
     """No pool has this nickname."""
 
 
-class UnknownPeer(NotFound, KeyError):
+class UnknownPeer(NotFound, KeyError, ConnectionError):
     """No peer has this id or name."""
 
 
@@ -371,3 +384,9 @@ class RemoteError(LailaError):
 
 class LabError(LailaError):
     """The lab could not do its work: an engine, a program beside a node, or a run that cannot be judged."""
+
+
+def __dir__() -> list[str]:
+    return [
+        name for name, value in globals().items() if isinstance(value, type) and issubclass(value, LailaError)
+    ]

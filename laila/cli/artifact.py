@@ -11,7 +11,8 @@ from typing import Any
 
 from laila.artifacts import Artifact, Finding, TrustSet, load_maif
 from laila.cli.command import Command, command, group, option, trust_options
-from laila.cli.output import plain, size, table, tell, trust_set, when
+from laila.cli.output import tell, trust_set, when
+from laila.common.formatting import plain, size, table
 from laila.errors import ArtifactError, NotFound, StorageError
 from laila.stores.shared.certificate_file import CertificateFile
 
@@ -115,7 +116,7 @@ def _show(artifact: Artifact, whole: bool, verdict: str) -> View:
     title = f"artifact of {plain(artifact.agent_id)}{named}\n{verdict}; saved {when(artifact.modified)}"
     if not whole:
         return {"items": []}, title, ["its content is not shown, because the artifact is damaged"]
-    items = [_row(item) for item in artifact.get_content_list()]
+    items = [_row(item) for item in artifact.get_content_list(decrypt=False)]
     rows = [
         [str(item["index"]), item["type"], size(item["bytes"]), plain(item["title"]), plain(item["preview"])]
         for item in items

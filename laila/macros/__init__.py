@@ -1,1 +1,14 @@
 """Default classes, under the names of the public LAILA library."""
+
+from importlib import import_module
+from types import ModuleType
+
+
+def __getattr__(name: str) -> ModuleType:
+    if name != "defaults":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_module(".defaults", __name__)
+
+
+def __dir__() -> list[str]:
+    return ["defaults"]

@@ -12,7 +12,9 @@ import threading
 from collections.abc import Mapping
 from contextlib import ExitStack
 from types import MappingProxyType
+from typing import NamedTuple
 
+from laila.common.display import Facts, Shown
 from laila.errors import BadValue, Closed, UnknownPool
 from laila.pools.base import Pool
 from laila.pools.memory import MemoryPool
@@ -24,13 +26,22 @@ MAX_NICKNAME = 255
 _LISTED = 20  # maximum number of nicknames in an error message
 
 
-class PoolRegistry:
+class PoolRouter(NamedTuple):
+    """Pools by id, and their ids by nickname. The default pool is also called "_memory"."""
+
+    pools: Mapping[str, Pool]
+    pools_nicknames: Mapping[str, str]
+
+
+class PoolRegistry(Shown):
     """Pools by nickname. Thread-safe.
 
     >>> registry = PoolRegistry()
     >>> registry.extend(pool=MemoryPool(), pool_nickname="scratch") is registry.pool("scratch")
     True
     """
+
+    _unlisted = "find"
 
     def __init__(self) -> None:
         self._changing = threading.Lock()
@@ -46,17 +57,27 @@ class PoolRegistry:
         except (KeyError, TypeError):
             raise self._unknown(nickname) from None
 
+    def find(self, name: str | None) -> tuple[str, Pool]:
+        """Return a nickname and the pool for a nickname or a pool's id. Raises UnknownPool."""
+        pools, nickname = self._pools, name or ALPHA
+        if nickname in pools:
+            return nickname, pools[nickname]
+        for nickname, pool in pools.items():
+            if pool.global_id == name:
+                return nickname, pool
+        raise self._unknown(name)
+
     def extend(
         self, pool: Pool, pool_nickname: str | None = None, *, replace: bool = False, own: bool = True
     ) -> Pool:
-        """Add `pool` under a nickname (its global_id if none is given) and return it.
+        """Add `pool` under a nickname and return it. Without one it gets its own `nickname`, else its id.
 
         `close()` closes it too, unless `own` is false (for a pool that several registries share). Raises BadValue if
         the nickname belongs to another pool and `replace` is false.
         """
         if not isinstance(pool, Pool):
             raise BadValue(f"pool must be a pool such as MemoryPool(), not {type(pool).__name__}")
-        nickname = pool.global_id if pool_nickname is None else _checked(pool_nickname)
+        nickname = _checked((pool.nickname or pool.global_id) if pool_nickname is None else pool_nickname)
         with self._changing:
             if self._closed:
                 raise Closed("this memory was closed; no pool can be added")
@@ -90,6 +111,15 @@ class PoolRegistry:
         return MappingProxyType(self._pools)
 
     @property
+    def pool_router(self) -> PoolRouter:
+        """The same table in the form of the public library, at this moment."""
+        pools = {**self._pools, "_memory": self._pools.get("_memory", self.alpha_pool)}
+        return PoolRouter(
+            MappingProxyType({pool.global_id: pool for pool in pools.values()}),
+            MappingProxyType({nickname: pool.global_id for nickname, pool in pools.items()}),
+        )
+
+    @property
     def alpha_pool(self) -> Pool:
         """The default pool. Assign another to replace it; the previous one stays open until `close()`."""
         return self._pools[ALPHA]
@@ -118,8 +148,10 @@ class PoolRegistry:
             f"no pool is called {nickname!r}{hint} Pools here: {', '.join(listed[:_LISTED])}{more}"
         )
 
-    def __repr__(self) -> str:
-        return f"<PoolRegistry {', '.join(self._pools)}{' closed' if self._closed else ''}>"
+    def _tables(self) -> dict[str, list[Facts]]:
+        return {"pools": [{"nickname": name, **pool._facts()} for name, pool in self._pools.items()]}
+
+    __repr__ = Shown._as_table
 
 
 def _checked(nickname: str) -> str:

@@ -26,8 +26,8 @@ from ...errors import (
     ProtocolError,
 )
 from ...futures import Future
+from ..call_future import CallFuture
 from ..keyed_executor import EntryOrder, PendingCall
-from ..memory_api import CallFuture
 from ..wire import frames as wire
 from ..wire.frames import MAX_INLINE, FrameKind, needs_credit
 from ..wire.messages import MEMORIZE, REMEMBER, Hello, Opcode, pack_error, pack_item, unpack_error
@@ -176,7 +176,9 @@ class Multiplexer(Channel):
             if op is not MEMORIZE:
                 return False
             head, buffers = arguments[1][0]
-            if buffers or len(head) > _ITEM_HEAD:
+            if (
+                buffers or len(head) > _ITEM_HEAD or "@" in item
+            ):  # a batch does not list a version in its index
                 return False
             item, size = (item, head), size + len(head)
         with self.lock:
@@ -223,6 +225,8 @@ class Multiplexer(Channel):
             alone = not self.pending
             request_id = self.session.request(envelope, buffers)
             self.pending[request_id] = (call, time.monotonic() + timeout)
+            if self.session.waiting:
+                _follow(call, self.session.waiting.get((FrameKind.REQUEST_BODY, request_id)))
             self.requests_out += 1
             self.send_locked(alone or self.session.out_bytes >= _COALESCE)
 
@@ -349,6 +353,8 @@ class Multiplexer(Channel):
             )
             self._turn_down(event, error)
         else:
+            if event.kind is FrameKind.REPLY_BODY and (entry := self.pending.get(event.request_id)):
+                _follow(entry[0], self.session.receiving.get((event.kind, event.request_id)))
             self._budget.ask(event.size, lambda: self._accept(event))
 
     def _accept(self, event: wire.BodyOffered) -> bool:
@@ -408,6 +414,13 @@ class Multiplexer(Channel):
             call.failed(
                 DeadlineExceeded(f"{call.what}: {self.where()} gave no answer in time; it may have run")
             )
+
+
+def _follow(call: PendingCall, body: wire.OutgoingBody | wire.IncomingBody | None) -> None:
+    """Give the future of a call the body whose progress it reports."""
+    future = getattr(call, "answer", call)  # `EntryOrder` wraps a large call
+    if body is not None and isinstance(future, Future):
+        future.follow(body)
 
 
 def finish_calls(links: Iterable[Multiplexer], seconds: float) -> None:
