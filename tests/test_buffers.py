@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import mmap
+
 import pytest
 
 from laila.codec import Encoded
@@ -20,6 +22,13 @@ def test_a_large_buffer_is_copied_in_small_pieces(monkeypatch: pytest.MonkeyPatc
     buffers.copy(bytes(50 * MIB))
     assert sum(pieces) == 50 * MIB
     assert max(pieces) <= 4 * MIB
+
+
+@pytest.mark.skipif(not hasattr(mmap, "MADV_HUGEPAGE"), reason="this system has no huge pages")
+def test_a_map_has_whole_huge_pages_where_that_wastes_little() -> None:
+    for size, mapped in ((8 * MIB - 1, 8 * MIB), (8 * MIB + 1, 8 * MIB + 1), (MIB, MIB)):
+        memory = buffers.allocate(size)
+        assert (memory.nbytes, len(memory.obj)) == (size, mapped)
 
 
 def test_records_are_compared_to_their_end() -> None:

@@ -66,10 +66,12 @@ def check_isolation(value: Any, change: Callable[[Any], object]) -> None:
         before = [bytes(buffer) for buffer in entry.record.buffers]
         assert before
         policy.memorize(entry).wait()
-        for one in (value, entry.data, policy.remember(entry).data, policy.remember(entry).result.data):
+        future = policy.remember(entry)
+        remembered = future.wait()
+        for one in (value, entry.data, policy.remember(entry).data, remembered.data, future.data):
             change(one)
         assert [bytes(buffer) for buffer in entry.record.buffers] == before
-        assert policy.remember(entry).result == entry
+        assert policy.remember(entry).wait() == remembered == entry
 
 
 def refused(value: Any, advice: str) -> None:

@@ -18,6 +18,7 @@ from ..codec import Buffer, Encoded
 
 MAP_FROM = 1024 * 1024
 _PIECE = 4 << 20
+_HUGE_PAGE = 2 << 20
 _HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
 _counts: ContextVar[tuple[Callable[[int], None], Callable[[mmap.mmap], None]] | None] = ContextVar(
     "laila_counts", default=None
@@ -52,12 +53,15 @@ def allocate(size: int) -> memoryview:
     if _HUGE_PAGES is None:
         area = mmap.mmap(-1, size)
     else:  # Private, because Linux keeps shared anonymous memory in a file system without huge pages.
-        area = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        # Linux aligns only a map of whole huge pages. Filling one of almost 8 MiB took 2.6 times as long as one of 8.
+        spare = -size % _HUGE_PAGE
+        length = size + spare if spare <= size // 8 else size
+        area = mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         with contextlib.suppress(OSError):  # a kernel without huge pages uses ordinary ones
             area.madvise(_HUGE_PAGES)
     if after is not None:
         after(area)
-    return memoryview(area)
+    return memoryview(area)[:size]
 
 
 def count_small(size: int) -> None:
