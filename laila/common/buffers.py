@@ -19,6 +19,7 @@ from .mutex import new_mutex
 MAP_FROM = 1024 * 1024
 _PIECE = 4 << 20
 _MOST_READ = 1 << 30  # macOS refuses a read or a write of 2 GiB or more
+_HUGE_PAGE = 2 << 20
 _HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
 _counts: ContextVar[tuple[Callable[[int], None], Callable[[mmap.mmap], None]] | None] = ContextVar(
     "laila_counts", default=None
@@ -50,14 +51,17 @@ def allocate(size: int) -> memoryview:
     before, after = _counts.get() or (None, None)
     if before is not None:
         before(size)
+    # Linux aligns only a map of whole huge pages. Filling one of almost 8 MiB took 2.6 times as long as one of 8.
+    spare = -size % _HUGE_PAGE
+    length = size + spare if spare <= size // 8 else size
     # Private: a forked child would write into shared memory, and Linux keeps that without huge pages.
-    area = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    area = mmap.mmap(-1, length, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if _HUGE_PAGES is not None:
         with contextlib.suppress(OSError):  # a kernel without huge pages uses ordinary ones
             area.madvise(_HUGE_PAGES)
     if after is not None:
         after(area)
-    return memoryview(area)
+    return memoryview(area)[:size]
 
 
 def count_small(size: int) -> None:
