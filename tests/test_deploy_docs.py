@@ -1,4 +1,4 @@
-"""The pages of docs/deploy can be followed: their shell is shell, their files are there, their settings accepted."""
+"""The pages of docs/deploy can be followed: each stage has commands, and their settings are accepted."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import laila
+from tests import pages
 
 pytestmark = pytest.mark.real
 
@@ -23,38 +24,13 @@ PAGES = ("compose.md", "kubernetes.md", "ssh.md")
 
 
 def blocks(page: str) -> str:
-    return "\n".join(re.findall(r"```sh\n(.*?)```", (DEPLOY / page).read_text(), re.DOTALL))
-
-
-@pytest.mark.parametrize("page", PAGES)
-def test_the_commands_are_shell(page: str) -> None:
-    assert shutil.which("bash")
-    done = subprocess.run(["bash", "-n"], input=blocks(page), capture_output=True, text=True, timeout=30)
-    assert (done.returncode, done.stderr) == (0, "")
-
-
-@pytest.mark.parametrize("page", PAGES)
-def test_what_is_named_is_there(page: str) -> None:
-    text = (DEPLOY / page).read_text()
-    for target in re.findall(r"\]\(([^)#]+)", text):
-        assert (DEPLOY / target).exists(), target
-    made = {
-        "compose/secret.txt",
-        "compose/other-secret.txt",
-        "compose/old",
-        "compose/.env",
-        "k8s/overlays/mine",
-        "k8s/overlays/mine/kustomization.yaml",
-    }
-    for path in re.findall(r"(?<![\w/.-])((?:tools|compose|docs|k8s)/[\w./-]*\w)", blocks(page)):
-        assert path in made or (ROOT / path).exists(), path
+    return "\n".join(block.text for block in pages.blocks(f"docs/deploy/{page}"))
 
 
 @pytest.mark.parametrize("page", PAGES)
 def test_each_stage_of_a_clusters_life_has_commands(page: str) -> None:
-    stages = re.split(r"^## ", (DEPLOY / page).read_text(), flags=re.MULTILINE)[1:]
-    with_commands = {stage.splitlines()[0] for stage in stages if "```sh" in stage}
-    assert with_commands >= {"First start", "Upgrade", "Rotate the secret", "Back up", "Restore"}
+    for stage in ("First start", "Upgrade", "Rotate the secret", "Back up", "Restore"):
+        assert pages.commands(page, stage)
 
 
 def test_the_configuration_for_machines_is_accepted(tmp_path: Path) -> None:

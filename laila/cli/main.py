@@ -89,12 +89,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 1
 
 
-def _run(words: list[str], arguments: argparse.Namespace) -> int:
-    """Parse the words into `arguments`, and run their command."""
+def make_parser(asked: str | None) -> Parser:
+    """The parser of the command `asked`. With None, a parser that only lists the commands. Raises UsageError."""
     parser = Parser(prog="laila", description="Python processes as peers.", epilog=EPILOG)
     # Without `prog` argparse would format a usage line, and import shutil for that.
     commands = parser.add_subparsers(metavar="COMMAND", dest="command", title="commands", prog="laila")
-    asked = next((word for word in words if not word.startswith("-")), None)
     if asked is not None and asked not in COMMANDS:
         from laila.node.settings import nearest
 
@@ -105,6 +104,12 @@ def _run(words: list[str], arguments: argparse.Namespace) -> int:
     else:
         for name, (_, help_line) in COMMANDS.items():
             commands.add_parser(name, help=help_line, add_help=False)
+    return parser
+
+
+def _run(words: list[str], arguments: argparse.Namespace) -> int:
+    """Parse the words into `arguments`, and run their command."""
+    parser = make_parser(next((word for word in words if not word.startswith("-")), None))
     _, unknown = parser.parse_known_args(words, arguments)
     if unknown:
         prog = f"laila {arguments.command}" if arguments.command else "laila"

@@ -1,8 +1,7 @@
 """docs/deploy/compose.md as a new user would follow it, with the commands as written: first start, back up, restore,
 another secret.
 
-Runs when LAILA_TEST_WALK is set: a minute on an idle machine is several on a busy one. An upgrade is walked through by
-hand; tests/test_deploy_docs.py looks at the text of all of it.
+An upgrade is walked through by hand; tests/docs/test_blocks.py looks at the text of all of it.
 """
 
 from __future__ import annotations
@@ -16,23 +15,18 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-import walking
+
+from tests import pages
 
 ROOT = Path(__file__).parents[2]
 IMAGE = f"laila-node:{os.environ.get('LAILA_IMAGE_TAG', 'dev')}"
 Walk = Callable[..., str]
-pytestmark = [
-    pytest.mark.container,
-    pytest.mark.usefixtures("engine"),
-    pytest.mark.skipif(
-        "LAILA_TEST_WALK" not in os.environ, reason="set LAILA_TEST_WALK to walk through docs/deploy"
-    ),
-]
+pytestmark = [pytest.mark.container, pytest.mark.thorough, pytest.mark.usefixtures("engine")]
 
 
 def commands(stage: str) -> str:
     """Of one stage; what makes the environment and the image has been done. There is no terminal here, hence -T."""
-    shell = re.sub(r"^tools/.*$", "", walking.commands("compose.md", stage), flags=re.MULTILINE)
+    shell = re.sub(r"^tools/.*$", "", pages.commands("compose.md", stage), flags=re.MULTILINE)
     return shell.replace("compose exec node", "compose exec -T node")
 
 

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 import yaml
 from shelf import shelf
-from walking import commands
+
 
 from laila import ReplicatedStore
 from laila.lab.drivers.kubernetes.cluster import Cluster
+from tests.pages import commands
 
 ROOT = Path(__file__).parents[2]
 NAMESPACE = "laila"

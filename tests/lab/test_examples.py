@@ -20,7 +20,6 @@ from tests.effort import amount
 
 EXAMPLE = ROOT / "docs" / "examples" / "keyvalue"
 SENTINEL = ROOT / "docs" / "examples" / "sentinel"
-DOCUMENT = ROOT / "docs" / "testing.md"
 IMAGE = "laila-base:3.13"
 
 
@@ -117,22 +116,8 @@ def test_the_safe_setting_passes_and_the_other_is_caught(
     assert run_registry.runs() == []
 
 
-def test_the_document_of_schedules_shows_the_topology_and_valid_schedules() -> None:
+def test_the_document_of_schedules_shows_valid_schedules() -> None:
     text = (ROOT / "docs" / "schedules.md").read_text(encoding="utf-8")
-    assert f"```toml\n# app.toml\n{(SENTINEL / 'app.toml').read_text(encoding='utf-8')}```" in text
     shown = re.findall(r"^\| `(.*?)` \|", text.partition("## Options")[0], re.MULTILINE)
     assert len(shown) > 5
     assert all(TrialOptions(faults=one).schedule() for one in shown)
-
-
-def test_the_document_shows_the_example_as_it_is() -> None:
-    """Whole, but for the text at its top; and a person reads it in one look."""
-    code = (EXAMPLE / "test_app.py").read_text(encoding="utf-8")
-    code = code.partition('"""\n\n')[2]
-    shown = re.findall(r"```python[^\n]*\n(.*?)```", DOCUMENT.read_text(encoding="utf-8"), re.DOTALL)
-    assert code in shown
-    assert len([line for line in code.splitlines() if line.strip()]) <= 20
-    (settings,) = re.findall(
-        r"```toml\n# app.toml\n(.*?)```", DOCUMENT.read_text(encoding="utf-8"), re.DOTALL
-    )
-    assert settings == (EXAMPLE / "app.toml").read_text(encoding="utf-8")

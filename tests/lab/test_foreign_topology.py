@@ -322,15 +322,6 @@ def test_a_client_that_is_none_says_nothing(
 # -- what others read
 
 
-def test_the_page_for_other_people_shows_these_files() -> None:
-    page = (ROOT / "docs" / "lab-clients.md").read_text()
-    blocks = dict(re.findall(r"```(\w+)[^\n]*\n(.*?)```", page, re.DOTALL)[:3])
-    assert blocks["python"] == (FOREIGN / "client.py").read_text()
-    for language, name in (("yaml", "compose.yaml"), ("toml", "redis.toml")):
-        lines = [line for line in blocks[language].splitlines() if line and not line.startswith("#")]
-        assert set(lines) <= set((FOREIGN / name).read_text().splitlines())
-
-
 def test_the_page_names_every_operation_and_workload() -> None:
     page = (ROOT / "docs" / "lab-clients.md").read_text()
     named = set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))

@@ -51,7 +51,7 @@ VECTORS = {
 def documented() -> dict[str, bytes]:
     """Name and hex of each vector in docs/wire.md."""
     text = (Path(__file__).parents[2] / "docs" / "wire.md").read_text()
-    found = re.findall(r"^### vector: (.+)\n\n```\n([0-9a-f\n ]+)```", text, re.MULTILINE)
+    found = re.findall(r"^### vector: (.+)\n\n```text\n([0-9a-f\n ]+)```", text, re.MULTILINE)
     return {name: bytes.fromhex("".join(value.split())) for name, value in found}
 
 

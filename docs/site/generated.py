@@ -1,0 +1,196 @@
+"""A Sphinx extension for the parts of the site that come from the code.
+
+The pages hold no syntax of Sphinx, so they read well as plain Markdown. A comment `<!-- generated: KIND WORDS -->`
+marks the place of a generated part. The navigation is the list in docs/README.md.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import inspect
+import os
+import re
+import textwrap
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from laila.cli.main import COMMANDS, make_parser
+
+DOCS = Path(__file__).parents[1]
+LANGUAGES = {".py": "python", ".toml": "toml", ".yaml": "yaml"}
+
+
+def setup(app: Any) -> dict[str, bool]:
+    app.connect("source-read", _complete)
+    return {"parallel_read_safe": True}
+
+
+def _complete(app: Any, page: str, source: list[str]) -> None:
+    def part(found: re.Match[str]) -> str:
+        kind, *words = found[1].split()
+        return "\n\n".join(PARTS[kind](*words))
+
+    source[0] = re.sub(r"^<!-- generated: (.*) -->$", part, source[0], flags=re.MULTILINE)
+    if page == app.config.root_doc:
+        source[0] += "\n\n" + "\n\n".join(navigation())
+
+
+def navigation() -> Iterator[str]:
+    """One table of contents for each section of docs/README.md, with the link that begins each item."""
+    for section in re.split(r"^## ", (DOCS / "README.md").read_text(encoding="utf-8"), flags=re.MULTILINE)[
+        1:
+    ]:
+        links = re.findall(r"^- \[(.+?)\]\((.+?)\.md\)", section, re.MULTILINE)
+        items = "\n".join(f"{title} <{'self' if page == 'index' else page}>" for title, page in links)
+        yield f"```{{toctree}}\n:hidden:\n:caption: {section.splitlines()[0]}\n\n{items}\n```"
+
+
+def commands() -> Iterator[str]:
+    """The help of `laila` and of all its commands."""
+    yield from _help(make_parser(None), 2)
+    for name in COMMANDS:
+        for parser in subcommands(_children(make_parser(name))[name]):
+            yield from _help(parser, len(parser.prog.split()))
+
+
+def subcommands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    """This parser and all below it."""
+    yield parser
+    for child in _children(parser).values():
+        yield from subcommands(child)
+
+
+def _children(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    return next((one.choices for one in parser._actions if isinstance(one, argparse._SubParsersAction)), {})
+
+
+def _help(parser: argparse.ArgumentParser, level: int) -> Iterator[str]:
+    with mock.patch.dict(os.environ, COLUMNS="86", NO_COLOR="1"):  # else it depends on the builder's terminal
+        text = parser.format_help()
+    # argparse leaves the description of these parsers in one line.
+    description = parser.description or ""
+    yield f"{'#' * level} {parser.prog}"
+    yield description
+    yield f"```text\n{text.replace(description + 2 * chr(10), '', 1)}```"
+
+
+def module(name: str, *elsewhere: str) -> Iterator[str]:
+    """The docstring of a module, and its public names with their docstrings. `-NAME` leaves a name out."""
+    found = import_module(name)
+    yield f"```{{py:module}} {name}\n```"
+    yield _markdown(found)
+    yield from names(
+        name, *sorted((one for one in public_names(found) if f"-{one}" not in elsewhere), key=str.lower)
+    )
+
+
+def public_names(found: Any) -> list[str]:
+    """`__all__` and the properties of a module; without `__all__`, the classes that it defines."""
+    defined = [name for name, one in vars(found).items() if getattr(one, "__module__", "") == found.__name__]
+    properties = [name for name, one in vars(type(found)).items() if isinstance(one, property)]
+    return [name for name in {*getattr(found, "__all__", defined), *properties} if not name.startswith("_")]
+
+
+def names(within: str, *chosen: str) -> Iterator[str]:
+    """These names of a module."""
+    found = import_module(within)
+    yield f"```{{py:currentmodule}} {within}\n```"
+    for name in chosen:
+        # Reading a property of `laila` would make a policy.
+        value = vars(type(found)).get(name) or getattr(found, name)
+        if inspect.isclass(value):
+            yield _entry("class", name, value, *_members(value))
+        elif not inspect.ismodule(value):
+            yield _entry("function" if inspect.isroutine(value) else "data", name, value)
+
+
+def _members(kind: type) -> Iterator[str]:
+    """The public methods and properties that have a docstring. Those of a base class are listed there if it is
+    public in the same way: an error, or a pool.
+    """
+    from laila.errors import LailaError
+    from laila.locks import LockService
+    from laila.pools import Pool
+
+    listed = [base for base in (LailaError, LockService, Pool) if base is not kind and issubclass(kind, base)]
+    for name in dir(kind):
+        owner = next((base for base in kind.__mro__ if name in vars(base)), object)
+        if name.startswith("_") or not owner.__module__.startswith("laila"):
+            continue
+        value = getattr(kind, name, None)
+        if any(hasattr(base, name) for base in listed) or not inspect.getdoc(value):
+            continue
+        if isinstance(value, property | functools.cached_property):
+            yield _entry("property", name, value)
+        elif inspect.isroutine(value):
+            yield _entry("method", name, value)
+
+
+def _entry(role: str, name: str, value: Any, *members: str) -> str:
+    fence = "`" * (5 if role == "class" else 4)
+    signature = _signature(value) if role in ("class", "function", "method") else ""
+    option = ":async:\n" if inspect.iscoroutinefunction(value) else ""
+    body = "\n\n".join([_markdown(value), *members])
+    return f"{fence}{{py:{role}}} {name}{signature}\n{option}\n{body}\n{fence}"
+
+
+class _Source(str):
+    """A text that a signature shows without quotes."""
+
+    __repr__ = str.__str__
+
+
+def _signature(value: Any) -> str:
+    try:
+        signature = inspect.signature(value)
+    except ValueError:  # a class that inherits its constructor from a builtin one
+        return ""
+
+    def plain(annotation: Any) -> Any:
+        annotation = getattr(annotation, "__forward_arg__", annotation)
+        return _Source(annotation) if isinstance(annotation, str) else annotation
+
+    def default(given: Any) -> Any:
+        return _Source("...") if given is not signature.empty and "<" in repr(given) else given
+
+    parameters = [
+        one.replace(annotation=plain(one.annotation), default=default(one.default))
+        for one in signature.parameters.values()
+        if one.name != "self"
+    ]
+    returned = signature.empty if inspect.isclass(value) else plain(signature.return_annotation)
+    return str(signature.replace(parameters=parameters, return_annotation=returned))
+
+
+def _markdown(value: Any) -> str:
+    """The docstring. It is Markdown already, except for examples with `>>>`, drawn trees and `<placeholders>`."""
+    paragraphs = []
+    for one in (inspect.getdoc(value) or "").split("\n\n"):
+        if one.lstrip().startswith(">>>") or "├──" in one:
+            one = f"```{'pycon' if '>>>' in one else 'text'}\n{textwrap.dedent(one)}\n```"
+        elif not one.startswith("    "):
+            one = re.sub(r"(`[^`]*`)|([<*])", lambda found: found[1] or "\\" + found[2], one)
+            one = re.sub(r"\n(?=Raises\b)", "\n\n", one)
+        paragraphs.append(one)
+    return "\n\n".join(paragraphs)
+
+
+def files(folder: str) -> Iterator[str]:
+    """The files of a folder of docs/examples."""
+    for path in sorted((DOCS / "examples" / folder).iterdir()):
+        if path.suffix in LANGUAGES:
+            yield f"### {path.name}"
+            yield f"```{LANGUAGES[path.suffix]}\n{path.read_text(encoding='utf-8')}```"
+
+
+def changelog() -> Iterator[str]:
+    """CHANGELOG.md without its title, with links that begin at docs/reference."""
+    text = (DOCS.parent / "CHANGELOG.md").read_text(encoding="utf-8")
+    yield text.partition("\n")[2].replace("](docs/", "](../")
+
+
+PARTS = {part.__name__: part for part in (changelog, commands, files, module, names)}

@@ -1,0 +1,300 @@
+"""Every block of README.md and docs/ is run, loaded, or marked with the reason why it cannot run."""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import importlib
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import tomllib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+import yaml
+
+import laila
+from laila.cli.main import make_parser
+from laila.errors import BadConfig
+from laila.lab import saved_history, topology_file
+from laila.lab.checks.trials import TrialOptions
+from laila.node import config
+from tests import pages
+from tests.lab.compose_support import need_engine
+from tests.pages import ROOT, Block
+from tests.ports import free_port
+
+HERE = Path(__file__).parent
+FIXTURES = tomllib.loads((HERE / "fixtures.toml").read_text(encoding="utf-8"))
+BLOCKS = pages.every_block()
+IN_ORDER = ("run", "background until", "file", "output")
+MADE_BY_THE_READER = re.compile(r"compose/(.*secret\.txt|old|\.env)|k8s/overlays/mine.*")
+
+
+def marked(*marks: str) -> list[Block]:
+    return [block for block in BLOCKS if block.mark in marks]
+
+
+# -- no block is left out
+
+
+def unaccounted(blocks: Sequence[Block]) -> list[str]:
+    code = re.compile(
+        r"^(\$ |>>> |\./tools/|laila [a-z]+ [a-z-]+ *(--|$)|pip install|import \w+$|from \S+ import)", re.M
+    )
+    return [str(one) for one in blocks if not one.mark or (one.mark == "no code" and code.search(one.text))]
+
+
+def test_every_block_is_accounted_for() -> None:
+    assert unaccounted(BLOCKS) == [], "see 'Write documentation' in docs/developing.md"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "```\nlaila peers\n```",
+        "    laila peers",
+        "- an item\n\n  ~~~ruby\n  puts 1\n  ~~~",
+        "```python notest\nprint()\n```",
+        "```toml\na = 1\n```",
+        "```text\n$ laila peers\n```",
+        "<!-- test: cannot run -->\n```sh\nfalse\n```",
+        "<!-- test: thorugh -->\n```sh\nfalse\n```",
+    ],
+)
+def test_a_block_that_no_test_checks_is_found(text: str) -> None:
+    assert len(unaccounted(pages.parse("page.md", text))) == 1
+
+
+def test_every_fixture_belongs_to_a_block() -> None:
+    for page, fixture in FIXTURES.items():
+        for old in (*fixture.get("replace", ()), *fixture.get("before", ())):
+            assert any(old in block.text for block in pages.blocks(page)), f"{page} has no {old!r}"
+
+
+# -- blocks that run
+
+
+def run(blocks: Sequence[Block], tmp_path: Path, timeout: float = 600, **variables: str) -> None:
+    """Run blocks of one page in an empty folder, with the page's part of fixtures.toml."""
+    page, folder, scratch = blocks[0].page, tmp_path / "reader", tmp_path / "scratch"
+    for made in (folder, scratch):
+        made.mkdir()
+    (scratch / "pip").write_text("#!/bin/sh\necho 'this would change the environment of the tests'; exit 1\n")
+    (scratch / "pip").chmod(0o755)
+    places = {f"<port{number}>": str(free_port()) for number in range(5)}
+    places |= {"<folder>": str(folder), "<root>": str(ROOT), "<scratch>": str(scratch)}
+    fixture = json.loads(replaced(json.dumps(FIXTURES.get(page, {})), places))
+    (scratch / "steps.json").write_text(
+        json.dumps([one for block in blocks for one in steps(block, fixture)])
+    )
+    environ = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("LAILA_", "XDG_", "PYTEST_"))
+    }
+    environ |= {
+        "PATH": os.pathsep.join([str(scratch), str(Path(sys.executable).parent), os.environ["PATH"]]),
+        "HOME": str(tmp_path),
+        "DOCKER_CONFIG": os.environ.get("DOCKER_CONFIG", str(Path.home() / ".docker")),
+        "LAILA_LAB_HOME": str(scratch / "labs"),
+        **fixture.get("environment", {}),
+        **variables,
+    }
+    with (scratch / "stderr").open("w+") as stderr:
+        argv = [sys.executable, HERE / "session.py", scratch / "steps.json"]
+        session = subprocess.Popen(
+            argv, cwd=folder, env=environ, stdin=subprocess.DEVNULL, stderr=stderr, start_new_session=True
+        )
+        try:
+            session.wait(timeout)
+        finally:
+            end(session, environ)
+    said = (scratch / "stderr").read_text()
+    assert (session.returncode, said, (scratch / "steps.done").exists()) == (0, "", True), said
+
+
+def end(session: subprocess.Popen[bytes], environ: dict[str, str]) -> None:
+    """End all programs of a session, and the labs that they left."""
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(session.pid, signal.SIGKILL)
+    session.wait()
+    for record in Path(environ["LAILA_LAB_HOME"]).glob("*/*.json"):
+        argv = [sys.executable, "-m", "laila.cli.main", "lab", "down", record.parent.name]
+        if record.exists():
+            subprocess.run(argv, env=environ, capture_output=True, timeout=300, check=False)
+
+
+def replaced(text: str, table: dict[str, str]) -> str:
+    return re.sub("|".join(map(re.escape, table)), lambda found: table[found[0]], text) if table else text
+
+
+def steps(block: Block, fixture: dict[str, dict]) -> Iterator[tuple[str, str, str, int, str]]:
+    for part, before in fixture.get("before", {}).items():
+        if part in block.text:
+            yield from ((kind, text, "fixtures.toml", 0, "") for kind, text in before.items())
+    text, place = replaced(block.text, fixture.get("replace", {})), (str(ROOT / block.page), block.line)
+    if block.mark == "thorough" and block.language == "python":  # a test for pytest
+        yield "file", text, *place, "block.py"
+        yield "sh", "cat head.py block.py >test_block.py; pytest test_block.py", *place, ""
+    else:
+        yield block.mark if block.mark in ("file", "output") else block.language, text, *place, block.argument
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("page", sorted({block.page for block in marked("run")}))
+def test_the_page_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
+    """Without a container engine, so that a lab takes plain processes."""
+    blocks = [block for block in pages.blocks(page) if block.mark in IN_ORDER]
+    run(blocks, tmp_path, DOCKER_HOST="unix:///no/engine")
+
+
+@pytest.mark.thorough
+@pytest.mark.container
+@pytest.mark.parametrize("block", marked("thorough"), ids=str)
+def test_an_expensive_block_runs(block: Block, tmp_path: Path) -> None:
+    need_engine()
+    run([block], tmp_path, 1800, PYTHON_IMAGE="laila-base:3.13")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("```python\nx = 1\n```\n```python\n1 / (x - 1)\n```", r'page.md", line 5(.|\n)*ZeroDivisionError'),
+        ("```python\nimport warnings\nwarnings.warn('old')\n```", "UserWarning: old"),
+        ("```python\nraise SystemExit\n```", "False"),
+        ("```sh\nfalse | cat\ntrue\n```", "page.md:1 failed"),
+        ("```sh\ntrue  # exit code 1\n```", "page.md:1 failed"),
+        ("```sh\necho 1 2\n```\n<!-- test: output -->\n```text\n1 … 3\n```", "page.md:5 shows"),
+    ],
+    ids=["error", "warning", "exit", "shell", "exit code", "output"],
+)
+def test_a_wrong_block_fails(text: str, said: str, tmp_path: Path) -> None:
+    with pytest.raises(AssertionError, match=said):
+        run(pages.parse("page.md", text), tmp_path)
+
+
+# -- blocks that a program loads, and copies of files that other tests run
+
+
+def load_node(text: str, folder: Path) -> None:
+    (folder / "secret").write_text(laila.new_secret())
+    (folder / "node.toml").write_text(text.replace("/run/secrets/laila_secret", "secret"))
+    config.load({}, {}, config_file=str(folder / "node.toml"))
+
+
+def load_topology(text: str, folder: Path) -> None:
+    if "compose" in tomllib.loads(text):
+        need_engine()
+        (folder / "compose.yaml").write_text("services: {my_db: {image: db, volumes: [/var/lib/db]}}")
+    topology_file.from_toml(text, source=str(folder / "lab" / "topology.toml"))
+
+
+def load_pod(text: str, folder: Path) -> None:
+    import kubernetes_validate
+
+    kubernetes_validate.validate(yaml.safe_load(text), kubernetes_validate.latest_version(), strict=True)
+
+
+def load_history(text: str, folder: Path) -> None:
+    history = saved_history.read(text.replace("\n ", " ").splitlines())
+    assert history.ops
+    assert not history.damaged
+
+
+@pytest.mark.parametrize(
+    "block",
+    [pytest.param(one, marks=[pytest.mark.container] * ("compose =" in one.text)) for one in marked("load")],
+    ids=str,
+)
+def test_a_configuration_is_accepted(block: Block, tmp_path: Path) -> None:
+    globals()[f"load_{block.argument}"](block.text, tmp_path)
+
+
+@pytest.mark.parametrize("block", marked("copy of"), ids=str)
+def test_a_copy_equals_the_file_that_a_test_runs(block: Block) -> None:
+    """But for comments, empty lines, and the docstring at the top."""
+
+    def lines(text: str) -> list[str]:
+        text = re.sub(r'(?s)\A""".*?"""', "", text)
+        return [line for line in text.splitlines() if line and not line.startswith("#")]
+
+    file, test = block.argument.split(", run by ")
+    assert lines(block.text) == lines(pages.read(file))
+    assert Path(file).parent.name in pages.read(test).lower()
+
+
+@pytest.mark.parametrize("block", marked("run by"), ids=str)
+def test_the_named_test_reads_the_section(block: Block) -> None:
+    test = pages.read(block.argument)
+    assert Path(block.page).name in test
+    assert f'"{block.section}"' in test
+
+
+# -- what can be checked without a run, in every block
+
+
+def laila_commands(shell: str) -> Iterator[list[str]]:
+    """The arguments of each `laila` in a script, also behind `kubectl exec` or `ssh`, and inside quotes."""
+    lexer = shlex.shlex(shell.replace("\\\n", " ").replace("\n", "\n;"), posix=True, punctuation_chars=True)
+    lexer.whitespace_split = True
+    words = [*lexer, ";"]
+    for at, word in enumerate(words):
+        if re.search(r"(^|[ /])laila [a-z]", word):
+            yield from laila_commands(word)
+        elif re.fullmatch(r"(.*bin/)?laila", word) and re.match(r"[a-z]+$|--(version|help)", words[at + 1]):
+            last = next(end for end in range(at, len(words)) if words[end][:1] in tuple(";&|<>()"))
+            yield words[at + 1 : last]
+
+
+def parse(words: list[str]) -> None:
+    """Give a command line to the real parser, and its faults to the parser of schedules."""
+    if words != ["--version"] and words[-1] != "--help":
+        arguments = make_parser(words[0]).parse_args(words)
+        if faults := getattr(arguments, "faults", None) or getattr(arguments, "fault", None):
+            TrialOptions(faults=faults).schedule()
+
+
+def test_commands_are_found_and_wrong_ones_refused() -> None:
+    shell = "kubectl exec a -- sh -c 'laila peers --json' # laila x\nchown laila /x\n.venv/bin/laila ls \\\n --x >y"
+    assert list(laila_commands(shell)) == [["peers", "--json"], ["ls", "--x"]]
+    for wrong in ("ls --x", "lab chek", "lab check --faults kil", "pears"):
+        with pytest.raises(BadConfig):
+            parse(wrong.split())
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("page", sorted({block.page for block in BLOCKS if block.language == "sh"}))
+def test_the_shell_is_valid_and_names_real_commands_files_and_extras(page: str) -> None:
+    shell = "".join(block.text for block in pages.blocks(page) if block.language == "sh")
+    done = subprocess.run(["bash", "-n"], input=shell, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+    for words in laila_commands(shell):
+        parse(words)
+    for path in re.findall(r"(?<![\w/.-])(?:\./)?((?:tools|compose|docs|k8s)/[\w./-]*\w)", shell):
+        assert MADE_BY_THE_READER.fullmatch(path) or (ROOT / path).exists(), path
+    for tool, rest in re.findall(r"\b(tools/[\w-]+)([^#&|\n]*)", shell):
+        source = pages.read("tools/benchmarks/__main__.py" if tool == "tools/bench" else tool)
+        assert [flag for flag in re.findall(r" (--[\w-]+)", rest) if flag not in source + "--help"] == []
+    extras = tomllib.loads(pages.read("pyproject.toml"))["project"]["optional-dependencies"]
+    for named in re.findall(r"pip install ['\"]\.\[(.*?)\]", pages.read(page)):
+        assert set(named.split(",")) <= set(extras)
+
+
+@pytest.mark.parametrize(
+    "block", [one for one in marked("thorough", "cannot run") if one.language == "python"], ids=str
+)
+def test_python_that_does_not_always_run_compiles_and_imports_real_names(block: Block) -> None:
+    tree = compile(block.text, str(block), "exec", ast.PyCF_ONLY_AST | ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ImportFrom) and str(node.module).startswith("laila"):
+            assert all(hasattr(importlib.import_module(node.module), name.name) for name in node.names)
+        elif isinstance(node, ast.keyword) and node.arg == "faults":
+            TrialOptions(faults=ast.literal_eval(node.value)).schedule()

@@ -1,0 +1,132 @@
+"""The site builds strictly and needs no other host; its reference is complete; its error messages are real."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import runpy
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from laila import errors
+from laila.cli.main import COMMANDS
+from laila.lab import cli as lab_cli
+from tests import pages
+from tests.pages import ROOT
+
+PUBLIC = ("laila", "laila.pools", "laila.locks", "laila.maif", "laila.testing", "laila.macros.defaults")
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("site")
+    offline = os.environ | dict.fromkeys(("http_proxy", "https_proxy"), "http://127.0.0.1:1")
+    argv = [ROOT / "tools/docs", "build", folder]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=900, env=offline)
+    assert done.returncode == 0, done.stderr
+    return folder
+
+
+@pytest.mark.real
+def test_the_site_loads_nothing_from_another_host(site: Path) -> None:
+    loads = r"""(?:\bsrc=|<link\b[^>]*\bhref=|url\(|@import\s)["']?((?:https?:)?//[^"')\s]*)"""
+    files = [*site.rglob("*.html"), *site.rglob("*.css"), *site.rglob("*.svg")]
+    assert len(files) > len(pages.PAGES)
+    assert [(file.name, url) for file in files for url in re.findall(loads, file.read_text("utf-8"))] == []
+
+
+@pytest.mark.real
+def test_the_reference_has_every_public_name_and_every_command(site: Path) -> None:
+    anchors = {
+        one
+        for page in site.glob("reference/*.html")
+        for one in re.findall(r' id="(.*?)"', page.read_text("utf-8"))
+    }
+    names = {
+        f"{module}.{name}" for module in PUBLIC for name in import_module(module).__all__ if name[0] != "_"
+    }
+    names |= {f"laila.errors.{name}" for name in error_classes()}
+    names |= {f"laila-{name}" for name in COMMANDS} | {"laila-replicas-members", "laila.ReplicatedStore.save"}
+    names |= {f"laila-lab-{name.replace(' ', '-')}" for name in lab_cli.COMMANDS}
+    assert names - anchors == {"laila.LailaError"}, "that one is listed with the errors"
+
+
+@pytest.mark.real
+def test_a_broken_link_a_broken_anchor_and_an_unlisted_page_fail_the_build(tmp_path: Path) -> None:
+    docs = tmp_path / "docs"
+    shutil.copytree(ROOT / "docs/site", docs / "site")
+    shutil.copy(ROOT / "docs/conf.py", docs)
+    (tmp_path / "tools").mkdir()
+    for name in ("docs", "steps.sh"):
+        shutil.copy(ROOT / "tools" / name, tmp_path / "tools")
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (docs / "README.md").write_text("# All\n\n## Pages\n\n- [All](README.md)\n")
+    (docs / "index.md").write_text(
+        "# Start\n\n[a](gone.md) [b](README.md#nowhere) [c](#lost) [d](README.md#pages)\n"
+    )
+    (docs / "unlisted.md").write_text("# Unlisted\n")
+    done = subprocess.run([tmp_path / "tools/docs", "build"], capture_output=True, text=True, timeout=300)
+    assert done.returncode == 1
+    assert sorted(re.findall("gone|nowhere|lost|unlisted.md|pages'", done.stderr)) == [
+        "gone",
+        "lost",
+        "nowhere",
+        "unlisted.md",
+    ]
+
+
+def test_the_readme_is_short_and_its_links_lead_somewhere() -> None:
+    text = pages.read("README.md")
+    assert len(text.splitlines()) <= 65
+    assert "`laila-core`" in text
+    assert sum(block.language == "python" for block in pages.blocks("README.md")) == 3
+    assert [target for target in re.findall(r"\]\(([^)]+)\)", text) if not (ROOT / target).exists()] == []
+
+
+def test_the_pages_hold_no_syntax_that_only_the_site_shows() -> None:
+    syntax = re.compile(r"^ *(```\{|:::|\(\S+\)=$)|\{\w+\}`\w", re.MULTILINE)
+    assert [page for page in pages.PAGES if syntax.search(pages.read(page))] == []
+
+
+# -- docs/troubleshooting.md
+
+
+def error_classes() -> list[str]:
+    return runpy.run_path(str(ROOT / "docs/site/generated.py"))["public_names"](errors)
+
+
+def texts(node: ast.AST) -> Iterator[str]:
+    """The texts in this code, with `…` for each field of an f-string. Docstrings do not count."""
+    if isinstance(node, ast.JoinedStr):
+        yield "".join(part.value if isinstance(part, ast.Constant) else "…" for part in node.values)
+    elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+        yield node.value
+    if not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+        for child in ast.iter_child_nodes(node):
+            yield from texts(child)
+
+
+def test_every_quoted_message_is_in_the_code() -> None:
+    code = "\n".join(
+        text for file in (ROOT / "laila").rglob("*.py") for text in texts(ast.parse(file.read_bytes()))
+    )
+    page = pages.read("docs/troubleshooting.md").partition("\n## ")[2]
+    items = re.findall(r"^- (.*(?:\n  .*)*)", page, re.MULTILINE)
+    assert len(items) > 50
+    for item in items:
+        quoted = re.match(r"\*\*`(.{10,}?)`\*\*", " ".join(item.split()))
+        assert quoted, f"an item begins with a message: {item}"
+        assert re.search(".*".join(map(re.escape, quoted[1].split("…"))), code), quoted[1]
+
+
+def test_every_error_class_has_an_entry() -> None:
+    entries = re.findall(r"^### (\w+)\n\n[^#]", pages.read("docs/troubleshooting.md"), re.MULTILINE)
+    warnings = ["MembershipDiffers", "UnprobedVolume", "UnsignedWarning"]
+    assert sorted(entries) == sorted(error_classes() + warnings)
