@@ -18,7 +18,6 @@ nitpick_ignore_regex = [("py:.*", ".*")]  # signatures also name types of other 
 myst_heading_anchors = 4  # the same anchors as on a repository's page
 highlight_language = "text"
 smartquotes = False  # else `--flag` in a heading becomes a dash
-add_module_names = True
 toc_object_entries_show_parents = "hide"
 python_maximum_signature_line_length = 90
 
@@ -29,7 +28,8 @@ html_css_files = ["site.css"]
 html_favicon = "site/static/icon.svg"
 html_copy_source = False
 html_show_copyright = False
+_COLOURED = ("brand-primary", "brand-content", "brand-visited", "api-name", "api-pre-name")
 html_theme_options = {
-    "light_css_variables": {"color-brand-primary": "#0b6e56", "color-brand-content": "#0b6e56"},
-    "dark_css_variables": {"color-brand-primary": "#5fd4b0", "color-brand-content": "#5fd4b0"},
+    f"{scheme}_css_variables": {f"color-{name}": colour for name in _COLOURED}
+    for scheme, colour in (("light", "#0b6e56"), ("dark", "#5fd4b0"))
 }

@@ -18,7 +18,10 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from sphinx.pycode import ModuleAnalyzer
+
 from laila.cli.main import COMMANDS, make_parser
+from laila.pools import Pool
 
 DOCS = Path(__file__).parents[1]
 LANGUAGES = {".py": "python", ".toml": "toml", ".yaml": "yaml"}
@@ -35,6 +38,8 @@ def _complete(app: Any, page: str, source: list[str]) -> None:
         return "\n\n".join(PARTS[kind](*words))
 
     source[0] = re.sub(r"^<!-- generated: (.*) -->$", part, source[0], flags=re.MULTILINE)
+    # A link whose text is the name of its file gets the title of that page.
+    source[0] = re.sub(r"\[(?:[\w./-]+\.md)\]\(([\w./-]+\.md)\)", r"[](\1)", source[0])
     if page == app.config.root_doc:
         source[0] += "\n\n" + "\n\n".join(navigation())
 
@@ -99,34 +104,31 @@ def names(within: str, *chosen: str) -> Iterator[str]:
     """These names of a module."""
     found = import_module(within)
     yield f"```{{py:currentmodule}} {within}\n```"
-    for name in chosen:
-        # Reading a property of `laila` would make a policy.
-        value = vars(type(found)).get(name) or getattr(found, name)
-        if inspect.isclass(value):
-            yield _entry("class", name, value, *_members(value))
+    # Reading a property of `laila` would make a policy.
+    values = {name: vars(type(found)).get(name) or getattr(found, name) for name in chosen}
+    classes = [Pool, *filter(inspect.isclass, values.values())]
+    for name, value in values.items():
+        if (own := getattr(value, "__name__", name)) != name and own in chosen:
+            yield f"```{{py:data}} {name}\n\nAnother name of `{own}`.\n```"
+        elif inspect.isclass(value):
+            yield _entry("class", name, value, *_members(value, classes))
         elif not inspect.ismodule(value):
             yield _entry("function" if inspect.isroutine(value) else "data", name, value)
 
 
-def _members(kind: type) -> Iterator[str]:
-    """The public methods and properties that have a docstring. Those of a base class are listed there if it is
-    public in the same way: an error, or a pool.
-    """
-    from laila.errors import LailaError
-    from laila.locks import LockService
-    from laila.pools import Pool
-
-    listed = [base for base in (LailaError, LockService, Pool) if base is not kind and issubclass(kind, base)]
+def _members(kind: type, listed: list[type]) -> Iterator[str]:
+    """The public members that have a docstring, but not those of a base class among `listed`."""
+    bases = [base for base in listed if base is not kind and issubclass(kind, base)]
     for name in dir(kind):
-        owner = next((base for base in kind.__mro__ if name in vars(base)), object)
-        if name.startswith("_") or not owner.__module__.startswith("laila"):
+        owner = next(base for base in kind.__mro__ if name in vars(base))
+        if name.startswith("_") or not owner.__module__.startswith("laila") or owner in bases:
             continue
         value = getattr(kind, name, None)
-        if any(hasattr(base, name) for base in listed) or not inspect.getdoc(value):
-            continue
-        if isinstance(value, property | functools.cached_property):
+        if lines := ModuleAnalyzer.for_module(owner.__module__).find_attr_docs().get((owner.__name__, name)):
+            yield f"```{{py:attribute}} {name}\n\n{' '.join(lines)}\n```"
+        elif isinstance(value, property | functools.cached_property) and value.__doc__:
             yield _entry("property", name, value)
-        elif inspect.isroutine(value):
+        elif inspect.isroutine(value) and value.__doc__:
             yield _entry("method", name, value)
 
 

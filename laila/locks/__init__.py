@@ -1,7 +1,7 @@
 """Locks across threads, processes and nodes: one interface over flock, Redis, etcd, PostgreSQL and Kubernetes.
 
 >>> from laila.locks import connect
->>> with connect("/tmp/laila-locks-example") as service, service.lock("report") as hold:
+>>> with connect("./locks") as service, service.lock("report") as hold:
 ...     hold.check()  # raises LockLost when the lock is no longer held
 
 Which service to use: `flock` on one host, or on a shared volume that `laila volume check` calls SAFE; one of the others

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import os
 import re
 import subprocess
 import sys
@@ -15,8 +16,13 @@ import time
 import types
 from pathlib import Path
 
-PATIENCE = 120.0
-"""Seconds until a block in the background must be ready."""
+
+def _runs(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    return True
 
 
 class Session:
@@ -40,15 +46,12 @@ class Session:
         text = re.sub(r"(?m)^(\S.*?) +# exit code (\d).*", r"code=0; \1 || code=$?; [ $code = \2 ]", text)
         script.write_text("\n" * line + text, encoding="utf-8")
         log.touch()
-        print(
-            f"source '{script}' </dev/null &>'{log}' {'&' if until else ''}\necho",
-            file=self.bash.stdin,
-            flush=True,
-        )
-        succeeded = bool(self.bash.stdout.readline())
-        deadline = time.monotonic() + PATIENCE
+        start = f"source '{script}' </dev/null &>'{log}'" + (" & echo $!" if until else "; echo")
+        print(start, file=self.bash.stdin, flush=True)
+        answer = self.bash.stdout.readline()  # none if bash has ended at an error
+        succeeded = bool(answer)
         while succeeded and until not in log.read_text(encoding="utf-8"):
-            succeeded = time.monotonic() < deadline
+            succeeded = _runs(int(answer))
             time.sleep(0.05)
         self.printed = log.read_text(encoding="utf-8")
         if not succeeded:

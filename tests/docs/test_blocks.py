@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import importlib
+import importlib.util
 import json
 import os
 import re
+import runpy
 import shlex
 import signal
 import subprocess
@@ -33,6 +34,7 @@ from tests.ports import free_port
 HERE = Path(__file__).parent
 FIXTURES = tomllib.loads((HERE / "fixtures.toml").read_text(encoding="utf-8"))
 BLOCKS = pages.every_block()
+OPTIONAL = ("torch", "pandas", "polars", "pyarrow", "jax", "xarray", "scipy")
 IN_ORDER = ("run", "background until", "file", "output")
 MADE_BY_THE_READER = re.compile(r"compose/(.*secret\.txt|old|\.env)|k8s/overlays/mine.*")
 
@@ -125,10 +127,9 @@ def end(session: subprocess.Popen[bytes], environ: dict[str, str]) -> None:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(session.pid, signal.SIGKILL)
     session.wait()
-    for record in Path(environ["LAILA_LAB_HOME"]).glob("*/*.json"):
+    for record in Path(environ["LAILA_LAB_HOME"]).glob("*/run.json"):
         argv = [sys.executable, "-m", "laila.cli.main", "lab", "down", record.parent.name]
-        if record.exists():
-            subprocess.run(argv, env=environ, capture_output=True, timeout=300, check=False)
+        subprocess.run(argv, env=environ, capture_output=True, timeout=300, check=False)
 
 
 def replaced(text: str, table: dict[str, str]) -> str:
@@ -152,6 +153,9 @@ def steps(block: Block, fixture: dict[str, dict]) -> Iterator[tuple[str, str, st
 def test_the_page_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     """Without a container engine, so that a lab takes plain processes."""
     blocks = [block for block in pages.blocks(page) if block.mark in IN_ORDER]
+    for name in re.findall(r"^import (\w+)", "".join(block.text for block in blocks), re.MULTILINE):
+        if name in OPTIONAL and not os.environ.get("CI") and importlib.util.find_spec(name) is None:
+            pytest.skip(f"{name} is not installed: run tools/data-packages")
     run(blocks, tmp_path, DOCKER_HOST="unix:///no/engine")
 
 
@@ -171,10 +175,11 @@ def test_an_expensive_block_runs(block: Block, tmp_path: Path) -> None:
         ("```python\nimport warnings\nwarnings.warn('old')\n```", "UserWarning: old"),
         ("```python\nraise SystemExit\n```", "False"),
         ("```sh\nfalse | cat\ntrue\n```", "page.md:1 failed"),
+        ("<!-- test: background until up -->\n```sh\ntrue\n```", "page.md:2 failed"),
         ("```sh\ntrue  # exit code 1\n```", "page.md:1 failed"),
         ("```sh\necho 1 2\n```\n<!-- test: output -->\n```text\n1 … 3\n```", "page.md:5 shows"),
     ],
-    ids=["error", "warning", "exit", "shell", "exit code", "output"],
+    ids=["error", "warning", "exit", "shell", "background", "exit code", "output"],
 )
 def test_a_wrong_block_fails(text: str, said: str, tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match=said):
@@ -193,7 +198,9 @@ def load_node(text: str, folder: Path) -> None:
 def load_topology(text: str, folder: Path) -> None:
     if "compose" in tomllib.loads(text):
         need_engine()
-        (folder / "compose.yaml").write_text("services: {my_db: {image: db, volumes: [/var/lib/db]}}")
+        for place in (folder, folder / "lab"):
+            place.mkdir(exist_ok=True)
+            (place / "compose.yaml").write_text("services: {my_db: {image: db, volumes: [/var/lib/db]}}")
     topology_file.from_toml(text, source=str(folder / "lab" / "topology.toml"))
 
 
@@ -268,6 +275,35 @@ def test_commands_are_found_and_wrong_ones_refused() -> None:
     for wrong in ("ls --x", "lab chek", "lab check --faults kil", "pears"):
         with pytest.raises(BadConfig):
             parse(wrong.split())
+
+
+def test_the_examples_in_the_help_of_the_commands_are_accepted() -> None:
+    """The reference shows them. Two spaces part a command from its explanation."""
+    text = "".join(runpy.run_path(str(ROOT / "docs/site/generated.py"))["commands"]())
+    text = re.sub(r"\\\n +", "", text)
+    shell = "\n".join(
+        line.split("  ")[0]
+        for line in re.findall(r"^  (\S*.{0,60}?\blaila .*)", text, re.M)
+        if line[0] not in " -"
+    )
+    found = list(laila_commands(shell))
+    assert len(found) > 80
+    for words in found:
+        parse(words)
+
+
+@pytest.mark.real
+def test_the_examples_in_docstrings_run(tmp_path: Path) -> None:
+    """tests/agents runs the one of the agents."""
+    program = (
+        "import doctest, laila.locks, laila.pools.pool_registry as registry\n"
+        "results = [doctest.testmod(module) for module in (laila, laila.locks, registry)]\n"
+        "assert all(one.attempted and not one.failed for one in results)"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=120, cwd=tmp_path
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.real

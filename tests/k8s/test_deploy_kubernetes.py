@@ -13,7 +13,6 @@ import pytest
 import yaml
 from shelf import shelf
 
-
 from laila import ReplicatedStore
 from laila.lab.drivers.kubernetes.cluster import Cluster
 from tests.pages import commands
