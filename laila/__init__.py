@@ -12,6 +12,7 @@ See also docs/index.md, docs/library.md, and `laila --help`.
 
 from __future__ import annotations
 
+import os
 import sys
 from importlib import import_module
 from types import ModuleType
@@ -46,6 +47,19 @@ _LEFT_OUT = (
     "TaskForce",
 )
 """Names of the public LAILA library whose errors say what to do instead."""
+_SUBMODULES = (
+    "artifacts",
+    "codec",
+    "data",
+    "errors",
+    "locks",
+    "macros",
+    "maif",
+    "pools",
+    "runtime",
+    "testing",
+)
+"""The modules that are meant for users."""
 
 if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from collections.abc import Mapping
@@ -104,7 +118,7 @@ def __getattr__(name: str) -> Any:
         value = import_module(".version", __name__).VERSION
     elif name in _MODULE_OF:
         value = getattr(import_module(f".{_MODULE_OF[name]}", __name__), name)
-    elif name in ("codec", "common", "data", "entries", "errors", "futures", "peering", "runtime", "version"):
+    elif name in (*_SUBMODULES, "common", "entries", "futures", "peering", "version"):
         return import_module(f".{name}", __name__)
     else:
         why = import_module(".macros.modules", __name__).left_out(name) if name in _LEFT_OUT else ""
@@ -114,8 +128,8 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    properties = ("active_policy", "alpha_pool", "communication", "memory", "peers")
-    return sorted({*globals(), *_MODULE_OF, "__version__", *properties})
+    properties = [name for name, value in vars(_Laila).items() if isinstance(value, property)]
+    return [*_MODULE_OF, *_SUBMODULES, *properties, "__version__"]
 
 
 def _policy() -> Any:
@@ -157,3 +171,12 @@ class _PublicModules:
 
 sys.modules[__name__].__class__ = _Laila
 sys.meta_path.append(_PublicModules)
+
+# No other distribution has this file. Its package has the same import name, and pip lets both write to one directory.
+if any(os.path.exists(f"{place or '.'}/laila/basics/definitions/cli_capable.py") for place in sys.path):  # noqa: PTH110
+    import_module("warnings").warn(
+        "laila-core is installed beside laila-kit, and both have the import name laila: this is laila-kit, and "
+        "laila-core cannot be used. Run `pip uninstall laila-core laila-kit`, then install only one of them",
+        RuntimeWarning,
+        stacklevel=2,
+    )

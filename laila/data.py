@@ -68,3 +68,7 @@ HuggingFacePool = _missing("HuggingFacePool", "use S3Pool, or subclass laila.poo
 
 def __getattr__(name: str) -> None:
     refuse(__name__, name)
+
+
+def __dir__() -> list[str]:
+    return __all__

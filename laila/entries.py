@@ -17,6 +17,7 @@ import msgpack
 from . import codec
 from .codec import Encoded
 from .common import buffers
+from .common.display import Wrapper
 from .common.ids import (
     EVOLUTION,
     INDEX,
@@ -79,13 +80,15 @@ class _Fields:
     """The timestamp in the record; else the time at which this process made the entry, or None."""
 
 
-class Entry(_Fields):
+class Entry(_Fields, Wrapper):
     """A payload, its id, and for a variable how often it has evolved. Made by `constant` and `variable`.
 
     Nothing in an entry can be assigned, except the `data` of a variable.
     """
 
     __slots__ = ()
+    _instead = "its `.data` is the value"
+    _unlisted = "from_record record"
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         raise TypeError("entries are made by laila.constant(data), laila.variable(data) and remember")

@@ -27,3 +27,7 @@ def exception(future: Future | FutureGroup) -> BaseException | None:
 def wait(future: Future | FutureGroup, timeout: float | None = None) -> Any:
     """Wait at most `timeout` seconds, and return the result. Raises DeadlineExceeded, and the call's error."""
     return future.wait(timeout)
+
+
+def __dir__() -> list[str]:
+    return __all__

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from ..codec import Encoded
 from ..common.buffers import ReceiveBudget, private
+from ..common.display import Listed
 from ..common.host_port import split_address
 from ..common.limits import Limits
 from ..common.secret import check_secret
@@ -59,8 +60,13 @@ _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueD
 """The nodes of this process that have listened, by id."""
 
 
-class Communication:
+class Communication(Listed):
     """All links of one node. `laila.communication` is that of the active policy."""
+
+    _unlisted = (
+        "abandon add_link authenticated dialers forget_dialer forked greeted instance keep lost may_part opened "
+        "reactor resolver"
+    )
 
     def __init__(
         self,

@@ -11,10 +11,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
+from ..common.display import Shown
 from ..common.ids import EVOLUTION, nickname_id, split_reference
 from ..entries import Entry, Kind
 from ..errors import BadValue, LailaError, UnsupportedType
-from ..futures import collect
+from ..futures import Future, collect
 from .call_future import CallFuture, CopyFuture
 from .pool_operations import copies
 from .wire.messages import (
@@ -57,7 +58,7 @@ class Target(Spellings, total=False):
     policy: MemoryApi | str | None
 
 
-class MemoryApi(ABC):
+class MemoryApi(Shown, ABC):
     """The operations on a memory, of this process or of another node.
 
     `pool` is a nickname, an id, or a pool object of this process; by default the pool "alpha". `policy` is a policy or
@@ -261,6 +262,10 @@ def _one(name: str, *spellings: Any) -> Any:
 def _no_entry(item: object, value: object, items: list[Any]) -> BadValue:
     if isinstance(value, Mapping) and value and all(isinstance(one, Entry) for one in value.values()):
         return BadValue("memorize takes no dict; give list(entries.values()), or laila.manifest(entries)")
+    if isinstance(item, Future):
+        return BadValue(
+            "memorize takes entries, not a future: give its `.result`, or laila.constant(future.data)"
+        )
     wrong = item if any(isinstance(one, Entry) for one in items) else value
     return BadValue(f"memorize takes entries, not {type(wrong).__name__}: wrap it, laila.constant(value)")
 
@@ -309,6 +314,8 @@ def _ids(
             ids.append(one.global_id)
         elif isinstance(one, str) and one:
             ids.append(str(one) if nickname is None else nickname_id(one))
+        elif isinstance(one, Future):
+            raise BadValue(f"{verb} takes ids, not a future: the `.data` of a memorize is the id")
         else:
             raise BadValue(f"{one!r} is no {'id' if nickname is None else 'nickname'}; {usage}")
     if evolution is not None:

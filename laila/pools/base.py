@@ -30,6 +30,8 @@ from typing import Any, ClassVar
 from laila.codec import Encoded
 from laila.common.buffers import readonly
 from laila.common.closable import Closable
+from laila.common.display import Facts, Shown
+from laila.common.formatting import size
 from laila.common.home import expanded
 from laila.common.ids import split_reference
 from laila.entries import Entry, constant, payload
@@ -87,7 +89,7 @@ def chosen_path(path: str | os.PathLike[str] | None, nickname: str | None, suffi
     return home / "laila" / "pools" / f"{nickname}{suffix}"
 
 
-class Pool(Closable):
+class Pool(Shown, Closable):
     """A store of entries by key.
 
     `pool[key] = value` stores a value or an Entry, `pool[key]` returns the payload. `get` and `put` transfer encoded
@@ -97,6 +99,7 @@ class Pool(Closable):
     capabilities: ClassVar[PoolCapabilities]
     kind: ClassVar[str]
     """Short name of the store, such as "memory", for configuration and status pages."""
+    _unlisted = "client commits_groups leave_to_parent options put_group usual"
     commits_groups = False
     """Whether `put_group` is much faster than as many calls of `put` in several threads."""
     _where = ""
@@ -238,6 +241,17 @@ class Pool(Closable):
     def __repr__(self) -> str:
         words = (type(self).__name__, self._where, self.global_id[:8], "closed" if self._closed else "")
         return f"<{' '.join(filter(None, words))}>"
+
+    def _facts(self) -> Facts:
+        counted = not (self.capabilities.blocking or self._closed)  # a disk or a server may take long
+        return {
+            "kind": self.kind + " (closed)" * self._closed,
+            "place": self._where or None,
+            "durable": "yes" if self.capabilities.durable else "no",
+            "records": f"{self.count():,}" if counted else None,
+            "size": size(self.nbytes()) if counted else None,
+            "reads through to": self._upstream,
+        }
 
     @property
     def place(self) -> str:

@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from types import MappingProxyType
 from typing import NamedTuple
 
+from laila.common.display import Facts, Shown
 from laila.errors import BadValue, Closed, UnknownPool
 from laila.pools.base import Pool
 from laila.pools.memory import MemoryPool
@@ -32,13 +33,15 @@ class PoolRouter(NamedTuple):
     pools_nicknames: Mapping[str, str]
 
 
-class PoolRegistry:
+class PoolRegistry(Shown):
     """Pools by nickname. Thread-safe.
 
     >>> registry = PoolRegistry()
     >>> registry.extend(pool=MemoryPool(), pool_nickname="scratch") is registry.pool("scratch")
     True
     """
+
+    _unlisted = "find"
 
     def __init__(self) -> None:
         self._changing = threading.Lock()
@@ -145,8 +148,10 @@ class PoolRegistry:
             f"no pool is called {nickname!r}{hint} Pools here: {', '.join(listed[:_LISTED])}{more}"
         )
 
-    def __repr__(self) -> str:
-        return f"<PoolRegistry {', '.join(self._pools)}{' closed' if self._closed else ''}>"
+    def _tables(self) -> dict[str, list[Facts]]:
+        return {"pools": [{"nickname": name, **pool._facts()} for name, pool in self._pools.items()]}
+
+    __repr__ = Shown._as_table
 
 
 def _checked(nickname: str) -> str:

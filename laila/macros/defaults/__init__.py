@@ -2,14 +2,17 @@
 
 The public library has a class for each transport. Those for a link between programs over IP are names for the one
 listener here.
+
+This is a package, because Python prefers a package to the module `defaults.py` that laila-core installs in the same
+place. So `import laila` still reaches the check in `errors` after laila-core has replaced `laila/__init__.py`.
 """
 
 from __future__ import annotations
 
-from ..peering.policy import DefaultPolicy
-from ..peering.transport.tcp import DefaultTCPIPProtocol
-from ..pools.memory import MemoryPool as DefaultPool
-from .modules import refuse
+from ...peering.policy import DefaultPolicy
+from ...peering.transport.tcp import DefaultTCPIPProtocol
+from ...pools.memory import MemoryPool as DefaultPool
+from ..modules import refuse
 
 DefaultTCPProtocol = DefaultTLSProtocol = DefaultWebSocketProtocol = DefaultLoopbackProtocol = (
     DefaultTCPIPProtocol
@@ -28,3 +31,7 @@ __all__ = [
 
 def __getattr__(name: str) -> None:
     refuse(__name__, name)
+
+
+def __dir__() -> list[str]:
+    return __all__
