@@ -48,7 +48,7 @@ def marked(*marks: str) -> list[Block]:
 
 def unaccounted(blocks: Sequence[Block]) -> list[str]:
     code = re.compile(
-        r"^(\$ |>>> |\./tools/|laila [a-z]+ [a-z-]+ *(--|$)|pip install|import \w+$|from \S+ import)", re.M
+        r"^(\$ |>>> |\./tools/|laila [a-z]+ [a-z-]+ *(--|$)|pip |pytest |docker |import \w+$|from \S+ import)", re.M
     )
     return [str(one) for one in blocks if not one.mark or (one.mark == "no code" and code.search(one.text))]
 
