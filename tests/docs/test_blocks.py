@@ -101,6 +101,7 @@ def run(blocks: Sequence[Block], tmp_path: Path, timeout: float = 600, **variabl
         for name, value in os.environ.items()
         if not name.startswith(("LAILA_", "XDG_", "PYTEST_"))
     }
+    environ.pop("CI", None)  # there a lab does not pass if the machine lacks one of `--faults all`
     environ |= {
         "PATH": os.pathsep.join([str(scratch), str(Path(sys.executable).parent), os.environ["PATH"]]),
         "HOME": str(tmp_path),
