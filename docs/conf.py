@@ -1,0 +1,35 @@
+"""Sphinx's configuration of the site. `tools/docs` builds and serves it; docs/decisions.md has the reasons."""
+
+import sys
+from pathlib import Path
+
+import laila
+
+sys.path.insert(0, str(Path(__file__).parent / "site"))
+
+project = "laila"
+release = laila.__version__
+extensions = ["myst_parser", "generated"]
+source_suffix = {".md": "markdown"}
+exclude_patterns = ["site", "examples/*/**"]
+
+nitpicky = True  # a link without a target is a warning, and tools/docs makes warnings errors
+nitpick_ignore_regex = [("py:.*", ".*")]  # signatures also name types of other packages
+myst_heading_anchors = 4  # the same anchors as on a repository's page
+highlight_language = "text"
+smartquotes = False  # else `--flag` in a heading becomes a dash
+toc_object_entries_show_parents = "hide"
+python_maximum_signature_line_length = 90
+
+html_theme = "furo"
+html_title = "laila"
+html_static_path = ["site/static"]
+html_css_files = ["site.css"]
+html_favicon = "site/static/icon.svg"
+html_copy_source = False
+html_show_copyright = False
+_COLOURED = ("brand-primary", "brand-content", "brand-visited", "api-name", "api-pre-name")
+html_theme_options = {
+    f"{scheme}_css_variables": {f"color-{name}": colour for name in _COLOURED}
+    for scheme, colour in (("light", "#0b6e56"), ("dark", "#5fd4b0"))
+}
