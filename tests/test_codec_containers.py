@@ -242,3 +242,8 @@ for head in {heads}:
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
     advice = [f"pip install 'laila-kit[{extra}]'" for extra in packages.values()]
     assert done.stdout.splitlines() == advice, done.stderr
+
+
+def test_a_fill_value_of_another_dtype_is_kept() -> None:
+    halves = np.ma.array([1, 2], mask=[False, True], fill_value=-9999) / 2
+    assert decode(encode(halves)).filled().tolist() == [0.5, -9999]

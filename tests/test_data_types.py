@@ -18,6 +18,7 @@ import warnings
 from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -148,6 +149,8 @@ def test_sparse_tensors_come_back(torch: Any) -> None:
     assert (back.is_coalesced(), back._values().tolist()) == (False, [1.0, 2.0])
     unsorted = torch.sparse_csr_tensor([0, 2], [1, 0], [1.0, 2.0], check_invariants=False)
     refused(unsorted, "store its indices and values apart")
+    rows = ["sparse_csr", [3, 2], False, np.array([0, 2, 1, 2]), np.array([0, 1])]
+    corrupt("not in order", "torch.Tensor", bytes(8), "float32", [2], [0], rows, False, False)
     outside = ["sparse_coo", [3], False, np.array([[3]])]
     corrupt("size", "torch.Tensor", bytes(4), "float32", [1], [0], outside, False, False)
 
@@ -467,6 +470,51 @@ def test_streams_that_are_invalid_or_larger_than_their_bytes_are_refused(pa: Any
             call()
 
 
+def test_a_stream_does_not_choose_the_code_of_an_extension_type(pa: Any, pd: Any, pl: Any) -> None:
+    calls = []
+
+    class Noted(pa.ExtensionType):
+        def __arrow_ext_serialize__(self) -> bytes:
+            return b""
+
+        @classmethod
+        def __arrow_ext_deserialize__(cls, storage: Any, parameters: bytes) -> Any:
+            calls.append(parameters)
+            return cls(storage, "tests.noted")
+
+    noted = Noted(pa.int8(), "tests.noted")
+    table = pa.table({"x": pa.StructArray.from_arrays([noted.wrap_array(pa.array([1], "i1"))], ["y"])})
+    pa.register_extension_type(noted)
+    try:
+        for name in ("pyarrow.Table", "polars.Series"):
+            encoded = forged(name, stream(pa, table))
+            calls.clear()
+            with pytest.raises(UnsupportedType, match=r"extension type 'tests\.noted'"):
+                decode(encoded)
+            assert not calls
+        refused(table, "new_stream")
+    finally:
+        pa.unregister_extension_type("tests.noted")
+    known = pa.table(pd.DataFrame({"arrow.py_extension_type": pd.period_range("2024", periods=2)}))
+    assert decode(encode(known)).equals(known)
+
+
+def test_the_byte_order_and_the_buffers_of_views_are_checked(
+    pa: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from laila.codec.adapters import arrow_ipc
+
+    table = pa.table({"x": pa.array(["a" * 20], pa.string_view())})
+    assert decode(encode(table)).equals(table)
+    schema, batch = (one.metadata.to_pybytes() for one in pa.ipc.MessageReader.open_stream(stream(pa, table)))
+    (at,) = arrow_ipc._Table(batch, 0).table(2).vector(4, 8)
+    with pytest.raises(ValueError, match="more buffers"):
+        arrow_ipc.count_items(batch[:at] + b"\4" + batch[at + 1 :], 1000)
+    monkeypatch.setattr(arrow_ipc, "sys", SimpleNamespace(byteorder="big"))
+    with pytest.raises(ValueError, match="byte order"):
+        arrow_ipc.count_items(schema, 0)
+
+
 def test_the_sizes_in_a_message_are_counted(pa: Any) -> None:
     from laila.codec.adapters import arrow_ipc
 
@@ -540,6 +588,37 @@ def test_xarray_values_come_back_the_same(xr: Any, pd: Any) -> None:
     steps = xr.Coordinates.from_xindex(xr.indexes.RangeIndex.arange(0.0, 1.0, 0.5, dim="x"))
     refused(xr.Dataset(coords=steps), r"drop_indexes\(\['x'\]\)")
     corrupt("no variable", "xarray.Dataset", {"a": range(10**10)}, {}, {}, {}, [])
+
+
+def test_xarray_indexes_stay_what_they_are(xr: Any, pd: Any) -> None:
+    for index in (
+        pd.date_range("2024", periods=3, tz="Asia/Tokyo"),
+        pd.date_range("2024", periods=3),
+        pd.period_range("2024", periods=3, freq="M"),
+        pd.CategoricalIndex(list("bab"), list("zba"), ordered=True),
+        pd.interval_range(0, 3),
+        pd.Index([2**62 + 1, None, 3], dtype="Int64"),
+        np.array(["a", "bc", "d"]),
+    ):
+        array = xr.DataArray([1, 2, 3], {"x": index}, "x")
+        for value in (array, array.x, array.rename(x="y").swap_dims(y="x").set_xindex("y")):
+            back = decode(encode(value))
+            xr.testing.assert_identical(back, value)
+            assert [(one.dtype, repr(one.indexes)) for one in (back, *back.coords.values())] == [
+                (one.dtype, repr(one.indexes)) for one in (value, *value.coords.values())
+            ]
+    grid = xr.DataArray(np.arange(6).reshape(3, 2), {"x": [3, 1, 2], "y": ["b", "a"]}, ("x", "y"))
+    for dims in (("x", "y"), ("x",)):
+        stacked = grid.stack(z=dims)
+        stacked.z.attrs["unit"] = "m"
+        back = decode(encode(stacked))
+        xr.testing.assert_identical(back, stacked)
+        xr.testing.assert_identical(back.unstack(), stacked.unstack())
+    bare, huge = {"x": (None, {}, {})}, ("x", pd.RangeIndex(10**15, name="x"))
+    assert decode(forged("xarray.Dataset", {}, {}, {}, bare, [huge])).sizes == {"x": 10**15}
+    corrupt("do not fit", "xarray.Dataset", {}, {}, {}, bare, [huge, huge])
+    corrupt("no variable", "xarray.Dataset", {}, {}, {}, bare, [])
+    corrupt("no labels", "xarray.Dataset", {}, {}, {}, bare, [("x", range(3))])
 
 
 def test_sparse_matrices_of_every_format_come_back(sparse: Any) -> None:
@@ -626,6 +705,13 @@ def test_a_model_comes_back_as_it_was_and_no_validator_runs(
     assert back == job
     assert (back.size, back._note, back.model_fields_set) == (4, "kept", job.model_fields_set)
     assert back.model_dump_json() == job.model_dump_json()
+
+
+def test_a_url_without_a_path_gets_none(pydantic: Any) -> None:
+    reader = pydantic.TypeAdapter(pydantic.HttpUrl, config={"url_preserve_empty_path": True})
+    urls = [reader.validate_python("https://example.org"), pydantic.AnyUrl("https://example.org")]
+    urls.append(pydantic.PostgresDsn("postgres://a:1,b:2/c"))
+    assert list(map(repr, decode(encode(urls)))) == list(map(repr, urls))
 
 
 def test_a_reader_takes_only_models_that_it_has_registered_or_written(

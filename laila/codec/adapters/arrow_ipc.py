@@ -1,21 +1,25 @@
 """Checks the metadata of an Arrow IPC message, so that reading the message needs no more memory than its size allows.
 
 pyarrow believes the sizes in a message: it decompresses to any announced length, and copies a text once for each
-reference to it. It has no option against either. The numbers of the fields are those of Arrow's Message.fbs and
-Schema.fbs.
+reference to it. It also gives the parameters of an extension type to the class that any package has registered under
+that name, and some of those unpickle them. It has no option against any of this. The numbers of the fields are those of
+Arrow's Message.fbs and Schema.fbs.
 """
 
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Iterator
 
 from laila.codec.adapter import require
+from laila.errors import UnsupportedType
 
 _VERSION_5 = 4
 _SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
 _TIMESTAMP, _UNION = 10, 14
 _PAIR = struct.Struct("<QQ")
+_OF_PANDAS = (b"pandas.period", b"pandas.interval")  # their parameters are JSON
 
 
 class _Table:
@@ -52,17 +56,28 @@ class _Table:
     def tables(self, field: int) -> Iterator[_Table]:
         return (_Table(self.data, at) for at in self.vector(field, 4))
 
+    def text(self, field: int) -> bytes:
+        span = self.vector(field)
+        return self.data[span.start : span.stop]
+
+    def numbers(self, field: int) -> list[int]:
+        return [self._read("<Q", at) for at in self.vector(field, 8)]
+
     def pairs(self, field: int) -> list[tuple[int, int]]:
         return [_PAIR.unpack_from(self.data, at) for at in self.vector(field, _PAIR.size)]
 
 
 def count_items(metadata: bytes, body_bytes: int) -> int:
-    """Check one message, and return the number of items in its arrays. Raises ValueError or struct.error."""
+    """Check one message, and return the number of items in its arrays. Raises ValueError or struct.error, and
+    UnsupportedType for an extension type of another package.
+    """
     message = _Table(metadata, 0)
     require(message.byte(0) == _VERSION_5, "a message has another version than 5")
     kind, header = message.byte(1), message.table(2)
     require(not message.vector(4), "a message has metadata of its own")
     if kind == _SCHEMA:
+        # pyarrow would swap the bytes of arrays that are not validated yet.
+        require(header.byte(0) == (sys.byteorder == "big"), "it has another byte order than this machine")
         room = len(metadata)
         for size in _sizes(header, 1, 2):
             room -= size
@@ -74,13 +89,27 @@ def count_items(metadata: bytes, body_bytes: int) -> int:
         header = header.table(1)
     require(not header.place(3), "it is compressed")
     require(sum(size for _, size in header.pairs(2)) <= body_bytes, "its buffers overlap")
+    require(sum(header.numbers(4)) <= len(header.vector(2)), "its views announce more buffers than it has")
     return sum(length for length, _ in header.pairs(1))
+
+
+def _check_extension(name: bytes) -> None:
+    if name not in _OF_PANDAS and (not name.startswith(b"arrow.") or name == b"arrow.py_extension_type"):
+        shown = name[:100].decode(errors="replace")
+        raise UnsupportedType(
+            f"has a column of the extension type {shown!r}, and laila runs no code that stored data names: "
+            "store the bytes that pyarrow.ipc.new_stream writes, and open them if you trust the writer",
+            path="",
+            type_name=shown,
+        )
 
 
 def _sizes(owner: _Table, children: int, metadata: int) -> Iterator[int]:
     """Yield the least number of bytes that each part of a schema, or of one of its fields, takes."""
     for pair in owner.tables(metadata):
         yield 4 + len(pair.vector(0)) + len(pair.vector(1))
+        if pair.text(0) == b"ARROW:extension:name":
+            _check_extension(pair.text(1))
     for field in owner.tables(children):
         yield 4 + len(field.vector(0))
         if field.byte(2) in (_TIMESTAMP, _UNION):

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 from laila.codec import msgpack_head
-from laila.codec.adapter import Adapter, RawBytes, require
+from laila.codec.adapter import Adapter, RawBytes
 from laila.codec.adapters import arrow_ipc
 
 _PIECE = 4 << 20
@@ -50,7 +50,6 @@ def _check(stream: Any) -> None:
     items = 0
     for message in pa.ipc.MessageReader.open_stream(stream):
         metadata = message.metadata.to_pybytes()
-        require(b"arrow.py_extension_type" not in metadata, "it has a pickled type")
         items += arrow_ipc.count_items(metadata, message.body.size if message.body else 0)
     # Each item has a bit at least, except nulls and runs. Other packages allocate memory for those too.
     msgpack_head.check_items(items - 8 * stream.size, msgpack_head.MAX_ITEMS)

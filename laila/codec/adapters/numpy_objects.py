@@ -23,8 +23,7 @@ def _join_objects(items: list[Any], shape: list[Any]) -> Any:
 
 def _split_masked(array: Any) -> tuple[Any, ...]:
     mask = None if array.mask is np.ma.nomask else array.mask
-    # The default fill value may not fit into the dtype, such as 999999 for int8.
-    fill = array._fill_value if getattr(array._fill_value, "dtype", None) == array.dtype else None
+    fill = None if array._fill_value is None else np.asarray(array._fill_value)
     return array.data, mask, fill, bool(array.hardmask)
 
 
@@ -33,12 +32,14 @@ def _join_masked(data: Any, mask: Any, fill: Any, hard: bool) -> Any:
     if mask is not None:
         fits = mask.shape == data.shape and mask.dtype == np.ma.make_mask_descr(data.dtype)
         require(fits, "its mask does not fit its data")
-    require(
-        fill is None or (fill.dtype, fill.size) == (data.dtype, 1), "its fill value does not fit its data"
-    )
+    require(fill is None or (type(fill) is np.ndarray and fill.size == 1), "it has no single fill value")
     if data.dtype.names is not None:  # numpy would make both, in any size that the dtype announces
         require(mask is not None and fill is not None, "it has fields, and no mask or no fill value")
-    return np.ma.MaskedArray(data, np.ma.nomask if mask is None else mask, fill_value=fill, hard_mask=hard)
+        require(fill.dtype == data.dtype, "its fill value does not fit its data")
+    array: Any = np.ma.MaskedArray(data, np.ma.nomask if mask is None else mask, hard_mask=hard)
+    # Not converted, because numpy lets it have another dtype: 999999 for int8, or an int after a division.
+    array._fill_value = None if fill is None else fill.copy()
+    return array
 
 
 def _split_dtype(dtype: Any) -> tuple[Any, ...]:
@@ -56,7 +57,7 @@ ADAPTERS = (
         np.ma.MaskedArray,
         _split_masked,
         _join_masked,
-        (np.ndarray, np.ndarray | None, np.ndarray | np.generic | None, bool),
+        (np.ndarray, np.ndarray | None, np.ndarray | None, bool),
     ),
     Adapter("numpy.masked", type(np.ma.masked), lambda _: (), lambda: np.ma.masked, ()),
     Adapter(

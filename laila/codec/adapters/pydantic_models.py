@@ -6,9 +6,10 @@ module that its input names. Many validators also refuse or change their own res
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
-from pydantic import networks
+from pydantic import TypeAdapter, networks
 
 from laila.codec import type_registry
 from laila.codec.adapter import Adapter, require
@@ -42,6 +43,13 @@ def _join(name: str, fields: dict[Any, Any], given: list[Any], extra: Any, priva
     return model
 
 
+@functools.cache
+def _url_reader(name: str) -> Any:
+    # Without this option, which pydantic has from 2.12 on, a URL without a path would get a slash.
+    options: Any = {"url_preserve_empty_path": True}
+    return TypeAdapter(_URLS[name], config=options)
+
+
 ADAPTERS = (
     Adapter(
         "pydantic.BaseModel",
@@ -55,7 +63,7 @@ ADAPTERS = (
         "pydantic.Url",
         lambda kind: _URLS.get(kind.__name__) is kind,
         lambda url: (type(url).__name__, str(url)),
-        lambda name, text: _URLS[name](text),
+        lambda name, text: _url_reader(name).validate_python(text),
         (str, str),
     ),
 )

@@ -89,7 +89,7 @@ def _split(tensor: Any) -> tuple[Any, ...]:
     sparse += [np.from_dlpack(one.cpu()) for one in indices]
     try:  # torch makes sparse tensors without this check, and the reader would refuse them
         _join_sparse(torch.empty((), dtype=values.dtype, device="cpu").expand(values.shape), *sparse)
-    except RuntimeError as error:
+    except (RuntimeError, ValueError) as error:
         raise refusal(
             tensor, f"with invalid indices ({error}): store its indices and values apart"
         ) from error
@@ -103,6 +103,10 @@ def _join_sparse(values: Any, layout: Any, shape: Any, coalesced: Any, *indices:
     if layout == "sparse_coo":
         require(own[0].numel() or own[0].shape[1] <= max(1, values.numel()), "its items have no bytes")
         return torch.sparse_coo_tensor(*own, values, is_coalesced=coalesced, **options)
+    starts = own[
+        0
+    ]  # torch's check follows them row by row, before it has seen that the later ones are in order
+    require(torch.all(starts[..., :-1] <= starts[..., 1:]), "its rows or columns are not in order")
     return torch.sparse_compressed_tensor(*own, values, layout=_COMPRESSED[layout], **options)
 
 

@@ -1,4 +1,8 @@
-"""Adapters for xarray: variables, data arrays and datasets. Their arrays are encoded as any other numpy array."""
+"""Adapters for xarray: variables, data arrays and datasets. Their arrays are encoded as any other numpy array.
+
+An index is stored as the index of pandas that it holds. One that is built again from its coordinates would lack the
+zone, the categories, the frequency and the order of its levels.
+"""
 
 from __future__ import annotations
 
@@ -23,35 +27,54 @@ def _split_variable(variable: Any) -> tuple[Any, ...]:
 
 def _join_variable(dims: list[Any], data: Any, attrs: Any, encoding: Any) -> Any:
     require(data.size <= 1 + 8 * data.nbytes, "its items have no bytes")
+    if isinstance(data, pd.arrays.DatetimeArray):
+        data = pd.Index(data)  # xarray keeps a zone only in this form, and makes objects of any other
     plain = isinstance(data, np.ndarray)
     return xr.Variable(dims, data, attrs, encoding, fastpath=plain)  # else xarray converts some objects
 
 
 def _split_coordinates(owner: Any) -> tuple[Any, ...]:
-    """The coordinates, and for each index the names of those that it is built from."""
+    """The coordinates and the indexes. A coordinate of an index has only its dtype, attrs and encoding."""
     variables, indexes = dict(owner.coords.variables), []
     for index, members in owner.xindexes.group_by_index():
-        names = list(members)
-        if type(index) is PandasMultiIndex:
-            names.remove(index.dim)
-            del variables[index.dim]  # the tuples of the levels
-        elif type(index) is not PandasIndex:
-            advice = f"store its drop_indexes({names}), and set that index again after reading"
+        if type(index) not in (PandasIndex, PandasMultiIndex):
+            advice = f"store its drop_indexes({list(members)}), and set that index again after reading"
             raise refusal(owner, f"with a {type(index).__qualname__}: {advice}")
-        indexes.append(names)
+        labels = index.index if type(index) is PandasMultiIndex else index.index.rename(*members)
+        indexes.append((index.dim, labels))
+        for name, one in members.items():
+            variables[name] = (
+                (one.dtype if isinstance(one.dtype, np.dtype) else None),
+                one.attrs,
+                one.encoding,
+            )
     return variables, indexes
+
+
+def _join_coordinates(coordinates: dict[Any, Any], indexes: list[Any]) -> Any:
+    require(
+        all(type(one) is tuple and isinstance(one[1], pd.Index) for one in indexes), "an index has no labels"
+    )
+    dtypes = {name: one[0] for name, one in coordinates.items() if type(one) is tuple}
+    require(all(isinstance(one, np.dtype | None) for one in dtypes.values()), "a coordinate has no dtype")
+    owners = {}
+    for dim, labels in indexes:
+        index: Any
+        if type(labels) is pd.MultiIndex:
+            index = PandasMultiIndex(labels, dim, {name: dtypes[name] for name in labels.names})
+        else:
+            index = PandasIndex(labels, dim, dtypes[labels.name])
+        for name, variable in index.create_variables().items():
+            require(name in dtypes and name not in owners, "its indexes do not fit its coordinates")
+            _, variable.attrs, variable.encoding = coordinates[name]
+            coordinates[name], owners[name] = variable, index
+    _require_variables({name: one for name, one in coordinates.items() if name not in owners})
+    return xr.Coordinates(coordinates, owners)
 
 
 def _require_variables(variables: dict[Any, Any]) -> dict[Any, Any]:
     require(all(type(one) is xr.Variable for one in variables.values()), "it has a part that is no variable")
     return variables
-
-
-def _with_indexes(value: Any, indexes: list[Any]) -> Any:
-    for names in indexes:
-        require(type(names) is list, "an index has no names")
-        value = value.set_xindex(names)
-    return value
 
 
 def _split_array(array: Any) -> tuple[Any, ...]:
@@ -70,8 +93,7 @@ def _split_dataset(dataset: Any) -> tuple[Any, ...]:
 
 
 def _join_dataset(variables: Any, attrs: Any, encoding: Any, coordinates: Any, indexes: list[Any]) -> Any:
-    plain = xr.Coordinates(_require_variables(coordinates), indexes={})
-    dataset = _with_indexes(xr.Dataset(_require_variables(variables), plain, attrs), indexes)
+    dataset = xr.Dataset(_require_variables(variables), _join_coordinates(coordinates, indexes), attrs)
     dataset.encoding = encoding
     return dataset
 
