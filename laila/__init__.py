@@ -171,6 +171,8 @@ class _PublicModules:
 
 sys.modules[__name__].__class__ = _Laila
 
+if not hasattr(os, "uname"):
+    raise ImportError("laila needs Linux or macOS; on Windows, install it in WSL 2")
 if os.uname().sysname == "Darwin":
     import_module(".common.macos", __name__).raise_file_limit()
 sys.meta_path.append(_PublicModules)

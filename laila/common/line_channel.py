@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
+from laila.common.macos import IS_MACOS
 from laila.errors import DeadlineExceeded, LabError, LinkError, PeerLost, ProtocolError
 
 MAX_LINE = 1 << 20
@@ -193,9 +194,9 @@ class LocalProgram(Program):
             self._kill_session()
 
     def _kill_session(self) -> None:
-        with contextlib.suppress(
-            ProcessLookupError, PermissionError
-        ):  # macOS: EPERM if only zombies are left
+        # macOS gives EPERM if only zombies are left. On Linux it means that the program goes on.
+        gone = (ProcessLookupError, PermissionError) if IS_MACOS else (ProcessLookupError,)
+        with contextlib.suppress(*gone):
             os.killpg(self.process.pid, signal.SIGKILL)
 
     def cut(self) -> None:

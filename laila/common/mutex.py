@@ -1,7 +1,7 @@
 """The lock for code that runs in a caller's thread, which Ctrl-C may interrupt at any instant.
 
-Python 3.14 can run a signal handler between `__enter__` of a `threading.Lock` and the block of its `with` statement.
-If the handler raises, the lock stays locked for ever (CPython issue 148874; seen with 3.14.8).
+With Python 3.14, a `threading.Lock` stayed locked after Ctrl-C, and later calls hung (CPython issue 148874; seen with
+3.14.8).
 """
 
 from __future__ import annotations
@@ -14,9 +14,7 @@ from collections.abc import Callable
 
 
 class _Guarded(_thread.RLock):  # type: ignore[misc]  # the stubs call it final, Python does not
-    """A lock that knows its owner, and so can undo an interrupted `__enter__`. No signal handler runs between the
-    return from a Python function and the block.
-    """
+    """A lock that knows its owner, and so can release itself after an interrupt."""
 
     __slots__ = ()
 

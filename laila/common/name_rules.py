@@ -49,8 +49,10 @@ def refuse_case_clash(path: Path, name: str, other: str) -> None:
     """
     if name == other or name.casefold() != other.casefold():
         return
+    twin = path.with_name(other + path.name.removeprefix(name))
     with contextlib.suppress(OSError):
-        if path.samefile(path.with_name(other + path.name.removeprefix(name))):
+        # A directory that lists both keeps case apart: there one is a link, which somebody put in the file's place.
+        if path.samefile(twin) and not {path, twin} <= set(path.parent.iterdir()):
             raise BadName(
                 f"{name!r} and {other!r} are one file in {path.parent}, whose file system ignores case; choose "
                 "another name, or a case-sensitive volume"

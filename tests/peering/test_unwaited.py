@@ -134,12 +134,12 @@ def test_a_forked_child_tells_no_failure_of_its_parents_calls() -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_failure_that_nobody_looked_at_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failure_that_nobody_looked_at_is_told_once(caplog: pytest.LogCaptureFixture, poller: str) -> None:
     gc.collect()  # futures that other tests have left are told too
     caplog.clear()
     with DefaultPolicy(name="alone") as policy:
-        for number in range(3):
-            policy.memorize(laila.constant(number), pool_nickname="typo")
+        for number in range(3):  # the same failure is not told twice in a row, also not by two tests
+            policy.memorize(laila.constant(number), pool_nickname=f"typo-{poller}")
         seen = policy.memorize(laila.constant("x"), pool_nickname="another typo")
         assert seen.exception is not None
         del seen

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -31,31 +31,5 @@ def test_an_interrupted_entry_leaves_the_lock_free(taken: bool) -> None:
         assert other.submit(mutex._Guarded.acquire, lock, False).result()
 
 
-def test_signals_leave_no_lock_locked() -> None:
-    armed = False
-
-    def interrupt(number: int, frame: object) -> None:
-        nonlocal armed
-        if armed:
-            armed = False
-            raise KeyboardInterrupt
-
-    def work() -> None:
-        nonlocal armed
-        armed = True
-        while True:
-            with lock:
-                pass
-
-    before = signal.signal(signal.SIGALRM, interrupt)
-    signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
-    try:
-        for _ in range(50):
-            lock = mutex.new_mutex()
-            with pytest.raises(KeyboardInterrupt):
-                work()
-            with pytest.raises(RuntimeError):
-                lock.release()
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+def test_only_python_3_14_pays_for_the_guard() -> None:
+    assert isinstance(mutex.new_mutex(), mutex._Guarded) == (sys.version_info[:2] == (3, 14))

@@ -22,6 +22,7 @@ import yaml
 
 from laila.lab.drivers import engine, fault_agents
 from laila.lab.drivers.endpoint import EngineEndpoint
+from laila.lab.process_id import ProcessId
 from laila.lab.topology import replicated
 from tests.effort import amount
 
@@ -112,6 +113,14 @@ print(pathlib.Path.home().joinpath("A").read_text())
     assert said == ["False False PollSelector", "No such file or directory", "No route to host", "one file"]
 
 
+def test_gc_on_this_machine_leaves_the_labs_of_that_system_alone(mac: Mac) -> None:
+    """Other tests run `laila lab gc` on the same engine meanwhile. It cannot see that such a controller lives."""
+    program = "import os; from laila.lab.process_id import ProcessId; print(ProcessId.of(os.getpid()))"
+    controller = ProcessId.from_text(mac.python("-c", program).stdout.strip())
+    assert controller is not None
+    assert not controller.here
+
+
 def test_links_pools_a_node_commands_and_stores_work(mac: Mac) -> None:
     mac.pytest("tests/platforms/macos_checks.py")
 
@@ -145,6 +154,12 @@ def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desk
     assert (result["verdict"], result["left_behind"]) == ("ok", [])
     others = [step["title"] for step in result["steps"] if step["state"] != "ok"]
     assert others == amount([], ["every usual fault"])
+
+
+def test_the_import_says_what_to_do_on_windows() -> None:
+    program = "import os; del os.uname; import laila"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120)
+    assert "ImportError: laila needs Linux or macOS; on Windows, install it in WSL 2" in done.stderr
 
 
 def test_the_scripts_say_that_they_need_linux(tmp_path: Path) -> None:

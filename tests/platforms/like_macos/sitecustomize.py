@@ -199,6 +199,12 @@ def uname(original):
     return os.uname_result(("Darwin", original().nodename, "24.1.0", "Darwin Kernel", original().machine))
 
 
+@replacing(socket, "gethostname")
+def gethostname(original):
+    """Another machine's: `laila lab gc` on Linux would take a controller without a boot id for dead."""
+    return f"mac-{original()}"
+
+
 sys.addaudithook(audit)
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 for module, pattern in LACKING.items():
