@@ -170,6 +170,9 @@ class _PublicModules:
 
 
 sys.modules[__name__].__class__ = _Laila
+
+if os.uname().sysname == "Darwin":
+    import_module(".common.macos", __name__).raise_file_limit()
 sys.meta_path.append(_PublicModules)
 
 # No other distribution has this file. Its package has the same import name, and pip lets both write to one directory.

@@ -19,6 +19,7 @@ from typing import Any, Protocol, Self
 from .common import progress
 from .common.display import Facts
 from .common.formatting import plain
+from .common.mutex import new_mutex
 from .common.progress import Transfer
 from .common.waitable import Status as Status
 from .common.waitable import Waitable
@@ -61,6 +62,8 @@ class Future(Waitable):
         "driver",
     )
 
+    done: bool
+    """Whether the call has ended, with or without an error."""
     _body: tuple[int, weakref.ref[_Body]]
     """The size of the call's large body, and the body. Only `follow` sets it."""
 
@@ -364,7 +367,7 @@ class FutureGroup(Sequence[Future], Waitable):
 # ---- guarantee ----
 
 
-_making = threading.Lock()
+_making = new_mutex()
 """Held while an event is made, so that two threads that wait for one future share one event."""
 _collector: ContextVar[tuple[list[Future], Any] | None] = ContextVar("laila_guarantee", default=None)
 """The futures of the innermost guarantee block, and the value for the block around it."""

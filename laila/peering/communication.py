@@ -19,6 +19,7 @@ from ..common.buffers import ReceiveBudget, private
 from ..common.display import Listed
 from ..common.host_port import split_address
 from ..common.limits import Limits
+from ..common.mutex import new_mutex
 from ..common.secret import check_secret
 from ..common.stats import Stats
 from ..errors import (
@@ -103,7 +104,7 @@ class Communication(Listed):
         self._budget = ReceiveBudget(limits.body_budget)
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
-        self._starting = threading.Lock()
+        self._starting = new_mutex()
         self._listeners: dict[DefaultTCPIPProtocol, Listener] = {}
         self._dialers: list[Dialer] = []
         self._links: dict[Link, Dialer | Listener | None] = {}

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import sys
-import threading
 import time
 import traceback
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
@@ -16,6 +15,7 @@ from ..common.display import Facts, Shown
 from ..common.formatting import plain, size
 from ..common.ids import has_name, ids_meant
 from ..common.limits import Limits
+from ..common.mutex import new_mutex
 from ..errors import (
     BadValue,
     DuplicateNode,
@@ -323,7 +323,7 @@ class PeerTable(Mapping[str, Peer], Shown):
         self._name = name
         self._make = make
         self._peers: dict[str, Peer] = {}
-        self._lock = threading.Lock()
+        self._lock = new_mutex()
 
     def __getitem__(self, key: str) -> Peer:
         try:
@@ -339,6 +339,13 @@ class PeerTable(Mapping[str, Peer], Shown):
 
     def __len__(self) -> int:
         return len(self._peers)
+
+    # Of a copy, because a peer may leave during the caller's loop.
+    def items(self) -> ItemsView[str, Peer]:
+        return self._peers.copy().items()
+
+    def values(self) -> ValuesView[Peer]:
+        return self._peers.copy().values()
 
     def named(self, target: str) -> Peer:
         """A peer by id or name. Raises UnknownPeer, also for a name that several peers use."""

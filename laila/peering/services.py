@@ -16,13 +16,13 @@ rules apply to them under the name `service:NAME`, as a write.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
 from ..codec import Buffer
+from ..common.mutex import new_mutex
 from ..errors import AccessDenied, BadConfig, BadValue, UnknownService
 from .keyed_executor import KeyedExecutor
 from .wire.messages import ServiceAnswer
@@ -116,7 +116,7 @@ class Services:
 
     def __init__(self, name: str) -> None:
         self._handlers: dict[str, Handler] = {}
-        self._lock = threading.Lock()
+        self._lock = new_mutex()
         self.lanes = KeyedExecutor(WORKERS, f"{name}-services")
         """The threads that answer requests."""
 

@@ -10,12 +10,12 @@ read-only view of itself, so that a reader cannot change what other readers get.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Iterator, Sequence
 from typing import ClassVar
 
 from laila.codec import Encoded
 from laila.common.buffers import readonly, same
+from laila.common.mutex import new_mutex
 from laila.errors import LimitExceeded
 from laila.pools.base import Pool, PoolCapabilities, check_key
 
@@ -52,7 +52,7 @@ class MemoryPool(Pool):
         self.max_bytes = max_bytes
         self._records: dict[str, Encoded] = {}
         self._nbytes = 0
-        self._writing = threading.Lock()
+        self._writing = new_mutex()
 
     def get(self, key: str) -> Encoded | None:
         record = self._records.get(key)
