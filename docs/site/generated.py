@@ -119,7 +119,10 @@ def names(within: str, *chosen: str) -> Iterator[str]:
 def _members(kind: type, listed: list[type]) -> Iterator[str]:
     """The public members that have a docstring, but not those of a base class among `listed`."""
     bases = [base for base in listed if base is not kind and issubclass(kind, base)]
-    for name in dir(kind):
+    hidden = {
+        name for base in kind.__mro__ for name in vars(base).get("_unlisted", "").split()
+    }  # as from Tab
+    for name in sorted({*dir(kind)} - hidden):
         owner = next(base for base in kind.__mro__ if name in vars(base))
         if name.startswith("_") or not owner.__module__.startswith("laila") or owner in bases:
             continue
@@ -128,7 +131,7 @@ def _members(kind: type, listed: list[type]) -> Iterator[str]:
             yield f"```{{py:attribute}} {name}\n\n{' '.join(lines)}\n```"
         elif isinstance(value, property | functools.cached_property) and value.__doc__:
             yield _entry("property", name, value)
-        elif inspect.isroutine(value) and value.__doc__:
+        elif (inspect.isfunction(value) or inspect.ismethod(value)) and value.__doc__:
             yield _entry("method", name, value)
 
 

@@ -55,6 +55,7 @@ def test_the_reference_has_every_public_name_and_every_command(site: Path) -> No
     names |= {f"laila.errors.{name}" for name in error_classes()}
     names |= {f"laila-{name}" for name in COMMANDS} | {"laila-replicas-members", "laila.ReplicatedStore.save"}
     names |= {f"laila-lab-{name.replace(' ', '-')}" for name in lab_cli.COMMANDS}
+    assert "laila.Future.resolve" not in anchors, "only other parts of laila use it"
     assert names - anchors == {"laila.LailaError"}, "that one is listed with the errors"
 
 
