@@ -67,6 +67,8 @@ def check_secret(secret: object) -> str:
     if not isinstance(secret, str) or not secret:
         raise WeakSecret(f"no shared secret was given; {_ADVICE}")
     reason = weakness(secret)
+    if reason is not None and weakness(secret.strip()) is None:
+        raise WeakSecret(f"the shared secret is too weak: {reason}; remove that with .strip()")
     if reason is not None:
         raise WeakSecret(f"the shared secret is too weak: {reason}; {_ADVICE}")
     return secret

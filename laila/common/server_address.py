@@ -68,7 +68,7 @@ def _login_end(rest: str) -> int:
 
 def split(
     owner: str,
-    url: str,
+    url: str | None,
     names: tuple[str, ...],
     arguments: Mapping[str, Any],
     login: tuple[str, str] | None = None,

@@ -13,6 +13,7 @@ from typing import Any
 
 from ..codec import Buffer, Encoded
 from ..common import buffers
+from ..common.ids import split_reference
 from ..entries import Entry, payload
 from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
 from ..futures import Future
@@ -118,7 +119,10 @@ class CallFuture(Future):
         if type(error) is EntryNotFound and self.op is not MEMORIZE and self.named is not self.ids:
             nicknames = dict(zip(self.ids, self.named, strict=True))
             for key in (key for key in error.missing if type(key) is str and key in nicknames):
-                error.message = error.message.replace(key, f"with the nickname {nicknames[key]!r} ({key})", 1)
+                version = split_reference(key)[1].replace("@evolution=", " in the version ")
+                error.message = error.message.replace(
+                    key, f"with the nickname {nicknames[key]!r}{version} ({key})", 1
+                )
             error.args = (error.message,)
         super().reject(error, callbacks)
 

@@ -192,7 +192,9 @@ class MemoryApi(Shown, ABC):
             )
             policy = _one("policy", policy, others.pop("dst_policy", None), others.pop("policy_id", None))
             if others:
-                raise UnsupportedType(f"this verb has no argument {min(others)}=; it takes pool= and policy=")
+                name = min(others)
+                advice = "give it to laila.constant" if name == "nickname" else "it takes pool= and policy="
+                raise UnsupportedType(f"this verb has no argument {name}=; {advice}")
         if policy is None:
             return self, pool
         if isinstance(policy, str):

@@ -49,6 +49,7 @@ class PeerOwner(Protocol):
     identity: Identity
     limits: Limits
     forked: bool
+    peers: PeerTable
 
     def keep(self, future: CallFuture, records: list[Encoded]) -> None:
         """Store remembered entries in this node's default pool, and then complete the future."""
@@ -271,9 +272,20 @@ class Peer(RemoteMemory):
         link = self.link if self.replaced is None else self.link_for_calls
         if link is None:
             raise PeerLost(
-                f"{self.name or self.global_id} is not connected; the call was not sent", executed="no"
+                f"{self.name or self.global_id} is not connected; the call was not sent{self._successor()}",
+                executed="no",
             )
         return link, None
+
+    def _successor(self) -> str:
+        """The advice for a program that was started again with a new identity; else ""."""
+        for other in self.communication.peers.values():
+            if other.connected and other.address == self.address and other is not self:
+                return (
+                    f". The node at {self.address} has the new id {other.global_id}: use that, "
+                    "or let the node keep its id with DefaultPolicy(identity_dir=…)"
+                )
+        return ""
 
     def __repr__(self) -> str:
         state = "up" if self.connected else "lost"
@@ -348,11 +360,12 @@ class PeerTable(Mapping[str, Peer], Shown):
         return self._peers.copy().values()
 
     def named(self, target: str) -> Peer:
-        """A peer by id or name. Raises UnknownPeer, also for a name that several peers use."""
+        """A peer by id or name. Raises UnknownPeer, also for a name that several connected peers use."""
         peer = self._peers.get(target)
         if peer is not None:
             return peer
         matches = [peer for peer in list(self._peers.values()) if has_name(peer.name, target)]
+        matches = [peer for peer in matches if peer.connected] or matches  # a new start may have a new id
         if len(matches) > 1:
             raise UnknownPeer(f"{len(matches)} peers have the name {target!r}; give the id of one")
         return matches[0] if matches else self[target]

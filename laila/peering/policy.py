@@ -25,7 +25,7 @@ from ..common.buffers import copy
 from ..common.closable import Closable
 from ..common.display import Facts
 from ..common.ids import has_name, ids_meant
-from ..errors import BadValue, Closed, UnknownPeer
+from ..errors import BadValue, Closed, EntryNotFound, UnknownPeer
 from .call_future import CallFuture, at_exit, left_to_parent, tell_unread
 from .memory_api import FORKED, MemoryApi
 from .pool_operations import Put, may_block, perform, persist
@@ -276,6 +276,9 @@ class DefaultPolicy(MemoryApi, Closable):
                 # The caller may change the buffers of the answer, but those of the pool must stay as they are.
                 value = [Encoded(r.head, tuple(map(copy, r.buffers))) if r.buffers else r for r in value]
         except Exception as error:  # the waiting caller gets the error
+            if isinstance(error, EntryNotFound) and self._communication and self.peers:
+                error.message += ". This call looked in its own process; policy= asks a peer"
+                error.args = (error.message,)
             future.reject(error)
         else:
             future.resolve(value)

@@ -88,7 +88,7 @@ class PostgresPool(ServerPool):
 
     Options, also in the address as `?pool=kept`: `pool`, its name in the database, and `timeout` of one statement. The
     tables `laila_records` and `laila_chunks` are created when they are missing. Connects when first used, and again
-    after a lost connection. Without an address it takes `POSTGRES_URL`, else libpq's defaults (`PGHOST` and others).
+    after a lost connection. With only a nickname it takes `POSTGRES_URL`, else libpq's defaults, such as `PGHOST`.
 
     Durable: `synchronous_commit` is never off, so an acknowledged write is in the server's log on its disk (as long as
     the server runs with `fsync`). `put_many` and `delete_many` are one transaction. Any number of processes and

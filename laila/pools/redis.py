@@ -45,7 +45,7 @@ class RedisPool(ServerPool):
 
     Options, also in the address as `?pool=kept`: `pool`, its name in the server, and `timeout` of one request. The
     address may contain options of redis-py, such as `ssl_ca_certs`. Connects when first used, and again after a lost
-    connection. Without an address it takes `REDIS_URL`, else port 6379 of this machine.
+    connection. With only a nickname it takes `REDIS_URL`, else port 6379 of this machine.
 
     Not durable: Redis keeps data in memory only, unless it is configured with `appendonly yes` and `appendfsync
     always`. Any number of processes and machines may use the pool at once. `put_many` is all or nothing for up to 64

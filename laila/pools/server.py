@@ -25,7 +25,7 @@ class ServerPool(StoredPool):
     `url` is the address; `login`: user and password for an address without them. `pool` is the name of the pool; pools
     with different names in one server do not see each other's entries. `timeout`: seconds that a request may take
     without an answer, or a large one without progress. Both may also be in the address (`...?pool=kept&timeout=5`), but
-    arguments take precedence. Without `url` the pool is in the kind's usual server, and `nickname` is also its name
+    arguments take precedence. With only a `nickname` the pool is in the kind's usual server, and has that name
     there. Raises BadConfig.
     """
 
@@ -46,7 +46,7 @@ class ServerPool(StoredPool):
         timeout: float | None = None,
     ) -> None:
         super().__init__(nickname)
-        if url is None:
+        if url is None and nickname is not None:
             url, pool = os.environ.get(self.usual[0]) or self.usual[1], pool or nickname
         client_library(f"a {self.kind} pool", self.client, self.kind)
         said, url = split("a pool", url, self.options, {"pool": pool, "timeout": timeout}, login)

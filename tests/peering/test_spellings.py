@@ -16,12 +16,13 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import encode
-from laila.macros.defaults import DefaultPolicy
+from laila.macros.defaults import DefaultPolicy, DefaultTCPProtocol
 from laila.peering import policy as policies
 from laila.peering.memory_api import MemoryApi
 from laila.peering.peer import Peer
 from laila.pools import FilesystemPool, MemoryPool, Pool, variable_index
-from tests.peering.support import SECRET, node
+from tests.peering.support import FAST, SECRET, node, until
+from tests.ports import free_port
 
 Pair = tuple[DefaultPolicy, DefaultPolicy, Peer]
 
@@ -418,6 +419,29 @@ def test_an_unknown_nickname_is_named(place: tuple[MemoryApi, Pool]) -> None:
         for nickname in ("lost", ["lost"], iter(["lost"])):
             with pytest.raises(RuntimeError, match="no entry with the nickname 'lost'"):
                 verb(nickname=nickname).wait()
+
+
+def test_a_miss_in_the_own_process_names_policy_and_the_version(pair: Pair) -> None:
+    with pytest.raises(errors.EntryNotFound, match="'v' in the version 9 .* policy= asks a peer"):
+        laila.remember(nickname="v", evolution=9).wait()
+    assert "policy=" not in str(laila.remember("v", policy="there").exception)
+
+
+def test_a_secret_with_its_line_break() -> None:
+    with pytest.raises(errors.WeakSecret, match=r"\.strip\(\)"):
+        DefaultTCPProtocol(peer_secret_key=f"{SECRET}\n")
+
+
+def test_a_peer_that_came_back_with_a_new_id_is_named_and_found_by_its_name() -> None:
+    port = free_port()
+    with DefaultPolicy(limits=FAST) as here:
+        with node("there", port=port):
+            old = here.peers[here.communication.add_peer(f"127.0.0.1:{port}", SECRET)]
+        until(lambda: not old.connected)
+        with node("there", port=port) as (new, _):
+            until(lambda: here.communication.is_connected(new.global_id))
+            assert f"has the new id {new.global_id}" in str(old.keys().exception)
+            assert here.keys(policy="there").data == []
 
 
 def test_a_thread_that_began_inside_using_is_told_once(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
