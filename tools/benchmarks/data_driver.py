@@ -117,7 +117,11 @@ def one_type(way: Any, work: str, size: int) -> Numbers:
 
 
 def link(name: str, size: int, address: dict[str, Any]) -> Numbers:
-    """MB/s to a peer's memory and back. Raw TLS sends the same bytes as one array, without a copy."""
+    """MB/s to a peer's memory and back. Raw TLS sends the same bytes as one array.
+
+    It also copies the array first, but that is not timed. On a virtual machine, memory that was just freed is much
+    cheaper to use than other memory, so both contenders must take and free the same amounts in the same order.
+    """
     client = load(name)()
     client.connect(address)
     value: Any = data_values.state(size) if name == "laila" else data_values.numbers(size // 8)
@@ -129,7 +133,8 @@ def link(name: str, size: int, address: dict[str, Any]) -> Numbers:
     expected, seconds = checksums(value), defaultdict(list)
     gc.freeze()
     for _ in range(ROUNDS):
-        prepared, copying, _ = timed(laila.constant if name == "laila" else client.prepare, value)
+        prepared, copying, _ = timed(laila.constant if name == "laila" else np.copy, value)
+        copying *= name == "laila"
         key, putting, _ = timed(client.put_array, prepared)
         del prepared
         got, getting, _ = timed(client.get_array, key)

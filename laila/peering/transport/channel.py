@@ -32,7 +32,7 @@ from functools import partial
 from ...common.mutex import new_mutex
 from ...errors import LailaError, Unreachable
 from ...futures import Future
-from ..wire.frames import Event
+from ..wire.frames import MAX_CHUNK, Event
 from ..wire.messages import Hello
 from ..wire.session import Session
 from .pollers import END, READ, READABLE, WRITE
@@ -40,9 +40,9 @@ from .reactor import Patrol, Reactor, Spinner
 from .tls import TlsStream
 
 RECEIVE = 64 * 1024
-"""Bytes of one read. More would not stay in the processor's cache until it is decrypted."""
+"""Bytes of one read. During a body it takes up to `MAX_CHUNK`."""
 _HANDSHAKE_RECEIVE = 16 * 1024
-_READ_ROUNDS = 16
+_READ_ROUNDS = 4
 """Number of reads that the I/O thread does for one large body before it serves other links."""
 _BLOCK = 0.2
 """Seconds after which a blocked reading thread checks for changes by other threads."""
@@ -50,7 +50,7 @@ _BLOCK = 0.2
 
 class _Scratch(threading.local):
     def __init__(self) -> None:
-        self.view = memoryview(bytearray(RECEIVE))
+        self.view = memoryview(bytearray(MAX_CHUNK))
 
 
 _scratch = _Scratch()
@@ -352,9 +352,10 @@ class Channel(ABC):
     def _read(self) -> bool:
         """Read once and handle the events; False when there was nothing to read. The caller holds the reading role."""
         view = _scratch.view
+        most = _HANDSHAKE_RECEIVE if self.unhurried else MAX_CHUNK if self.session.receiving else RECEIVE
         self._in_read = True
         try:
-            count = self._sock.recv_into(view, _HANDSHAKE_RECEIVE if self.unhurried else RECEIVE)
+            count = self._sock.recv_into(view, most)
         except BlockingIOError:
             self._in_read = False
             return False

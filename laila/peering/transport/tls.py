@@ -38,7 +38,7 @@ BACKDATE = datetime.timedelta(hours=1)
 _CA_FROM = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 _CA_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 _DESCRIPTORS = "/proc/self/fd"
-_SEND_ROUNDS = 64
+_SEND_ROUNDS = 32
 _LARGE_RECORD = 16 * 1024
 """Number of writes to the socket before the thread turns to other work."""
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "laila peers")])

@@ -21,7 +21,9 @@ from .frames import (
     CHUNK,
     HEADER,
     HEADER_SIZE,
+    LARGE_BODY,
     MAX_BUFFERS,
+    MAX_CHUNK,
     MAX_FRAME,
     MAX_INLINE,
     MAX_REQUEST_ID,
@@ -148,7 +150,7 @@ class Outbox:
         if not self.sending:
             return []
         body = self.sending.popleft()
-        piece = body.take(CHUNK)
+        piece = body.take(MAX_CHUNK if body.left > LARGE_BODY else CHUNK)
         if body.left:
             self.sending.append(body)
         return [HEADER.pack(piece.nbytes, body.kind, 0, 0, body.request_id), piece]
