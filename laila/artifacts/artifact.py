@@ -310,13 +310,16 @@ class Artifact(ItemList, Versioned):
 
     def require(self, trust: TrustSet | None = None) -> None:
         """Verify it as `check` does. Raises: ArtifactCorrupt, Unsigned, UntrustedSigner."""
-        key = None if self._document is None else self._document.public_key
-        raise_for(self.check(trust), self.path or "", key)
+        if findings := self.check(trust):
+            raise_for(
+                findings, self.path or "", None if self._document is None else self._document.public_key
+            )
 
     def _require_checked(self) -> None:
         """Verify it before content is returned; an unsigned file is accepted. Raises ArtifactCorrupt."""
         assert self._document is not None
-        self._refuse_damage(self._checked(self._document))
+        if findings := self._checked(self._document):
+            self._refuse_damage(findings)
 
     def _refuse_damage(self, findings: list[Finding]) -> None:
         raise_for([finding for finding in findings if finding.kind != UNSIGNED], self.path or "", None)

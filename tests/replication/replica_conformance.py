@@ -357,7 +357,7 @@ class ReplicaConformance:
 
     def test_a_copy_that_says_to_be_another_version_is_refused(self, replica, author):
         with author.version("doc", 1) as copy:
-            lie = replace(copy.stand, tag=replace(copy.stand.tag, sequence=9))
+            lie = replace(copy.stand, tag=copy.stand.tag._replace(sequence=9))
             with pytest.raises(ArtifactError):
                 replica.put(VersionFile("doc", lie, bytes_of(copy)), 0)
         assert found(replica) is None
@@ -498,7 +498,7 @@ class ReplicaConformance:
     def test_settling_what_is_not_suspect_changes_nothing(self, replica, author):
         stand = put(replica, author.version("doc", 1))
         clear_suspect(replica, None)
-        clear_suspect(replica, replace(stand.tag, sequence=9))
+        clear_suspect(replica, stand.tag._replace(sequence=9))
         assert found(replica) == stand
         clear_suspect(replica, None, "other")
         assert found(replica, "other") is None

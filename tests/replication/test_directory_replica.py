@@ -946,3 +946,24 @@ def test_a_version_that_vanishes_while_it_is_suspect_has_a_new_mark(replica, pat
         replica.clear_suspect("doc", old.stand.tag, first)
     assert isinstance(found(replica), Suspect)
     assert found(replica).mark != first
+
+
+@pytest.mark.parametrize("change", ["saved", "removed", "marked", "tombstone beside it"])
+def test_a_look_at_several_names_sees_what_another_program_changed(
+    replica, path, again, author, change
+) -> None:
+    names = ["a", "b", "c", "doc"]
+    stands = [put(replica, author.version(name, 1)) for name in names]
+    assert replica.stat(names, 0) == stands
+    if change == "saved":
+        put(again(), author.version("doc", 2))
+    elif change == "removed":
+        (path / "doc.maif").unlink()
+    elif change == "marked":
+        directory_layout.DirectoryLayout(path).mark("doc", "its writer was killed before it moved the file")
+    else:
+        (path / ".laila/gone/doc.maif").write_bytes(bytes_of(author.version("doc", 2, gone=True)))
+    *others, changed = replica.stat(names, 0)
+    assert others == stands[:3]
+    assert changed != stands[3]
+    assert changed == found(replica)

@@ -134,3 +134,14 @@ def test_few_calls_are_begun_for_a_replica_that_hangs_and_closing_waits_for_them
     crowd.close(grace=60)
     assert all(future.done for future in futures)
     answering.join()
+
+
+def test_an_interrupt_while_a_call_is_begun_leaves_nothing_for_closing_to_wait_for() -> None:
+    class Interrupted(Future):
+        def add_done_callback(self, callback: object) -> None:
+            raise KeyboardInterrupt
+
+    with ReplicaGroup({"a": MemoryReplica("a")}) as crowd:
+        with pytest.raises(KeyboardInterrupt):
+            crowd.ask("a", lambda id, _: id, 0, begin=lambda *_: begun(Interrupted()))
+        assert not crowd._queues["a"]._begun

@@ -34,6 +34,8 @@ WORTH_SAVING = 200
 """Minimum names that changed since the index was saved, for saving it again; also a sixteenth of all names."""
 _BATCH = 1000
 """Names that are read before their directories are synced."""
+_SEVERAL = 3
+"""Names from which on a listing of the marks is faster than looking for each one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,9 +137,10 @@ class Index:
         left = iter(names)
         while some := list(islice(left, _BATCH)):
             now, live, gone = {}, False, False
+            same = self._unchanged(some) if len(some) >= _SEVERAL else {}
             for name in some:
-                known = self._known.get(name) or _NOTHING
-                entry = now[name] = self._look(name, known)
+                known = same.get(name) or self._known.get(name) or _NOTHING
+                entry = now[name] = known if name in same else self._look(name, known)
                 if entry is not known:
                     live, gone = (
                         live or _other(entry.live, known.live),
@@ -148,6 +151,25 @@ class Index:
             if gone:
                 sync_directory(self._layout.gone)
             yield from now.items()
+
+    def _unchanged(self, names: Iterable[str]) -> dict[str, IndexEntry]:
+        """Return the names that still have nothing but the live file that was read last; none while any has a mark.
+
+        One listing of the marks replaces two looks for each name. It follows the tombstones, which are marked before
+        they go to quarantine. The live files come last: an unchanged one was there all the time.
+        """
+        layout, plain = self._layout, {}
+        for name in names:
+            entry = self._known.get(name)
+            if entry is None or entry.gone or entry.fear or entry.doubt:
+                continue
+            if _status(layout.gone_file(name)) is None:
+                plain[name] = entry
+        if not plain or layout.marked():
+            return {}
+        return {
+            name: one for name, one in plain.items() if unchanged(one.live, _status(layout.live_file(name)))
+        }
 
     def _look(self, name: str, known: IndexEntry) -> IndexEntry:
         fear = self._layout.mark_of(name)  # it may be cleared, or set, while the files are read
@@ -238,6 +260,13 @@ def _listed(directory: Path, known: Container[str]) -> dict[str, os.stat_result]
                 except FileNotFoundError:  # replaced or removed just now: `stat` will notice
                     continue
     return found
+
+
+def _status(path: str) -> os.stat_result | None:
+    try:
+        return os.lstat(path)
+    except FileNotFoundError:
+        return None
 
 
 def unchanged(file: File | None, status: os.stat_result | None) -> bool:

@@ -274,8 +274,12 @@ class _ReplicaQueue:
             return False
         if begun is None:
             return False
-        self._begun.add(round)
-        begun.future.add_done_callback(lambda _: self._answered(round, begun))
+        try:
+            self._begun.add(round)
+            begun.future.add_done_callback(lambda _: self._answered(round, begun))
+        except BaseException:  # after Ctrl-C, no callback may come to free its place
+            self._begun.discard(round)
+            raise
         begun.future.detach()
         return True
 

@@ -52,7 +52,7 @@ DELEGATION = perhaps(exact(bytes, "delegation", lambda value: len(value) in (64,
 CERTIFICATES = FieldType(lambda value: unpacked(DATA.decode(value)), packed)
 NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
 IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
-TAG = row(Tag, NUMBER, HASH, HASH)
+TAG = row(Tag, NUMBER, HASH, HASH, parts=tuple)
 SUSPECT = row(Suspect, REASON, MARK)
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import sys
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from ...artifacts import Artifact, Head, Signer, create_maif
 from ...artifacts.signing import agent_id_of
@@ -18,8 +18,7 @@ from ...errors import AlreadyPublished, BadValue
 from .field_types import FLAG, HASH, NUMBER, TIME, FieldType, exact
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Tag:
+class Tag(NamedTuple):
     """The order of versions: by number, writer, digest. So two different files never have the same tag."""
 
     sequence: int
@@ -51,8 +50,7 @@ class VersionInfo:
 
     def words(self) -> list[Any]:
         """Return plain values, for the wire."""
-        tag = self.tag
-        return [tag.sequence, tag.writer, tag.digest, self.root, self.gone, self.size, self.at]
+        return [*self.tag, self.root, self.gone, self.size, self.at]
 
     @classmethod
     def of(cls, found: Artifact | Head, size: int, at: float) -> Self:
