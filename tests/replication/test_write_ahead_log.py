@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -205,6 +206,29 @@ def test_only_a_busy_node_logs_and_only_small_versions_from_their_writer(
         copy.require_digest(program._trust)
     program.put_many(direct, 0)
     assert sorted(files(path)) == ["a", "b", "large", "repaired", "x", "y", "z"]
+
+
+def test_a_node_with_a_slow_disk_is_busy_too_until_the_saves_pause(
+    node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, put_together = SimpleNamespace(now=0.0, monotonic=lambda: clock.now), node._put_together
+
+    def slowly(copies: Any) -> Any:
+        clock.now += 2 * logged_replica.QUIET
+        return put_together(copies)
+
+    monkeypatch.setattr(logged_replica, "BUSY", 2)
+    monkeypatch.setattr(logged_replica, "time", clock)
+    monkeypatch.setattr(node, "_put_together", slowly)
+    for name in "abc":
+        node.put(author.version(name, 1), 0)
+    assert sorted(files(path)) == ["a", "b"]
+    node.checkpoint()
+    clock.now = node._last_put
+    node.put(author.version("d", 1), 0)
+    clock.now += logged_replica.QUIET
+    node.put(author.version("e", 1), 0)
+    assert sorted(files(path)) == ["a", "b", "c", "e"]
 
 
 def test_another_program_sees_the_log_and_leaves_it_to_its_writer(

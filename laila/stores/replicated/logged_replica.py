@@ -37,11 +37,13 @@ from .write_ahead_log import Logged, Segment, WriteAheadLog
 log = logging.getLogger("laila.stores.replicated")
 
 BUSY = 32
-"""Versions within a second from which on a node logs them."""
+"""Versions in a row, without a pause of `QUIET` between their puts, after which a node logs them. A rate would not do:
+a slow disk, which needs the log most, keeps the saves of one thread below it.
+"""
 DELAY = 0.5
 """Seconds after which a segment gets its checkpoint at the latest; also the pause after one that failed."""
 QUIET = 0.05
-"""Seconds without a record after which it gets it earlier."""
+"""Seconds without a put after which it gets it earlier."""
 _PATIENCE = 5.0
 """Seconds that closing waits for the last checkpoint: a dead disk must not keep a node from ending."""
 _DAMAGED = "its log is damaged, and it must be rebuilt; that begins when a program can write to it"
@@ -70,8 +72,9 @@ class LoggedReplica(DirectoryReplica):
         self._mutex, self._checkpointing = threading.Lock(), threading.Lock()
         self._thread: threading.Thread | None = None
         self._over = threading.Event()
-        self._recent = (0.0, 0)
-        """The beginning of the present second (monotonic), and the versions since."""
+        self._in_a_row = 0
+        self._last_put = -math.inf
+        """When the last put ended (monotonic); infinite from the beginning of one."""
         self._failed_at = -math.inf
         self._life = ""
         """The incarnation in the stamp when the segments of others were read last."""
@@ -107,10 +110,16 @@ class LoggedReplica(DirectoryReplica):
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
         wal = self._read_log()
         newest = [wal.newest(copy.name) for copy in copies]
-        if self._worth_logging(copies, wal) and self._appended(copies, number, wal):
-            found = [copy.stand for copy in copies]
-        else:
-            found = super().put_many(copies, number)
+        if self._quiet:
+            self._in_a_row = 0
+        try:
+            self._last_put = math.inf
+            if self._worth_logging(copies) and self._appended(copies, number, wal):
+                found = [copy.stand for copy in copies]
+            else:
+                found = super().put_many(copies, number)
+        finally:
+            self._last_put = time.monotonic()
         return [
             one.copy.stand if one is not None and one.doubt is None and one.follows(stand) else stand
             for one, stand in zip(newest, found, strict=True)
@@ -200,15 +209,18 @@ class LoggedReplica(DirectoryReplica):
     def _unsure(self) -> Suspect | None:
         return Suspect(_DAMAGED) if self._log.damaged else super()._unsure()
 
-    def _worth_logging(self, copies: Sequence[VersionFile], wal: WriteAheadLog) -> bool:
+    @property
+    def _quiet(self) -> bool:
+        return time.monotonic() - self._last_put >= QUIET
+
+    def _worth_logging(self, copies: Sequence[VersionFile]) -> bool:
         """Return whether the node is busy, and these are small new versions from their writer."""
         if not self._logs or self._over.is_set():
             return False
         if not all(copy.intact_for is self._trust and copy.size <= SHARED for copy in copies):
             return False
-        now, (since, count) = time.monotonic(), self._recent
-        self._recent = (since, count + len(copies)) if now - since < 1.0 else (now, len(copies))
-        if self._recent[1] <= BUSY and not wal.written:
+        self._in_a_row += len(copies)
+        if self._in_a_row <= BUSY:
             return False
         # What was read last will do: the checkpoint looks at the files again.
         return all(
@@ -238,7 +250,7 @@ class LoggedReplica(DirectoryReplica):
         try:
             while True:
                 wal = self._log
-                last = self._wait_for_checkpoint(wal)
+                last = self._wait_for_checkpoint()
                 wal.end_segment()
                 self._write_files(wal, [one for one in wal.segments.values() if one.ended])
                 with self._mutex:
@@ -249,15 +261,14 @@ class LoggedReplica(DirectoryReplica):
             self._thread = None  # the next call starts another one
             raise
 
-    def _wait_for_checkpoint(self, wal: WriteAheadLog) -> bool:
-        """Wait for `DELAY`, or until no record comes and no checkpoint has just failed. Return whether it is closed."""
-        now, written = time.monotonic(), -1
+    def _wait_for_checkpoint(self) -> bool:
+        """Wait for `DELAY`, or until no put comes and no checkpoint has just failed. Return whether it is closed."""
+        now = time.monotonic()
         end, failed = now + DELAY, now - self._failed_at < DELAY
-        while time.monotonic() < end and (failed or written != wal.written):
-            written = wal.written
-            if self._over.wait(QUIET):
-                return True
-        return False
+        while not self._over.wait(QUIET):
+            if time.monotonic() >= end or (self._quiet and not failed):
+                return False
+        return True
 
     def _write_files(self, wal: WriteAheadLog, segments: Iterable[Segment]) -> None:
         """Write the files of these segments, and remove those that have ended. After an error they stay in the log."""

@@ -192,12 +192,6 @@ class WriteAheadLog:
 
     # -- writing --
 
-    @property
-    def written(self) -> int:
-        """The bytes of the segment that takes records; 0 if there is none."""
-        open = self._open
-        return 0 if open is None else open[0].size
-
     def append(self, copies: Sequence[VersionFile]) -> bool:
         """Log verified copies that are in memory. Return whether they are on disk; if not, they still may be."""
         with self._mutex:
