@@ -69,7 +69,9 @@ def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
     def get(turn: int) -> object:
         return contender.get(names[turn % NAMES])
 
-    puts = in_turns({"put": put}, settings.seconds)
+    # Not counted: in their first second, new nodes dial each other and compare their replicas.
+    in_turns({"put": put}, 2 * settings.seconds)
+    puts = in_turns({"put": put}, 2 * settings.seconds)
     gets = in_turns({"get": get}, settings.seconds) | in_turns({"first": get}, settings.seconds, put)
     return {f"durable.{name}": middle(times) * 1000 for name, times in (puts | gets).items()}
 
