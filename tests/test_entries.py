@@ -69,6 +69,8 @@ def test_an_array_in_a_constant_is_a_snapshot() -> None:
     assert entry.data[0] == 0
     with pytest.raises(ValueError, match="read-only"):
         entry.data[0] = 1
+    with pytest.raises(ValueError, match="WRITEABLE"):
+        entry.data.setflags(write=True)
 
 
 def test_an_array_can_be_handed_over() -> None:

@@ -215,6 +215,9 @@ def build_array(description: Any, order: Any, shape: list[Any], data: Any, nbyte
             f"an array of shape {lengths} and dtype {str(dtype)[:100]} needs {needed} bytes, not {nbytes}"
         )
     try:
+        if type(data) is memoryview and data.readonly and nbytes:
+            # `ndarray` would keep the writable owner of the view, and `setflags(write=True)` would then succeed.
+            data = numpy().frombuffer(data, "u1")
         return numpy().ndarray(lengths, dtype, buffer=data, order=order)
     except (TypeError, ValueError, OverflowError) as error:
         raise Corrupt(f"an array that this machine cannot build: {error}") from error
