@@ -64,7 +64,8 @@ def encode(value: Any) -> Encoded:
     """Encode a value. Buffers are views of its large arrays, tensors, bytes and bytearrays, not copies.
 
     Raises UnsupportedType with the path of a value that cannot be encoded, LimitExceeded, and BadValue when an object
-    lacks a field or a registered function fails. Warns once if it copies from a GPU. See also `decode`.
+    lacks a field or a registered function fails. Warns once if it copies from a GPU, and once if it leaves out the
+    metadata of a numpy dtype. See also `decode`.
     """
     if not _is_plain(value):
         return _encode_tree(value)
@@ -115,20 +116,24 @@ def _encode_tree(value: Any) -> Encoded:
         raise out_of_memory() from error
     check_bytes(len(head) + encoder.nbytes)
     if encoder.device:
-        _warn_of_copy(encoder.device)
+        _warn(
+            f"laila copied data from {encoder.device} to main memory, and does not store the device: move the value "
+            "back after reading it. To avoid this warning, move it to the CPU first"
+        )
+    if encoder.metadata:
+        _warn(
+            "laila does not store the metadata of a numpy dtype: store it beside the array if you need it. To avoid "
+            "this warning, store array.view(numpy.lib.format.drop_metadata(array.dtype))"
+        )
     return Encoded(head, tuple(encoder.buffers))
 
 
-def _warn_of_copy(device: str) -> None:
+def _warn(text: str) -> None:
     """Warn in the name of the first caller outside laila, so that Python shows the warning once for that line."""
     level, frame = 1, sys._getframe()
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("laila."):
         level, frame = level + 1, frame.f_back
-    warnings.warn(
-        f"laila copied data from {device} to main memory, and does not store the device: move the value back after "
-        "reading it. To avoid this warning, move it to the CPU first",
-        stacklevel=level,
-    )
+    warnings.warn(text, stacklevel=level)
 
 
 def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]]) -> Any:

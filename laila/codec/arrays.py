@@ -72,6 +72,15 @@ def describe_dtype(dtype: Any) -> str | bytes:
     return description if isinstance(description, str) else msgpack_head.pack(description)
 
 
+def has_metadata(dtype: Any) -> bool:
+    """Whether a dtype or one of its fields has `metadata`, which no description holds."""
+    if dtype.metadata:
+        return True
+    if dtype.subdtype is not None:
+        return has_metadata(dtype.base)
+    return dtype.names is not None and any(has_metadata(dtype[name]) for name in dtype.names)
+
+
 def _describe(dtype: Any, nesting: int) -> str | list[Any]:
     if nesting > _MAX_NESTING:
         raise _refuse(dtype, f"is nested deeper than {_MAX_NESTING}")

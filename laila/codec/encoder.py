@@ -40,7 +40,7 @@ Step = Callable[[int], str]  # index of an item -> its part of the path
 class Encoder:
     """The state of one encoding: the counts for the limits, and the buffers so far."""
 
-    __slots__ = ("buffers", "device", "items", "nbytes", "places")
+    __slots__ = ("buffers", "device", "items", "metadata", "nbytes", "places")
 
     def __init__(self) -> None:
         self.buffers: list[Buffer] = []
@@ -48,6 +48,8 @@ class Encoder:
         self.nbytes = 0
         self.device = ""
         """A GPU that data was copied from."""
+        self.metadata = False
+        """Whether the metadata of a numpy dtype was left out."""
         self.places: dict[Hashable, tuple[list[Any], int, adapter.RawBytes]] = {}
         """The node and index of each block's data. The block keeps its memory, so no other gets its place."""
 
@@ -213,6 +215,7 @@ def _bounds(tag: tags.TypeTag) -> Handler:
 
 
 def _array(encoder: Encoder, value: Any, depth: int) -> list[Any]:
+    encoder.metadata |= arrays.has_metadata(value.dtype)
     if value.dtype.kind == "O":
         return _adapted(encoder, value, depth)
     encoder.enter(depth, 4 + value.ndim)
@@ -225,6 +228,7 @@ def _array(encoder: Encoder, value: Any, depth: int) -> list[Any]:
 
 def _numpy_scalar(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     encoder.enter(depth, 3)
+    encoder.metadata |= arrays.has_metadata(value.dtype)
     return [tags.NPSCALAR.packed, *arrays.describe_scalar(value)]
 
 
@@ -234,6 +238,8 @@ def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     assert how is not None
     inner = encoder.enter(depth, 2 + len(how.parts))
     node = [tags.ADAPTED.packed, how.name]
+    if how.name == "numpy.dtype":
+        encoder.metadata |= arrays.has_metadata(value)
     try:
         parts = how.split(value)
         if parts and type(parts[0]) is adapter.RawBytes:

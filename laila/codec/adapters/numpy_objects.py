@@ -43,6 +43,7 @@ def _join_masked(data: Any, mask: Any, fill: Any, hard: bool) -> Any:
 
 
 def _split_dtype(dtype: Any) -> tuple[Any, ...]:
+    require(dtype.subdtype is None, "no array has it; store its base and its shape")
     return (None if dtype.kind == "O" else arrays.describe_dtype(dtype),)
 
 
