@@ -6,6 +6,7 @@ from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, Va
 from typing import Any, Unpack
 
 from .codec import Encoded
+from .common import buffers
 from .entries import Entry, constant
 from .errors import BadValue
 from .peering import policy
@@ -20,7 +21,7 @@ class Manifest(Entry):
     manifest has only its id. Of a variable with a history it holds only the present version, and never changes which
     one is the latest. `memorize`, `remember` and `forget` work on all entries in one call, and take `pool=` and
     `policy=` like the verbs. Iteration gives the ids of the leaves; `len`, `keys` and `[]` are those of the blueprint.
-    Raises BadValue for another kind of leaf.
+    Raises BadValue for another kind of leaf, and for different entries with one id.
     """
 
     __slots__ = ("_fetched", "_given", "_leaves", "_tree")
@@ -48,7 +49,13 @@ class Manifest(Entry):
                 items = (
                     leaf._to_store()
                 )  # this also fixes a variable's version: an assignment makes the next one
-                given.update(items if isinstance(leaf, Manifest) else [(reference, leaf.record)])
+                for key, record in items if isinstance(leaf, Manifest) else [(reference, leaf.record)]:
+                    if key in given and not buffers.same(given[key], record):
+                        raise BadValue(
+                            f"a manifest cannot hold two different entries with the id {key} (see {leaf!r}), because "
+                            "a pool keeps only one of them; give each its own nickname, or none"
+                        )
+                    given[key] = record
             elif isinstance(leaf, str) and leaf:
                 reference = leaf
             else:
@@ -60,6 +67,10 @@ class Manifest(Entry):
 
         tree = None if data is None else _mapped(data, name)
         self._assign(constant(tree, nickname=nickname, global_id=global_id))
+        if self.global_id in given or self.global_id in leaves:
+            raise BadValue(
+                "a manifest would replace its entry with the same nickname or id; rename one of them"
+            )
         for field, value in (("_tree", tree), ("_leaves", leaves), ("_given", given), ("_fetched", None)):
             object.__setattr__(self, field, value)
 

@@ -85,7 +85,7 @@ class MemoryApi(Shown, ABC):
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
             if source := self._source(others):
-                wanted = _ids(args, entries, None, None, "memorize")
+                wanted = _ids(args, entries, None, None, "memorize", whole=True)
                 return _copy(*wanted, source, source[0]._aim(pool, policy, pool_nickname, others))
             node, store = self._aim(pool, policy, pool_nickname, others)
         if len(args) == 1 and entries is None and type(entry := args[0]) is Entry and entry.kind is _CONSTANT:
@@ -127,7 +127,7 @@ class MemoryApi(Shown, ABC):
         node, store = self, pool_nickname
         if pool is not None or policy is not None or others:
             if source := self._source(others):
-                wanted = _ids(args, entry_ids, nickname, evolution, "remember")
+                wanted = _ids(args, entry_ids, nickname, evolution, "remember", whole=True)
                 return _copy(*wanted, source[0]._aim(pool, policy, pool_nickname, others), source, persist)
             node, store = self._aim(pool, policy, pool_nickname, others)
         if (
@@ -290,30 +290,36 @@ def _future(
 ) -> CallFuture:
     if isinstance(nickname, Iterable) and not isinstance(nickname, str):
         nickname = list(nickname)
-    future = CallFuture(op, *_ids(args, entry_ids, nickname, evolution, op.name.lower()))
+    future = CallFuture(op, *_ids(args, entry_ids, nickname, evolution, op.name.lower(), whole=op is FORGET))
     if nickname is not None:
         future.named = nickname if future.plural else [nickname]
     return future
 
 
 def _ids(
-    args: tuple[Any, ...], entry_ids: Any, nickname: Any, evolution: int | None, verb: str
+    args: tuple[Any, ...], entry_ids: Any, nickname: Any, evolution: int | None, verb: str, *, whole: bool
 ) -> tuple[list[str], bool]:
-    """The references that the arguments of a verb name, and whether its answer is a list."""
+    """The references that the arguments of a verb name, and whether its answer is a list.
+
+    With `whole`, each manifest stands for its entries and its blueprint.
+    """
     usage = f"{verb} takes an id, entry_ids=… or nickname=…"
     if nickname is not None and (args or entry_ids is not None):
         raise BadValue(f"{usage}, one of them")
     if evolution is not None and type(evolution) is not int:
         raise BadValue(f"evolution= is the number of a version, not {evolution!r}")
     given, plural = _one_or_many(args, entry_ids if nickname is None else nickname, usage)
-    if not plural and isinstance(given[0], Entry) and verb != "exists":
-        members = given[0]._members()
-        if members is not None:
-            return (members if verb == "remember" else [*members, given[0].global_id]), True
-    ids = []
+    ids: list[str] = []
     for one in given:
         if isinstance(one, Entry) and nickname is None:
-            ids.append(one.global_id)
+            members = one._members() if whole or (verb == "remember" and not plural) else None
+            if members is None:
+                ids.append(one.global_id)
+            elif evolution is not None:
+                raise BadValue("a manifest has no versions; leave out evolution=")
+            else:
+                ids += [*members, one.global_id] if whole else members
+                plural = True
         elif isinstance(one, str) and one:
             ids.append(str(one) if nickname is None else nickname_id(one))
         elif isinstance(one, Future):

@@ -387,6 +387,29 @@ def test_each_checkpoint_keeps_its_version_of_a_variable(place: tuple[MemoryApi,
     assert called.remember(["weights", "weights@evolution=-1"]).data == [0, 2]
 
 
+def test_manifests_are_copied_and_forgotten_whole(pair: Pair) -> None:
+    source, pushed, pulled = MemoryPool(), MemoryPool(), MemoryPool()
+    both = [laila.manifest({"value": laila.constant(number)}) for number in (1, 2)]
+    laila.memorize(both, pool=source).wait()
+    laila.memorize(both, src_pool=source, dst_pool=pushed).wait()
+    for one in both:
+        laila.remember(one, src_pool=pulled, dst_pool=source).wait()
+    assert sorted(source) == sorted(pushed) == sorted(pulled)
+    with pytest.raises(errors.BadValue, match="no versions"):
+        laila.forget(both[0], evolution=0, pool=source)
+    assert (laila.forget(both, pool=source).data, source.keys()) == (4, [])
+
+
+def test_a_manifest_refuses_entries_that_would_replace_each_other() -> None:
+    first, second = (laila.constant(number, nickname="weight") for number in (1, 2))
+    for other in (second, laila.manifest({"inner": second})):
+        with pytest.raises(errors.BadValue, match="two different entries"):
+            laila.manifest({"a": first, "b": other})
+    with pytest.raises(errors.BadValue, match="same nickname"):
+        laila.manifest({"a": first}, nickname="weight")
+    assert len(laila.manifest({"a": first, "b": laila.constant(1, nickname="weight")})) == 2
+
+
 def test_mistakes_with_manifests(pair: Pair) -> None:
     with pytest.raises(errors.BadValue, match=r"not int: wrap it"):
         laila.manifest({"a": 1})
