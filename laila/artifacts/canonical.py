@@ -90,6 +90,14 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return made
 
 
+def check_keys(raw: bytes) -> None:
+    """Raise BadValue if two keys of one map became the same JSON text, as 1 and "1" do: a reader would lose one."""
+    try:
+        _DECODER.decode(raw.decode())
+    except (ValueError, RecursionError) as error:
+        raise BadValue(f"this value could not be read again: {error}; use texts as keys") from error
+
+
 def _no_number(word: str) -> None:
     raise ValueError(f"{word} is no number of JSON")
 

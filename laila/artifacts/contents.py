@@ -8,12 +8,12 @@ import math
 import os
 import sys
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from typing import Any
 
 from ..errors import BadValue, NotAnArtifact, UnsupportedType
-from .canonical import MAX_METADATA, canonical, parse_metadata
+from .canonical import MAX_METADATA, canonical, check_keys, json_bytes, parse_metadata
 from .input_buffer import InputBuffer
 from .layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, word_of
 
@@ -92,6 +92,12 @@ def text_data(text: object) -> bytes:
         raise BadValue(f"the text holds half a character at {error.start}; it cannot be stored") from error
 
 
+def json_data(value: Any) -> bytes:
+    raw = json_bytes("the value", value, ensure_ascii=False)
+    check_keys(raw)
+    return raw
+
+
 def binary_data(data: object) -> InputBuffer:
     """The bytes of `bytes` without a copy, of a path's file, read or mapped, or of another buffer, copied.
 
@@ -107,17 +113,22 @@ def binary_data(data: object) -> InputBuffer:
                 f"{os.fspath(data)} is no regular file; give the path of a file, or its bytes"
             ) from None
     try:
-        return InputBuffer(bytes(memoryview(data)))  # type: ignore[arg-type]  # memoryview refuses what has no bytes
-    except TypeError as error:
+        view = memoryview(data)  # type: ignore[arg-type]  # memoryview refuses what has no bytes
+    except (TypeError, ValueError) as error:
         raise UnsupportedType(
             f"{type(data).__name__} has no bytes; give bytes, a buffer or a Path"
         ) from error
+    if "O" in "".join(view.format.split(":")[::2]):  # the names of fields stand between colons
+        raise UnsupportedType("an array of objects holds only their addresses; give its tolist() to add_json")
+    return InputBuffer(bytes(view))
 
 
 def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
     """Rows of numbers as little-endian float32: bytes, rows, dimensions. Takes lists, or a buffer of two dimensions."""
     import array
 
+    if hasattr(vectors, "columns"):  # the tables of polars and Arrow iterate over their columns
+        raise BadValue("embeddings are rows of numbers, not a table; give numpy.asarray(table)")
     dimensions = 0
     with contextlib.suppress(TypeError, NotImplementedError):  # no buffer, or one with an unusual format
         view = memoryview(vectors)
@@ -142,8 +153,8 @@ def embedding_data(vectors: Any) -> tuple[bytes, int, int]:
 
 
 def _row(row: Any) -> list[Any]:
-    if isinstance(row, str | bytes):
-        raise TypeError(f"{row!r} is no row of numbers")
+    if isinstance(row, str | bytes | bytearray | Mapping | Set):
+        raise TypeError(f"a {type(row).__name__} is no row of numbers")
     return list(row)
 
 

@@ -22,7 +22,7 @@ from typing import Any, ParamSpec, Self, TypeVar
 from ..common.secret import check_secret
 from ..errors import BadValue, UnsupportedType
 from . import contents, layout
-from .canonical import json_bytes, parse_metadata
+from .canonical import parse_metadata
 from .contents import Metadata, PendingBlock, Title
 from .encryption import CIPHER, PRIVATE, ItemKey, check_switch, key_id_of
 from .file_writer import FileIdentity
@@ -123,9 +123,7 @@ class ItemList(ABC):
     ) -> str:
         """Add a value as JSON text; `get_content_list` gives the value back as `content`."""
         raw = contents.metadata_of(title, metadata, **{contents.CONTENT_TYPE: contents.JSON})
-        return self._add(
-            b"TEXT", InputBuffer(json_bytes("the value", value, ensure_ascii=False)), raw, encrypt
-        )
+        return self._add(b"TEXT", InputBuffer(contents.json_data(value)), raw, encrypt)
 
     @also_named(name="title")
     def add_binary(

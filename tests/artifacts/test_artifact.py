@@ -54,6 +54,27 @@ def test_embeddings_come_from_arrays_too(me: Identity) -> None:
         assert (item["metadata"]["dimensions"], item["metadata"]["count"]) == (3, 2)
 
 
+def test_a_value_that_would_come_back_as_another_is_refused() -> None:
+    import numpy as np
+
+    class Table(list[list[float]]):
+        """Iterates over its columns, as the tables of polars and Arrow do."""
+
+        columns = ("x", "y")
+
+    artifact = create_maif("agent")
+    for vectors in (Table([[1, 2, 3], [4, 5, 6]]), [{0: 0.5, 1: 0.25}], [{2.0, 1.0}]):
+        with pytest.raises(BadValue, match="rows of numbers"):
+            artifact.add_embeddings(vectors)
+    for array in (np.array(["a"], object), np.zeros(1, [("a", object)]), np.zeros(1, "M8[s]")):
+        with pytest.raises(UnsupportedType):
+            artifact.add_binary(array)
+    with pytest.raises(BadValue, match="twice"):
+        artifact.add_json([{1: "a", "1": "b"}])
+    artifact.add_binary(np.ones(1, [("Open", "u1")]))
+    assert [item["content"] for item in artifact.get_content_list()] == [b"\1"]
+
+
 def test_load_add_save_keeps_what_was_there(tmp_path: Path, me: Identity) -> None:
     path = tmp_path / "a.maif"
     first = create_maif("agent")
