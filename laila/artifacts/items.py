@@ -304,6 +304,17 @@ class ItemList(ABC):
             return bool(drafts) and _marks_private(drafts[0])
         return document.blocks[0].kind == b"META" and _marks_private(document.content(document.blocks[0]))
 
+    @property
+    def enable_privacy(self) -> bool:
+        """Whether the artifact is private. Assigning it raises BadValue."""
+        return self._private
+
+    @enable_privacy.setter
+    def enable_privacy(self, value: bool) -> None:
+        raise BadValue(
+            "privacy is chosen at the start: create_maif(enable_privacy=True); or add with encrypt=True"
+        )
+
     def get_privacy_report(self) -> dict[str, Any]:
         """`privacy_enabled`, the counts `total_blocks` and `encrypted_blocks` of items, and `cipher`. Needs no key."""
         key_ids = [key_id_of(block) for block in self._items() if not _marks_private(block)]

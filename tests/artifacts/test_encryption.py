@@ -183,3 +183,11 @@ def test_a_store_keeps_a_private_artifact_without_its_key(
     assert [(item["type"], item["title"]) for item in json.loads(capsys.readouterr().out)["items"]] == [
         ("encrypted", "")
     ] * 2
+
+
+def test_privacy_is_not_switched_on_by_an_assignment() -> None:
+    """A plain attribute would take the value, and the items would stay open."""
+    artifact = create_maif("agent")
+    with pytest.raises(BadValue, match="enable_privacy=True"):
+        artifact.enable_privacy = True
+    assert (artifact.enable_privacy, create_maif("agent", True).enable_privacy) == (False, True)
