@@ -619,10 +619,10 @@ assert said.startswith("ENOSPC") and "free space" in said, said
 assert found() == stand and replica.check("doc", 0).valid
 assert list((path / "replica/.laila/incoming").iterdir()) == []
 filler = path / "filler"
-with filler.open("wb") as file:
+with filler.open("wb", buffering=0) as file:
     try:
         while True:
-            file.write(bytes(1 << 16)); file.flush()
+            file.write(bytes(1 << 16))
     except OSError:
         pass
 assert reason(lambda: put(replica, author.version("doc", 3))).startswith("ENOSPC")
