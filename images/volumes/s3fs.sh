@@ -15,7 +15,10 @@ mount_volume() {
   install -m 0600 /dev/null /run/s3-credentials
   echo lab:lab >/run/s3-credentials # the server asks nobody who he is
   # As a person would mount it: its default caches are part of what is judged.
+  # Without `ensure_diskfree` (MB), s3fs 1.95 does not mount while less than a tenth of the disk is free.
+  # It asks for 50 MB more than this value, and /tmp of a node in the lab has 64.
   s3fs "$BUCKET" "$VOLUME_AT" -o "url=http://$FIRST:$PORT,use_path_request_style,endpoint=us-east-1" \
+    -o ensure_diskfree=1 \
     -o "passwd_file=/run/s3-credentials,allow_other,uid=${OWNER%:*},gid=${OWNER#*:},umask=0007,logfile=$complaints" ||
     die "s3fs does not mount: $(tail -n 3 "$complaints" 2>/dev/null)"
   until_done "s3fs to mount" mountpoint "$VOLUME_AT" || die "s3fs says: $(tail -n 3 "$complaints" 2>/dev/null)"
