@@ -35,7 +35,7 @@ WORTH_SAVING = 200
 _BATCH = 1000
 """Names that are read before their directories are synced."""
 _SEVERAL = 3
-"""Names from which on a listing of the marks is faster than looking for each one."""
+"""Names from which on the marks are listed once. A listing takes several system calls, and each name saves two."""
 
 
 @dataclass(frozen=True, slots=True)
