@@ -43,6 +43,9 @@ _workers: list[int] = []
 # Python collects after 700 new objects. Imports and histories make millions that stay.
 gc.set_threshold(20_000)
 
+# The suite runs a hundred trials, many of them in other processes. Tests of the settling time choose their own.
+os.environ.setdefault("LAILA_LAB_SETTLE", "0.5")
+
 hypothesis.settings.register_profile(
     "no time limits",
     hypothesis.settings(),

@@ -215,6 +215,7 @@ class Lab:
         time: float | None = None,
         clients: int | None = None,
         duration: float | None = None,
+        settle: float | None = None,
         during: Callable[[], object] | None = None,
     ) -> TrialResult:
         """Play workloads on all nodes while faults are injected in turns, and judge the operations.
@@ -224,14 +225,21 @@ class Lab:
         `faults` is a schedule (`kill,partition+latency`), `all` (that are possible here) or `none`. `time` is the
         minimum duration of the trial in seconds, `duration` that of each fault without `for`. `clients` is the number
         of clients of each workload beside each node. The defaults are those of the marker; without one, those of the
-        topology, else no faults, 0 s and 1 client. `during` is called once while the clients work, before the schedule:
-        it may break things by hand, and its error is raised after the trial.
+        topology, else no faults, 0 s and 1 client. `settle` is the time in seconds for which the clients go on working
+        after the last fault, by default 5; every node must run after it. `during` is called once while the clients
+        work, before the schedule: it may break things by hand, and its error is raised after the trial.
 
         Never raises for errors of the system: see `TrialResult.check`. Raises BadConfig for unknown names, and LabError
         for a fault that is not possible here.
         """
         errors: list[BaseException] = []
-        asked: dict[str, Any] = {"faults": faults, "seconds": time, "clients": clients, "duration": duration}
+        asked: dict[str, Any] = {
+            "faults": faults,
+            "seconds": time,
+            "clients": clients,
+            "duration": duration,
+            "settle": settle,
+        }
         order = replace(self.order, **{name: value for name, value in asked.items() if value is not None})
         if order.faults is None:
             order = replace(order, faults=self.topology.faults or "none")

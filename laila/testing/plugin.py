@@ -65,8 +65,9 @@ def pytest_configure(config: pytest.Config) -> None:
     )
     config.addinivalue_line(
         "markers",
-        "faults(*schedule, time=0.0, duration=0.0, clients=1, roles={}, hooks={}): the faults in `lab.run`, the least "
-        "seconds of the run and of each fault, and functions of a node for the roles and hooks of the schedule",
+        "faults(*schedule, time=0.0, duration=0.0, settle=5.0, clients=1, roles={}, hooks={}): the faults in "
+        "`lab.run`, the least seconds of the run, of each fault and of work after the last one, and functions of a "
+        "node for the roles and hooks of the schedule",
     )
     config.stash[_LABS] = Labs()
 
@@ -251,9 +252,9 @@ def _order(request: pytest.FixtureRequest) -> tuple[TrialOptions, dict[str, Any]
     if marker is None:
         return TrialOptions(), {"roles": {}, "hooks": {}}
     given = marker.kwargs
-    if unknown := sorted(set(given) - {"time", "duration", "clients", "roles", "hooks"}):
+    if unknown := sorted(set(given) - {"time", "duration", "settle", "clients", "roles", "hooks"}):
         _refuse(
-            f"the marker faults has no {', '.join(unknown)}; it has time, duration, clients, roles and hooks"
+            f"the marker faults has no {', '.join(unknown)}; it has time, duration, settle, clients, roles and hooks"
         )
     if not marker.args or not all(isinstance(one, str) for one in marker.args):
         _refuse(
@@ -262,13 +263,14 @@ def _order(request: pytest.FixtureRequest) -> tuple[TrialOptions, dict[str, Any]
     try:
         seconds, duration = float(given.get("time", 0.0)), float(given.get("duration", 0.0))
         clients = int(given.get("clients", 1))
+        settle = None if given.get("settle") is None else float(given["settle"])
     except (TypeError, ValueError):
-        _refuse(f"time, duration and clients of the marker faults are numbers, not {given!r}")
+        _refuse(f"time, duration, settle and clients of the marker faults are numbers, not {given!r}")
     functions = {name: given.get(name, {}) for name in ("roles", "hooks")}
     for name, table in functions.items():
         if not isinstance(table, dict) or not all(map(callable, table.values())):
             _refuse(f"{name} of the marker faults is a dict of functions of a node, not {table!r}")
-    order = TrialOptions((), ",".join(marker.args), seconds, clients, duration=duration)
+    order = TrialOptions((), ",".join(marker.args), seconds, clients, duration=duration, settle=settle)
     return order, {name: dict(table) for name, table in functions.items()}
 
 

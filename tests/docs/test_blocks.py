@@ -108,6 +108,7 @@ def run(blocks: Sequence[Block], tmp_path: Path, timeout: float = 600, **variabl
         "HOME": str(tmp_path),
         "DOCKER_CONFIG": os.environ.get("DOCKER_CONFIG", str(Path.home() / ".docker")),
         "LAILA_LAB_HOME": str(scratch / "labs"),
+        "LAILA_LAB_SETTLE": os.environ["LAILA_LAB_SETTLE"],
         **fixture.get("environment", {}),
         **variables,
     }

@@ -111,7 +111,7 @@ class Mistaken:
 
 
 def play(tmp_path: Path, start: Callable[[Workload, Who], Client], patience: float = 600.0) -> Trial:
-    plan = Plan((workloads.make("register"),), (), seed=3, clients=1, calm=0.1, patience=patience)
+    plan = Plan((workloads.make("register"),), (), seed=3, clients=1, calm=0.1, settle=0.1, patience=patience)
     context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(plan, context, history, start, no_exits())

@@ -164,10 +164,10 @@ def test_what_passes_and_what_does_not(session: tuple[Path, str]) -> None:
         ("two_topologies", "the marker lab takes one topology"),
         ("unknown_fault", "unknown fault 'tickle'; there are "),
         ("no_fault", "the marker faults takes faults as texts"),
-        ("no_number", "time, duration and clients of the marker faults are numbers"),
+        ("no_number", "time, duration, settle and clients of the marker faults are numbers"),
         (
             "unknown_setting",
-            "the marker faults has no seconds; it has time, duration, clients, roles and hooks",
+            "the marker faults has no seconds; it has time, duration, settle, clients, roles and hooks",
         ),
     ],
 )

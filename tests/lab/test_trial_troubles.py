@@ -97,6 +97,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
             seed=3,
             clients=1,
             calm=0.2,
+            settle=0.2,
             patience=patience,
         )
         context = FaultContext(None, ("east", "west"), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable

@@ -128,7 +128,9 @@ def trial(
 ) -> Iterator[Trial]:
     """One without faults, which no driver is needed for."""
     made = tuple(workloads.make(name) for name in names or ("register",))
-    plan = Plan(made, (), seed=3, seconds=seconds, calm=0.1, patience=more.pop("patience", 5.0), **more)
+    plan = Plan(
+        made, (), seed=3, seconds=seconds, calm=0.1, settle=0.1, patience=more.pop("patience", 5.0), **more
+    )
     context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
         yield Trial(plan, context, history, start, no_exits())
@@ -475,7 +477,7 @@ def test_a_workload_that_cannot_go_on_has_shown_nothing(tmp_path: Path, part: st
             if part == "closing":
                 raise ZeroDivisionError("of its own")
 
-    plan = Plan((Falls(),), (), seed=3, seconds=0.3, calm=0.1, patience=1.0)
+    plan = Plan((Falls(),), (), seed=3, seconds=0.3, calm=0.1, settle=0.1, patience=1.0)
     context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     system = Store()
     with (
@@ -490,7 +492,7 @@ def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
     context: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(
-            Plan((), (), seed=1, calm=0.0),
+            Plan((), (), seed=1, calm=0.0, settle=0.0),
             context,
             history,
             lambda workload, who: ObjectClient(Store()),

@@ -48,7 +48,9 @@ def asked(work: str, clients: int, seconds: float) -> Numbers:
     """Play a trial with so many clients beside each node. Returns its rate, and the computing for one operation."""
     system = Dictionary()
     driver: Any = SimpleNamespace(topology=SimpleNamespace(names=()))
-    plan = Plan((workloads.make("register", pause=0),), (), seed=1, seconds=seconds, clients=clients, calm=0)
+    plan = Plan(
+        (workloads.make("register", pause=0),), (), seed=1, seconds=seconds, clients=clients, calm=0, settle=0
+    )
     context = FaultContext(driver, NODES, random.Random(1))  # noqa: S311  repeatable on purpose
     with tempfile.TemporaryDirectory() as folder, History(Path(folder) / "history.jsonl") as history:
         trial = Trial(plan, context, history, lambda workload, who: ObjectClient(system), ExitWatch(driver))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -27,7 +28,7 @@ from laila.lab.topology import Topology
 from laila.lab.trials.client import Client
 from laila.lab.trials.client_programs import chosen
 from laila.lab.trials.exits import ExitWatch
-from laila.lab.trials.trial import PATIENCE, Plan, Trial
+from laila.lab.trials.trial import PATIENCE, SETTLE, Plan, Trial
 from laila.lab.workloads.base import Keyed, Who, Workload
 
 ALL = "all"
@@ -64,6 +65,8 @@ WAITS = 10
 """The least number of times that a client must have waited for a lock on a volume, for a verdict."""
 LEAST_PEERING = 16.0
 """The least seconds of watching the peering for a verdict."""
+SETTLE_VARIABLE = "LAILA_LAB_SETTLE"
+"""The environment variable that replaces the default settling time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +87,12 @@ class TrialOptions:
     """See `FaultContext`."""
     during: Callable[[], object] | None = None
     """See `Plan`."""
+    settle: float | None = None
+    """Seconds for which the clients go on working after the last fault was healed; None: the default."""
 
     def __post_init__(self) -> None:
+        if not 0 <= self.settling_time <= LONGEST:
+            raise BadConfig(f"the settling time is 0 to {LONGEST:g} seconds, not {self.settling_time:g}")
         if not 0 <= self.duration <= LONGEST:
             raise BadConfig(f"the duration of faults is 0 to {LONGEST:g} seconds, not {self.duration:g}")
         if self.clients < 1:
@@ -94,6 +101,17 @@ class TrialOptions:
             )
         if not 0 <= self.seconds < math.inf:
             raise BadConfig(f"a trial takes seconds of 0 or more, not {self.seconds:g}")
+
+    @property
+    def settling_time(self) -> float:
+        """`settle`, or else the default. Raises BadConfig when the environment variable is not a number."""
+        if self.settle is not None:
+            return self.settle
+        text = os.environ.get(SETTLE_VARIABLE)
+        try:
+            return float(text) if text else SETTLE
+        except ValueError:
+            raise BadConfig(f"{SETTLE_VARIABLE} must be a number of seconds, not {text!r}") from None
 
     def schedule(self) -> Schedule | None:
         """Return the schedule; None when the run chooses it. Raises BadConfig for a wrong schedule or fault."""
@@ -226,6 +244,7 @@ def _plan(
         timeout=thresholds.op_timeout,
         hold=(order.duration,) * 2 if order.duration else context.topology.durations,
         during=order.during,
+        settle=order.settling_time,
         least=thresholds.least_tried,
         patience=max(PATIENCE, thresholds.heal_within, thresholds.ready_within),
     )

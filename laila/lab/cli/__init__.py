@@ -144,6 +144,7 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
             "another, `+` at once; `all` that can be done here, or `none` (laila lab fault list shows them)",
         ),
         option("--duration SECONDS", "of each fault without for= (default: as the topology says)"),
+        option("--settle SECONDS", "of work after the last fault; then every node must run (default: 5)"),
         option("--time SECONDS", "a trial for at least that long; the faults begin again"),
         option(
             "--workloads NAMES",

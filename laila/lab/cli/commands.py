@@ -27,8 +27,8 @@ from laila.lab.faults.schedule import LONGEST
 from laila.lab.topology import Topology, shared_volume
 
 REPEATED = (
-    "volume", "context", "storage_class", "shared_class", "nodes", "image", "faults", "duration", "time", "workloads",
-    "clients", "fail_fast",
+    "volume", "context", "storage_class", "shared_class", "nodes", "image", "faults", "duration", "settle", "time",
+    "workloads", "clients", "fail_fast",
 )  # fmt: skip
 """The options that belong to the command which repeats a check, besides topology, driver and seed."""
 
@@ -104,11 +104,19 @@ def _trial(options: argparse.Namespace) -> TrialOptions | None:
         raise BadConfig(f"--time takes seconds of 0 or more, not {options.time:g}")
     if options.duration is not None and not 0 < options.duration <= LONGEST:
         raise BadConfig(f"--duration takes seconds above 0, up to {LONGEST:g}, not {options.duration:g}")
-    if all(getattr(options, name) is None for name in ("faults", "duration", "time", "workloads", "clients")):
+    if options.settle is not None and not 0 <= options.settle <= LONGEST:
+        raise BadConfig(f"--settle takes seconds from 0 to {LONGEST:g}, not {options.settle:g}")
+    of_a_trial = ("faults", "duration", "settle", "time", "workloads", "clients")
+    if all(getattr(options, name) is None for name in of_a_trial):
         return None
     names = tuple(name.strip() for name in (options.workloads or "").split(",") if name.strip())
     order = TrialOptions(
-        names, options.faults, options.time or 0.0, clients, duration=options.duration or 0.0
+        names,
+        options.faults,
+        options.time or 0.0,
+        clients,
+        duration=options.duration or 0.0,
+        settle=options.settle,
     )
     if order.schedule() == () and options.faults != "none":
         raise BadConfig("--faults names none; to break nothing write --faults none")

@@ -62,6 +62,10 @@ class ExitWatch:
             return ""
         return "" if self.driver.state(node) is NodeState.RUNNING else last.text
 
+    def since(self, moment: float) -> list[Exit]:
+        """The exits that were noticed after a moment of the monotonic clock."""
+        return [one for one in self.exits if one.at >= moment]
+
     def covers(self, node: str, began: float, ended: float, aftermath: float) -> bool:
         """Whether a client beside a node failed because the node had exited."""
         return any(

@@ -43,6 +43,10 @@ _BRIEFLY = 10.0
 """Seconds for final reads when it is known that some cannot succeed."""
 AFTERMATH = 5.0
 """Seconds after a fault in which it may still cause client failures, except for clients that have worked since."""
+SETTLE = 5.0
+"""The default settling time in seconds."""
+_SETTLE_ATTEMPTS = 3
+"""How often the settling time begins, if nodes exit in it and are restarted by their policies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +63,9 @@ class Plan:
     timeout: float = 5.0
     """Time limit of one operation."""
     calm: float = 1.0
-    """Time without faults, before the first one and after the last one."""
+    """Time without faults before the first one."""
+    settle: float = SETTLE
+    """Time for which the clients go on working at the end. Every node must run after it."""
     hold: tuple[float, float] = (1.0, 3.0)
     """Range of the duration of faults without `for`; the seed chooses from it."""
     during: Callable[[], object] | None = None
@@ -214,6 +220,9 @@ class Trial:
                 f"{len(failed)} clients could not make their final reads within {within:g} s: "
                 f"{', '.join(sorted(one.who.name for one in failed)[:4])}{self._last_trouble()}"
             )
+        if not hopeless and not self.lasting:
+            self.exits.settle(self.plan.patience)
+            self._need_running(self.context.names)
 
     # -- faults
 
@@ -233,9 +242,8 @@ class Trial:
                 self.exits.settle(plan.patience)
                 self._turn(plan.turns[done % len(plan.turns)], chance.uniform(*plan.hold))
                 done += 1
-            since = time.monotonic()
-            time.sleep(max(plan.calm, began + plan.seconds - since))
-            self._enough("at the end", since)
+            time.sleep(max(0.0, began + plan.seconds - time.monotonic() - plan.settle))
+            self._settle()
             until(
                 lambda: not any(one.needs_more(self.ops[one.name][:]) for one in plan.workloads),
                 plan.patience,
@@ -243,6 +251,22 @@ class Trial:
             )
         except NotServed as error:
             self._stuck = error  # another fault would hide which one the system did not recover from
+
+    def _settle(self) -> None:
+        """Let the clients work for the settling time, because a node may die of its own recovery. The time begins again
+        when a policy restarts a node. Raises Unrecovered when a node stays down, or exits again and again.
+        """
+        self.context.tell("the system settles")
+        for _ in range(_SETTLE_ATTEMPTS):
+            since = time.monotonic()
+            time.sleep(self.plan.settle)
+            self.exits.settle(self.plan.patience)
+            self._enough("at the end", time.monotonic())
+            if self.lasting or not self.exits.since(since):
+                return
+        raise Unrecovered(
+            f"the nodes do not keep running for {self.plan.settle:g} s with nothing broken: {self.exits.summary()}"
+        )
 
     def _turn(self, specs: Sequence[FaultSpec], hold: float) -> None:
         """Run one turn, and wait for operations during each fault and after the last. `hold`: seconds of a fault
