@@ -316,7 +316,7 @@ class QuorumLost(ReplicaError):
     """Too few replicas answered. It is unknown whether a write took place.
 
     `stored` are the replicas that have it, `maybe` those that may have it. `reasons` says for each replica why it does
-    not count.
+    not count. `unreachable` are the replicas without a connection, if a quorum is possible when they come back.
     """
 
     retryable = True
@@ -329,12 +329,14 @@ class QuorumLost(ReplicaError):
         stored: Sequence[str] = (),
         maybe: Sequence[str] = (),
         reasons: Mapping[str, str] | None = None,
+        unreachable: Sequence[str] = (),
     ) -> None:
         super().__init__(message)
         self.needed = needed
         self.stored = list(stored)
         self.maybe = list(maybe)
         self.reasons = dict(reasons or {})
+        self.unreachable = list(unreachable)
 
 
 class MixedReplicas(ReplicaError):

@@ -25,6 +25,8 @@ _STEADY = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""
 _AGAIN = 5
 """Number of retries of a first connection that the other side drops in the handshake, as a busy node may."""
+_REDIAL = 0.1
+"""Minimum seconds between a failed attempt and one that a caller asks for."""
 _DROPPED = {"closed", "broken"}
 """Reasons for the end of a link that do not show an error of this node."""
 
@@ -82,6 +84,7 @@ class Dialer:
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
         self._pause = communication.limits.reconnect_first
         self._up_at = 0.0
+        self._failed_at = 0.0
         communication.reactor.call_soon(self._attempt)
 
     def __repr__(self) -> str:
@@ -97,7 +100,25 @@ class Dialer:
         if first is not None:
             first.reject(Closed(f"{self.address}: this node was closed while it was dialing"))
 
+    def redial(self) -> bool:
+        """End the pause before the next attempt, because a call needs the link. Return whether an attempt begins.
+
+        None begins just after a failure, or after one that dialing again does not cure, such as a wrong secret.
+        """
+        error = self.last_error
+        if self.state is not DialerState.WAITING or error is None or not error.retryable:
+            return False
+        if time.monotonic() - self._failed_at < _REDIAL:
+            return False
+        self._communication.reactor.call_soon(partial(self._retry, self.attempts))
+        return True
+
     # ---- in the I/O thread ----
+
+    def _retry(self, attempts: int) -> None:
+        """Dial, unless there was another attempt meanwhile: both `redial` and a timer may end the same pause."""
+        if attempts == self.attempts and self.state is not DialerState.UP:
+            self._attempt()
 
     def _attempt(self) -> None:
         if self.closed:
@@ -174,7 +195,7 @@ class Dialer:
     def _failed(self, error: LailaError) -> None:
         if self.closed:
             return
-        self.last_error = error
+        self.last_error, self._failed_at = error, time.monotonic()
         first, self._first = self._first, None
         if first is not None:  # the caller of add_tcpip_peer gets the error and decides
             self._communication.forget_dialer(self)
@@ -192,7 +213,7 @@ class Dialer:
 
     def _attempt_later(self, seconds: float) -> None:
         with contextlib.suppress(Closed):  # this node is closing
-            self._communication.reactor.call_later(seconds, self._attempt)
+            self._communication.reactor.call_later(seconds, partial(self._retry, self.attempts))
 
     def peer_lost(self) -> None:
         """The peer lost a link, which may have been one that the peer dialed. Dial it again if no link is left."""

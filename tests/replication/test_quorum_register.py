@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import shutil
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -32,7 +33,9 @@ from laila.errors import (
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated import quorum_call, quorum_register, quorum_rounds, shared_rounds
 from laila.stores.replicated.configuration import Quorums
+from laila.stores.replicated.peer_replica import Unavailable
 from laila.stores.replicated.quorum_call import HEAVIEST
+from laila.stores.replicated.quorum_register import PAUSES
 from laila.stores.replicated.replica import Listing
 from laila.stores.replicated.version_file import VersionFile
 from laila.stores.replicated.versions import Suspect, Tag, VersionInfo
@@ -90,7 +93,7 @@ def test_without_a_majority_nothing_is_claimed(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
     three.replicas[A].down(StorageError("its disk broke", reason="EIO"))
-    three.replicas[C].down(Unreachable("node C does not answer"))
+    three.replicas[C].down(Unavailable("node C does not answer"))
     for call in (lambda: client.load("plan"), lambda: client.save("plan", "two")):
         with pytest.raises(QuorumLost) as lost:
             call()
@@ -102,6 +105,39 @@ def test_without_a_majority_nothing_is_claimed(three: Cluster) -> None:
         assert "node C does not answer" in str(lost.value)
 
 
+@pytest.mark.parametrize("call", ["fetch", "put"])
+def test_a_call_in_flight_waits_for_a_node_that_restarts(three: Cluster, call: str) -> None:
+    """While it waits it only probes: a large version is not transferred again and again."""
+    three.plant("plan", 1, A, B, C)
+    client, probes = three.client(timeout=60), itertools.count()
+    three.replicas[B].down(Unreachable("it is down"))
+
+    def probed(stat: Callable[..., object], names: list[str], number: int) -> object:
+        if names and call == "put":
+            return stat(names, number)
+        if not names and next(probes) == 5:
+            three.replicas[C].up()
+        raise Unreachable("it is starting")
+
+    three.replicas[C].faults = {"": PeerLost("it stopped", executed="maybe"), "stat": probed}
+    if call == "put":
+        client.save("plan", "plan 1")
+    assert client.text("plan") == "plan 1"
+    assert three.replicas[A].calls[call] <= len(PAUSES) + 2
+
+
+def test_a_call_waits_only_where_that_can_help_and_only_until_its_timeout(three: Cluster) -> None:
+    three.replicas[B].down(StorageError("its disk broke", reason="EIO"))
+    three.replicas[C].down(Unreachable("it is down"))
+    with pytest.raises(QuorumLost, match="it is down") as lost:
+        three.client(timeout=1).load("plan")
+    assert three.replicas[C].where in lost.value.unreachable
+    three.replicas[A].down(StorageError("its disk broke", reason="EIO"))
+    with pytest.raises(QuorumLost) as lost:
+        three.client(timeout=3600).load("plan")
+    assert lost.value.unreachable == []
+
+
 def test_a_write_names_the_replicas_that_an_earlier_attempt_reached(
     three: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,7 +146,7 @@ def test_a_write_names_the_replicas_that_an_earlier_attempt_reached(
     def put(replica: object, *_: object) -> None:
         again = replica in tried
         tried.add(replica)
-        raise Unreachable("away") if again else PeerLost("the link ended", executed="maybe")
+        raise Unavailable("away") if again else PeerLost("the link ended", executed="maybe")
 
     monkeypatch.setattr(type(three.replicas[A]), "put", put)
     with pytest.raises(QuorumLost) as lost:
@@ -148,10 +184,10 @@ def test_a_read_writes_back_so_that_no_later_read_is_older(three: Cluster) -> No
         writer.save("plan", "two")
     for id in (B, C):
         three.replicas[id].up()
-    three.replicas[C].down(Unreachable("away"))
+    three.replicas[C].down(Unavailable("away"))
     assert three.client().text("plan") == "two"  # A and B
     three.replicas[C].up()
-    three.replicas[A].down(Unreachable("away"))
+    three.replicas[A].down(Unavailable("away"))
     assert three.client().text("plan") == "two"  # B and C
 
 
@@ -164,7 +200,7 @@ def test_a_version_that_too_few_have_is_not_shown(three: Cluster) -> None:
         three.replicas[id].faults = {"put": StorageError("it is read-only", reason="EROFS")}
     with pytest.raises(QuorumLost):
         three.client().save("plan", "two")
-    three.replicas[C].down(Unreachable("away"))
+    three.replicas[C].down(Unavailable("away"))
     with pytest.raises(QuorumLost, match="cannot read 'plan': its version 2 is on too few.*it is read-only"):
         three.client().text("plan")
 
@@ -257,7 +293,7 @@ def test_a_replica_that_went_back_is_told_so(three: Cluster) -> None:
     eventually(
         lambda: client.text("plan") == "two" and three.replicas[A].calls.get("mark_suspect"), "it was told"
     )
-    three.replicas[B].down(Unreachable("away"))
+    three.replicas[B].down(Unavailable("away"))
     with pytest.raises(QuorumLost, match="an older state was put back"):
         client.text("plan")
 
@@ -294,12 +330,12 @@ def test_forgotten_stays_forgotten(three: Cluster) -> None:
     client.save("plan", "one")
     three.settle_down()
     client = three.client()
-    three.replicas[C].down(Unreachable("away"))
+    three.replicas[C].down(Unavailable("away"))
     client.forget("plan")
     assert client.text("plan") is None
     three.replicas[C].up()
     assert three.file(C, "plan").exists()
-    three.replicas[A].down(Unreachable("away"))
+    three.replicas[A].down(Unavailable("away"))
     assert three.client().text("plan") is None
     assert three.client().register.names() == []
     three.replicas[A].up()
@@ -312,7 +348,7 @@ def test_a_replica_that_missed_a_forget_is_owed_it_and_healed(three: Cluster) ->
     client.save("plan", "one")
     three.settle_down()
     client = three.client()
-    three.replicas[C].down(Unreachable("away"))
+    three.replicas[C].down(Unavailable("away"))
     client.forget("plan")
     three.settle_down()
     assert client.owed == {(C, "plan")}
@@ -372,12 +408,12 @@ def test_names_are_those_that_a_quorum_has(three: Cluster) -> None:
     client = three.client()
     for name in ("a", "b", "c"):
         client.save(name, name)
-    three.replicas[B].down(Unreachable("away"))
+    three.replicas[B].down(Unavailable("away"))
     client.save("d", "d")
     client.forget("b")
     three.replicas[B].up()
     assert client.register.names() == ["a", "c", "d"]
-    three.replicas[A].down(Unreachable("away"))
+    three.replicas[A].down(Unavailable("away"))
     assert three.client().register.names() == ["a", "c", "d"]
 
 
@@ -415,7 +451,7 @@ def test_rebuilding_replicas_take_versions_and_do_not_count_in_reads(three: Clus
     client = three.client()
     client.save("plan", "one")
     three.rebuilding.add(A)
-    three.replicas[B].down(Unreachable("away"))
+    three.replicas[B].down(Unavailable("away"))
     with pytest.raises(QuorumLost, match="being rebuilt"):
         client.load("plan")
     three.replicas[B].up()
@@ -525,7 +561,7 @@ def test_a_replica_that_cannot_show_what_it_reports_does_not_count(three: Cluste
     client.save("plan", "one")
     three.settle_down()
     old = three.file(C, "plan").read_bytes()
-    three.replicas[C].down(Unreachable("away"))
+    three.replicas[C].down(Unavailable("away"))
     three.client().save("plan", "two")
     three.settle_down()
     three.replicas[C].up()
@@ -550,7 +586,7 @@ def test_a_lost_directory_is_no_empty_one(three: Cluster) -> None:
     shutil.rmtree(three.replicas[A].where)
     client = three.client()
     assert client.text("plan") == "one"
-    three.replicas[B].down(Unreachable("away"))
+    three.replicas[B].down(Unavailable("away"))
     with pytest.raises(QuorumLost):
         client.text("plan")
 
@@ -567,12 +603,12 @@ def test_what_is_said_of_a_name_is_put_back_first(three: Cluster) -> None:
         client.forget("plan")
     for id in (B, C):
         three.replicas[id].up()
-    three.replicas[C].down(Unreachable("away"))
+    three.replicas[C].down(Unavailable("away"))
     said = three.client().register.agreed("plan")
     assert said is not None
     assert said.gone
     three.replicas[C].up()
-    three.replicas[A].down(Unreachable("away"))
+    three.replicas[A].down(Unavailable("away"))
     assert three.client().text("plan") is None
 
 
@@ -644,7 +680,7 @@ def test_a_load_does_not_return_before_a_majority_has_what_it_returns(three: Clu
         return method(*arguments)
 
     three.replicas[B].faults = {"put": held}
-    three.replicas[C].down(Unreachable("away"))  # so that a quorum is A, which has it, and B, which does not
+    three.replicas[C].down(Unavailable("away"))  # so that a quorum is A, which has it, and B, which does not
     loaded: list[str | None] = []
     loading = threading.Thread(target=lambda: loaded.append(three.client(timeout=60).text("plan")))
     loading.start()
@@ -672,7 +708,7 @@ def reader(three: Cluster, monkeypatch: pytest.MonkeyPatch) -> Client:
     monkeypatch.setattr(quorum_rounds, "SOON", 600.0)
     three.plant("plan", 1, A, B, C)
     client = three.client(timeout=600)
-    three.replicas[C].down(Unreachable("away"))
+    three.replicas[C].down(Unavailable("away"))
     three.replicas[C].remote = True  # type: ignore[misc]  # so it is not asked for the bytes
     assert client.text("plan") == "plan 1"
     client.register.newest("plan")
@@ -702,9 +738,9 @@ def test_a_load_sees_a_version_that_another_program_saved_just_now(
 
 
 def test_a_version_that_was_loaded_just_now_still_needs_a_quorum(three: Cluster, reader: Client) -> None:
-    three.replicas[A].down(Unreachable("away"))
+    three.replicas[A].down(Unavailable("away"))
     assert reader.text("plan") == "plan 1"
-    three.replicas[B].down(Unreachable("away"))
+    three.replicas[B].down(Unavailable("away"))
     with pytest.raises(QuorumLost):
         reader.text("plan")
 
@@ -749,7 +785,9 @@ def test_a_name_that_cannot_be_stored_fails_no_other_name_of_its_round(three: Cl
     for replica in three.replicas.values():
         replica.faults = {"put": put}
     client = three.client(timeout=600)
-    monkeypatch.setattr(client.register, "under_the_view", lambda work, _: work(three.view))  # no retry
+    monkeypatch.setattr(
+        client.register, "under_the_view", lambda work, *_, **__: work(three.view)
+    )  # no retry
     puts = client.register.rounds._puts
     with ThreadPoolExecutor(4) as pool:
         pool.submit(client.save, "first", "text")

@@ -743,8 +743,11 @@ def test_over_peers_by_address(nodes: list[tuple[DefaultPolicy, int]], tmp_path:
         assert text(store.load("plan")) == "two"
         assert "not connected" in store.verify_replicas("plan")[places[0]]["error"]
         nodes[1][0].close()
-        with pytest.raises(QuorumLost, match="not connected"):
-            store.load("plan")
+        with (
+            ReplicatedStore(places, secret=SECRET, policy=policy, timeout=2) as hasty,
+            pytest.raises(QuorumLost, match="not connected"),
+        ):
+            hasty.load("plan")
 
 
 def test_the_directory_of_a_node_is_known_by_its_path_too(

@@ -108,6 +108,9 @@ class Bootstrap:
             document = self._newest(answers)
             if document is None and not self.create:
                 raise self._unknown(answers)
+            if document is None and self._majority_is_unreachable(answers) and self._left() > GRACE:
+                time.sleep(0.1)  # the nodes may be starting
+                continue
             if document is None and self._prepare(answers):
                 answers = self._survey()
                 document = self._newest(answers)
@@ -202,6 +205,10 @@ class Bootstrap:
         )
 
     # -- making a store --
+
+    def _majority_is_unreachable(self, answers: Responses[Said]) -> bool:
+        """Return whether too few replicas answer, and enough will when the unreachable ones come back."""
+        return len(answers.got) <= len(self.listed) // 2 < len(answers.got) + len(answers.unreachable)
 
     def _prepare(self, answers: Responses[Said]) -> bool:
         """Create missing directories, because no replica knows a store. Return whether any replica was prepared."""

@@ -80,6 +80,12 @@ class _Dropped(PeerLost):
     """The other node has dropped a transfer, or is stopping."""
 
 
+class Unavailable(Unreachable):
+    """The node cannot be reached, and waiting does not help: it is unknown, or has another secret or version."""
+
+    retryable = False
+
+
 class _Torn(Exception):
     """The received bytes are not valid: the version changed during the transfer, or the other node sent wrong data."""
 
@@ -451,7 +457,7 @@ class PeerReplica(Replica):
                     reason="UnknownService",
                 ) from error
             case UnknownPeer():
-                raise Unreachable(f"{self.where}: no such peer is connected: {error}") from error
+                raise Unavailable(f"{self.where}: no such peer is connected: {error}") from error
             case Closed():
                 raise _Dropped(f"{self.where}: {error}") from error
             case PeerLost():

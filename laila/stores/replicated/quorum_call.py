@@ -14,7 +14,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
@@ -25,6 +25,7 @@ from ...errors import (
     Closed,
     Denied,
     LailaError,
+    LinkError,
     MembershipStale,
     PeerLost,
     QuorumLost,
@@ -68,6 +69,12 @@ class Responses(Generic[T]):
                 return error
         return None
 
+    @property
+    def unreachable(self) -> set[str]:
+        """The replicas that may answer later: those that are silent, and those whose link is down."""
+        down = [id for id, error in self.failed.items() if isinstance(error, LinkError) and error.retryable]
+        return self.silent.union(down)
+
     def at(self: Responses[list[U]], place: int) -> Responses[U]:
         """Return the answers to one of several questions that were asked together."""
         got = {id: answers[place] for id, answers in self.got.items()}
@@ -90,9 +97,12 @@ def listed(reasons: Mapping[str, str]) -> str:
     return "; ".join(said_of(where, reason) for where, reason in reasons.items()) or "they did not answer"
 
 
-def no_quorum(problem: str, reasons: Mapping[str, str], needed: int, advice: str = "") -> QuorumLost:
+def no_quorum(
+    problem: str, reasons: Mapping[str, str], needed: int, advice: str = "", unreachable: Sequence[str] = ()
+) -> QuorumLost:
     """The error for too few answers."""
-    return QuorumLost(f"{problem}: {listed(reasons)}{advice}", needed=needed, reasons=reasons)
+    message = f"{problem}: {listed(reasons)}{advice}"
+    return QuorumLost(message, needed=needed, reasons=reasons, unreachable=unreachable)
 
 
 class ReplicaGroup(Closable):

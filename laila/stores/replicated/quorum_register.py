@@ -55,7 +55,11 @@ HEDGE = 0.25
 FAR = 16
 """How many versions one replica may be ahead of the others through unfinished writes."""
 PAUSES = (0.05, 0.2)
-"""Seconds between attempts to get a quorum."""
+"""Seconds between the first attempts to get a quorum."""
+POLL = 0.1
+"""Seconds between two probes of the replicas that a call is waiting for."""
+PROBE = 1.0
+"""Maximum seconds of one such probe."""
 REUSED = 1.0
 """Seconds after which the bytes of a version are fetched again, so that readers still find damage on the replicas."""
 RECENT = 512
@@ -81,13 +85,15 @@ class QuorumRegister:
 
     # -- the register ------------------------------------------------------------------------------------
 
-    def newest(self, name: str, deadline: float | None = None) -> VersionInfo | None:
+    def newest(self, name: str, deadline: float | None = None, *, wait: bool = True) -> VersionInfo | None:
         """Return the newest version on a read quorum, live or tombstone, for a write that follows.
 
-        `deadline` is monotonic; None is `timeout` from now. Raises QuorumLost.
+        `deadline` is monotonic; None is `timeout` from now. `wait`: as for `under_the_view`. Raises QuorumLost.
         """
         until = self._until(deadline)
-        return self.under_the_view(lambda view: self._newest(view, name, until, agreed=False), until)
+        return self.under_the_view(
+            lambda view: self._newest(view, name, until, agreed=False), until, wait=wait
+        )
 
     def agreed(self, name: str, deadline: float | None = None) -> VersionInfo | None:
         """Return the version that `read` returns, without its bytes if all replicas agree. Raises as `read`."""
@@ -105,8 +111,8 @@ class QuorumRegister:
         """Return the newest version, verified, once a write quorum has it; None when there never was one.
 
         With `spread` false the version is not put to other replicas: a repair does that itself. Such a read is not
-        linearizable. A forgotten name returns its tombstone. Raises QuorumLost; RolledBack when this process saw a
-        newer version before.
+        linearizable, and does not wait for replicas to come back. A forgotten name returns its tombstone. Raises
+        QuorumLost; RolledBack when this process saw a newer version before.
 
         `holders`: replicas (ids) that reported the newest version: one of them is waited for, so that a write that
         was never acknowledged is found, too. `among`: read under this view instead of the present one.
@@ -117,7 +123,7 @@ class QuorumRegister:
             known = self._read_again(view, name, deadline) if spread else None
             return known or self._read(among or view, name, deadline, spread, holders)
 
-        return self.under_the_view(work, deadline)
+        return self.under_the_view(work, deadline, wait=spread)
 
     def write(self, copy: VersionFile, deadline: float | None = None) -> None:
         """Put a copy to the replicas until a write quorum has it, or a newer version.
@@ -393,7 +399,10 @@ class QuorumRegister:
                 f"{view.quorum_text(WRITE)}: {listed(reasons)}. It is not known yet if it will be seen: it may be on "
                 f"{', '.join(kept + maybe) or 'none of them'}. Save it again when they answer"
             )
-        raise QuorumLost(message, needed=needed, stored=kept, maybe=maybe, reasons=reasons)
+        unreachable = _unreachable(view, WRITE, stored, answers)
+        raise QuorumLost(
+            message, needed=needed, stored=kept, maybe=maybe, reasons=reasons, unreachable=unreachable
+        )
 
     def _heal(
         self,
@@ -426,23 +435,51 @@ class QuorumRegister:
         work: Callable[[Configuration], T],
         deadline: float | None = None,
         pauses: Sequence[float] = PAUSES,
+        *,
+        wait: bool = True,
     ) -> T:
         """Run `work`, and repeat it under a newer membership when a replica knows one. Without a quorum, repeat it
-        after each of the `pauses`: a link that was reset is dialed again, and a repeated read or put changes nothing.
+        after each of the `pauses`: a repeated read or put changes nothing. With `wait`, also repeat it whenever a
+        replica that was missing for the quorum comes back before the deadline.
         """
         until, left = self._until(deadline), list(pauses)
         while True:
             view = self.members.view
             try:
                 return work(view)
-            except QuorumLost:
-                if not left or time.monotonic() + left[0] >= until:
+            except QuorumLost as error:
+                if left and time.monotonic() + left[0] < until:
+                    time.sleep(left.pop(0))
+                elif not (wait and error.unreachable and self._await_replica(view, error.unreachable, until)):
                     raise
-                time.sleep(left.pop(0))
             except MembershipStale as error:
                 self.members.stale(error)
                 if self.members.view.number <= view.number or time.monotonic() >= until:
                     raise
+
+    def _await_replica(self, view: Configuration, unreachable: Collection[str], deadline: float) -> bool:
+        """Wait until one of the replicas at these locations answers, one that is being rebuilt counts again, or the
+        membership changes. Return False when the time is up.
+
+        The probes are cheap, while each repetition of the call itself might begin another transfer of a large version.
+        """
+        ids = [one.id for one in view if one.where in unreachable or self.members.rebuilding(one.id)]
+
+        def probe(id: str, replica: Replica) -> None:
+            self.calls.stat(view, [], id, replica)
+
+        def changed(answers: Responses[None]) -> bool:
+            answered = set(ids) - answers.unreachable
+            return answers.outdated is not None or not all(map(self.members.rebuilding, answered))
+
+        while (left := deadline - time.monotonic() - POLL) > 0:
+            time.sleep(POLL)
+            if (
+                changed(self.crowd.ask(ids, probe, min(left, PROBE), changed))
+                or self.members.view is not view
+            ):
+                return True
+        return False
 
     def _counting(self, quorum: Quorum[T], answers: Responses[T], doing: str) -> frozenset[str]:
         """Return the replicas that count. Raises QuorumLost unless they are a read quorum."""
@@ -457,7 +494,8 @@ class QuorumRegister:
             elif self.members.rebuilding(id):
                 reasons[where[id]] = "it is being rebuilt, and its answers do not count yet"
         answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(READ)}"
-        raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ))
+        unreachable = _unreachable(view, READ, have, answers)
+        raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ), unreachable=unreachable)
 
     def _until(self, deadline: float | None) -> float:
         return time.monotonic() + self.timeout if deadline is None else deadline
@@ -482,6 +520,12 @@ class QuorumRegister:
             return id not in received, away, self._speed.get(id, 0.0)
 
         return min(ids, key=distance)
+
+
+def _unreachable(view: Configuration, kind: str, have: Collection[str], answers: Responses[T]) -> list[str]:
+    """Return the locations of the unreachable replicas, if they are a quorum together with those in `have`."""
+    ids = answers.unreachable
+    return [one.where for one in view if one.id in ids] if view.enough(kind, ids.union(have)) else []
 
 
 def _versions(answers: Responses[Found], ids: Collection[str]) -> dict[str, VersionInfo]:

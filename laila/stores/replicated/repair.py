@@ -95,7 +95,7 @@ class Repair:
         answers: the missing replicas may have a newer version.
         """
         run = _Pass(self.register, self.timeout, None, RateLimit(), None, threading.Event())
-        return self.register.under_the_view(partial(run.accept_loss, name), pauses=())
+        return self.register.under_the_view(partial(run.accept_loss, name), pauses=(), wait=False)
 
 
 @dataclass(eq=False, repr=False)
@@ -433,7 +433,7 @@ class _Pass:
         return answers.got, dict.fromkeys(answers.silent, _GIVEN_UP) | failed
 
     def _under_the_view(self, work: Callable[[Configuration], T]) -> T:
-        return self._register.under_the_view(work, pauses=())
+        return self._register.under_the_view(work, pauses=(), wait=False)
 
     def _reachable(self, view: Configuration) -> list[str]:
         return [id for id in view.where if id not in self._unreachable]

@@ -28,11 +28,12 @@ from ...common.host_port import format_address, split_address
 from ...common.name_rules import check_name
 from ...errors import BadConfig, LailaError, UnknownPeer, Unreachable
 from ...pools import Pool
-from .peer_replica import OwnNode, PeerReplica
+from .peer_replica import OwnNode, PeerReplica, Unavailable
 from .replica import Replica
 
 if TYPE_CHECKING:
     from ...peering.communication import Communication
+    from ...peering.dialer import Dialer
     from ...peering.peer import Peer
     from ...peering.policy import DefaultPolicy
 
@@ -42,7 +43,7 @@ POOL = "pool:"
 STORE = "store"
 """The name of a store in a pool, and of one that a node serves, when none is given."""
 PATIENCE = 3.0
-"""Seconds that a call waits for the first connection to a node."""
+"""Seconds that a call waits for a connection to a node: the first one, or one that it has asked for."""
 
 
 def where_of(place: ReplicaPlace) -> str:
@@ -138,14 +139,14 @@ class ReplicaAddresses:
                 dialer = communication.maintain(host, port, secret, also_accept=self._also_accept)
                 if self.policy is not None:
                     self._undo.callback(communication.forget_dialer, dialer)
-        end = time.monotonic() + PATIENCE
-        while not dialer.peer_id and dialer.last_error is None and time.monotonic() < end:
-            time.sleep(0.002)
+        _dial([dialer])
         if dialer.state is DialerState.SELF and self.policy is not None:
             return OwnNode(self.policy)
         peer = communication.peers.get(dialer.peer_id) if dialer.peer_id else None
         if peer is None or not peer.connected:
-            raise Unreachable(f"{where} is not connected: {dialer.last_error or 'it does not answer'}")
+            error = dialer.last_error
+            kind = Unreachable if error is None or error.retryable else Unavailable
+            raise kind(f"{where} is not connected: {error or 'it does not answer'}")
         return peer
 
     def _communication(self) -> Communication:
@@ -175,14 +176,40 @@ class ReplicaAddresses:
         return self.policy
 
 
+def _dial(dialers: Iterable[Dialer]) -> None:
+    """Let the dialers without a link dial now, and wait for the outcome, at most `PATIENCE` seconds.
+
+    Only the call that begins another attempt waits for it. Otherwise a machine that is off would delay all calls.
+    """
+    from ...peering.dialer import DialerState
+
+    pending = []
+    for dialer in dialers:
+        before = dialer.last_error
+        if (before is None and not dialer.peer_id) or dialer.redial():
+            pending.append((dialer, before))
+    end = time.monotonic() + PATIENCE
+    for dialer, before in pending:
+        while (
+            dialer.state in (DialerState.CONNECTING, DialerState.WAITING)
+            and dialer.last_error is before
+            and time.monotonic() < end
+        ):
+            time.sleep(0.002)
+
+
 def _node_named(policy: DefaultPolicy, node: str) -> Peer | OwnNode:
     """Return the peer with this name or id, else the program's own node if it has it. Raises UnknownPeer."""
     try:
-        return policy.communication.peers.named(node)
+        peer = policy.communication.peers.named(node)
     except UnknownPeer:
         if node in (policy.name, policy.global_id):
             return OwnNode(policy)
         raise
+    if peer.connected:
+        return peer
+    _dial(dialer for dialer in policy.communication.dialers if dialer.peer_id == peer.global_id)
+    return policy.communication.peers.named(node)  # it may have come back with another id
 
 
 def address_of(node: str) -> tuple[str, int] | None:

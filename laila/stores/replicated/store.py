@@ -84,7 +84,7 @@ class ReplicatedStore(Closable):
 
     While a majority of them answers, every name behaves like one register in one place: `load` returns the version
     that `save` acknowledged, or a newer one, in every program. A replica that was away, lost its disk or was damaged
-    is repaired. Without a majority, calls raise `QuorumLost`.
+    is repaired. A call that cannot reach a majority keeps dialing, and raises `QuorumLost` after `timeout`.
 
     `write_quorum`, `read_quorum`: other numbers than majorities. Their sum must be above the number of replicas
     unless `allow_stale_reads` is set, which gives up the guarantee above. `identity` signs (default: this node's or
@@ -270,7 +270,7 @@ class ReplicatedStore(Closable):
         while True:
             self._check()
             try:
-                newest = self._register.newest(name)
+                newest = self._register.newest(name, wait=False)
                 if newest is not None and not newest.gone and (last is None or newest.tag > last):
                     copy = self._register.read(name)
                     if copy is not None:
