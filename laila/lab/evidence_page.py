@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
-from laila.lab import causes, client_errors
+from laila.lab import causes, client_errors, idle_links
 from laila.lab.checkers.locks import ACQUIRE, tenures
 from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, in_words, short, shortened
 from laila.lab.history import Invoked, Told
@@ -158,10 +158,17 @@ def _group(check: str, verdict: str, judged: Sequence[Mapping[str, Any]]) -> dic
 
 
 def not_shown(result: RunResult, environment: Mapping[str, Any]) -> list[dict[str, str]]:
-    """The skipped parts with reasons: faults that could not be injected, skipped steps, limits of the driver."""
+    """The skipped parts with reasons: impossible faults, idle links, skipped steps, limits of the driver."""
     faults = result.facts.get("skipped_faults", {})
     found = [{"what": f"the fault {spec}", "why": str(why)} for spec, why in faults.items()]
     found += [{"what": str(text), "why": ""} for text in result.facts.get("spared", ())]
+    found += [
+        {
+            "what": idle_links.describe(kind, links),
+            "why": "not covered: the system sent nothing that met the fault",
+        }
+        for kind, links in result.facts.get(idle_links.FACT, {}).items()
+    ]
     told = "; ".join(f"{spec}: {why}" for spec, why in faults.items())
     skipped = [step for step in result.steps if step.state == "skipped" and (not told or step.detail != told)]
     found += [{"what": step.title, "why": step.detail} for step in skipped]

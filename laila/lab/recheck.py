@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from laila.lab import causes, report, run_folder, saved_history
+from laila.lab import causes, idle_links, report, run_folder, saved_history
 from laila.lab.checkers.verdict import Judgement, Verdict, worst, worst_first
 from laila.lab.evidence_page import causes_of
 from laila.lab.result import RunResult, RunVerdict, StepResult
@@ -161,6 +161,8 @@ def _text(
         lines[0] += ", each as the run judged it"
     if not run.interrupted and result.verdict is not RunVerdict.OK:
         lines.append(result.sentence + result.errors)
+    if result.verdict is RunVerdict.OK and (idle := idle_links.caveat(result.facts)):
+        lines.append(f"{idle}.")
     lines += [why] if why else []
     shown = worst_first(found)
     lines += [f"  {replace(one, why=None)} ({one.operations:,} operations)" for one in shown[:LISTED]]

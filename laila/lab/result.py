@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from laila.lab import client_errors
+from laila.lab import client_errors, idle_links
 
 
 class RunVerdict(enum.Enum):
@@ -110,9 +110,10 @@ class RunResult:
 
     @property
     def _caveats(self) -> str:
-        """The nodes that exited by themselves, the volumes that kept their power, and the steps that cannot be done."""
+        """Nodes that exited by themselves, volumes that kept their power, idle links, steps that cannot be done."""
         text = f" {exits}." if (exits := self.facts.get("exits")) else ""
         text += "".join(f" {spared}." for spared in self.facts.get("spared", ()))
+        text += f" {idle}." if (idle := idle_links.caveat(self.facts)) else ""
         excused = [step.title for step in self.steps if step.excused]
         return text + (f" Not shown here: {', '.join(excused)}." if excused else "")
 

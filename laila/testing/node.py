@@ -92,7 +92,7 @@ class TrialResult:
     """A sentence that says what was done."""
     judgements: tuple[Judgement, ...]
     faults: tuple[dict[str, Any], ...]
-    """The faults with their proofs: `spec`, `nodes`, `proof`, `proof_of_healing`, times."""
+    """The faults with their proofs: `spec`, `nodes`, `proof`, `proof_of_healing`, `traffic`, times."""
     folder: Path
     command: str = ""
     """The command that repeats the same operations and faults."""

@@ -12,7 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from laila.lab import report
+from laila.lab import idle_links, report
 from laila.lab.checkers import integrity
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
@@ -114,6 +114,8 @@ def bites(seconds: float) -> list[dict[str, Any]]:
     slow = FaultRecord(
         "latency:ms=200", "latency", ("node4",), long[0], long[0], long[1], long[1], "203 ms", "1 ms"
     )
+    cut.traffic = {("node1", "node2"): 1234}
+    slow.traffic = {("node1", "node4"): 56, ("node2", "node4"): 0}
     return [cut.to_dict(0.0), slow.to_dict(0.0)]
 
 
@@ -139,6 +141,7 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
         )
         facts = {
             "bites": bites(seconds),
+            "idle_links": idle_links.find(bites(seconds)),
             "judgements": [one.to_dict() for one in judgements],
             "operations": dict(history.counts),
         }

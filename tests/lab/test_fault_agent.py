@@ -23,7 +23,7 @@ from laila.errors import LabError
 from laila.lab import run_registry, supervisor
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers import fault_agents
-from laila.lab.faults.agent import AgentError, QueueProcess
+from laila.lab.faults.agent import HOLD, AgentError, QueueProcess
 from laila.lab.faults.link_faults import NEW, OPEN, REJECT
 
 RUN = run_registry.new_run_id()
@@ -225,7 +225,7 @@ def test_some_are_lost_by_chance(crew: list[Agent]) -> None:
 def test_new_connections_are_refused_and_standing_ones_go_on(crew: list[Agent]) -> None:
     a, b, _ = crew
     assert a.dials(b, 5, connection=1) == "connected"
-    b.filter("no", f"-s {a.place.ip} {NEW} {REJECT}")
+    b.filter("no", f"-s {a.place.ip} -p tcp {NEW} {REJECT}")
     assert a.dials(b) == "refused"
     assert b.dials(a, 5) == "connected"
     assert a.dials(b, 5, connection=1) == "connected"
@@ -235,9 +235,9 @@ def test_new_connections_are_refused_and_standing_ones_go_on(crew: list[Agent]) 
 def test_one_connection_is_reset_at_both_ends_by_its_ports(crew: list[Agent]) -> None:
     a, b, _ = crew
     assert [a.dials(b, 5, connection=number) for number in (1, 2)] == ["connected"] * 2
-    standing = b.must("connections", peers=[a.place.ip])["connections"]
+    standing = b.must("connections")["connections"]
     assert [(own, port, peer) for own, port, peer, _ in standing] == [(b.place.ip, b.sink(), a.place.ip)] * 2
-    near, far, rule = b.sink(), standing[0][3], f"{OPEN.removeprefix('-p tcp')} {REJECT}"
+    near, far, rule = b.sink(), standing[0][3], f"{OPEN} {REJECT}"
     b.filter(
         "rst",
         f"-s {a.place.ip} -p tcp --sport {far} --dport {near} {rule}",
@@ -250,7 +250,7 @@ def test_one_connection_is_reset_at_both_ends_by_its_ports(crew: list[Agent]) ->
 
 def test_packets_from_one_peer_are_late_and_those_from_another_are_not(crew: list[Agent]) -> None:
     a, b, c = crew
-    a.must("hold", fault="late", peers=[b.place.ip], ms=80)
+    a.must("hold", fault="late", rules=[f"-s {b.place.ip} {HOLD}"], ms=80)
     assert a.trip(b) > 75
     assert b.trip(a) > 75, "what asks is late too"
     until(lambda: max(a.trip(b), b.trip(a)) < 400, "round trips without a further delay")
@@ -262,7 +262,7 @@ def test_packets_from_one_peer_are_late_and_those_from_another_are_not(crew: lis
 
 def test_a_late_link_is_not_a_narrow_one(crew: list[Agent]) -> None:
     a, b, _ = crew
-    b.must("hold", fault="late", peers=[a.place.ip], ms=40)
+    b.must("hold", fault="late", rules=[f"-s {a.place.ip} {HOLD}"], ms=40)
     a.carries(b, 4_000_000, 4000)
 
 
@@ -281,7 +281,7 @@ for n in range(300): out.sendto(b"%d" % n, (sys.argv[1], 7007)); time.sleep(0.00
 
 def test_a_flow_with_jitter_keeps_its_order(crew: list[Agent], places: list[Place]) -> None:
     a, b, _ = places
-    crew[1].must("hold", fault="shaky", peers=[a.ip], ms=30, jitter_ms=30)
+    crew[1].must("hold", fault="shaky", rules=[f"-s {a.ip} {HOLD}"], ms=30, jitter_ms=30)
     words = ["nsenter", "-t", str(b.pid), "-n", sys.executable, "-c", RECEIVER]
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as receiver:
         assert receiver.stdout is not None
@@ -292,7 +292,7 @@ def test_a_flow_with_jitter_keeps_its_order(crew: list[Agent], places: list[Plac
 
 def test_traffic_flows_again_when_the_holder_of_packets_dies(crew: list[Agent]) -> None:
     a, b, _ = crew
-    did = a.must("hold", fault="late", peers=[b.place.ip], ms=300)
+    did = a.must("hold", fault="late", rules=[f"-s {b.place.ip} {HOLD}"], ms=300)
     assert a.trip(b) > 290
     os.kill(did["holder"], signal.SIGKILL)
     until(lambda: a.trip(b) < 100, "packets to pass")
@@ -311,7 +311,7 @@ def test_a_warning_of_the_system_is_no_failure_of_the_holder(monkeypatch: pytest
 
 def test_one_peer_gets_little_and_another_all(crew: list[Agent]) -> None:
     a, b, c = crew
-    a.must("hold", fault="thin", peers=[b.place.ip], kbit=800)
+    a.must("hold", fault="thin", rules=[f"-d {b.place.ip} {HOLD}"], kbit=800)
     a.carries(b, 100_000, 300, 1100)
     a.carries(c, 1_000_000, 5000)
     b.carries(a, 1_000_000, 5000)
@@ -320,9 +320,9 @@ def test_one_peer_gets_little_and_another_all(crew: list[Agent]) -> None:
 
 def test_faults_on_one_network_do_not_disturb_each_other(crew: list[Agent]) -> None:
     a, b, c = crew
-    a.must("hold", fault="thin1", peers=[b.place.ip], kbit=800)
-    a.must("hold", fault="thin2", peers=[c.place.ip], kbit=4000)
-    a.must("hold", fault="late1", peers=[b.place.ip], ms=60)
+    a.must("hold", fault="thin1", rules=[f"-d {b.place.ip} {HOLD}"], kbit=800)
+    a.must("hold", fault="thin2", rules=[f"-d {c.place.ip} {HOLD}"], kbit=4000)
+    a.must("hold", fault="late1", rules=[f"-s {b.place.ip} {HOLD}"], ms=60)
     assert a.trip(b) > 55
     a.carries(b, 100_000, 300, 1100)
     a.carries(c, 500_000, 1500, 5500)
@@ -399,8 +399,8 @@ def test_another_agent_uncovers_what_a_killed_one_left(
 def break_all(agent: Agent, peer: str) -> None:
     """Every kind of thing that it does to packets."""
     agent.drop("e1", peer)
-    agent.must("hold", fault="e2", peers=[peer], kbit=500)
-    agent.must("hold", fault="e3", peers=[peer], ms=50)
+    agent.must("hold", fault="e2", rules=[f"-d {peer} {HOLD}"], kbit=500)
+    agent.must("hold", fault="e3", rules=[f"-s {peer} {HOLD}"], ms=50)
     assert agent.must("hello")["faults"] == ["e1", "e2", "e3"]
 
 
@@ -510,12 +510,12 @@ BAD: tuple[Any, ...] = (
     {"op": "filter", "fault": "ok", "rules": ["-s 10.0.0.1 -j DROP\n-A INPUT -j DROP"]},
     {"op": "filter", "fault": "ok", "rules": ["-s 10.0.0.1 -j EXPLODE"]},
     {"op": "filter", "fault": "ok", "rules": "-s 10.0.0.1 -j DROP"},
-    {"op": "hold", "fault": "ok", "peers": ["10.0.0.1"], "kbit": True},
+    {"op": "hold", "fault": "ok", "rules": [f"-s 10.0.0.1 {HOLD}"], "kbit": True},
     {"op": "hold", "fault": "ok"},
-    {"op": "hold", "fault": "ok", "peers": ["10.0.0.1"], "ms": -1},
-    {"op": "hold", "fault": "ok", "peers": ["10.0.0.1"], "ms": float("nan")},
-    {"op": "hold", "fault": "ok", "peers": ["10.0.0.1\n-A INPUT -j DROP"], "ms": 5},
-    {"op": "hold", "fault": "ok", "peers": "10.0.0.1", "ms": 5},
+    {"op": "hold", "fault": "ok", "rules": [f"-s 10.0.0.1 {HOLD}"], "ms": -1},
+    {"op": "hold", "fault": "ok", "rules": [f"-s 10.0.0.1 {HOLD}"], "ms": float("nan")},
+    {"op": "hold", "fault": "ok", "rules": ["-s 10.0.0.1 -j DROP\n-A INPUT -j DROP"], "ms": 5},
+    {"op": "hold", "fault": "ok", "rules": f"-s 10.0.0.1 {HOLD}", "ms": 5},
     {"op": "cover", "fault": "ok", "path": "relative"},
     {"op": "cover", "fault": "ok", "path": "/no/such/place"},
     {"op": "remount", "fault": "ok", "path": "/no\0such"},

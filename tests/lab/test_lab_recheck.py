@@ -54,6 +54,12 @@ def test_a_good_run_is_good_again_and_its_folder_is_left_alone(good: Made) -> No
     assert files(good.path) == before
 
 
+def test_idle_links_stay_in_the_verdict(good: Made) -> None:
+    caveat = "Not covered, because the links were idle: latency on node2-node4."
+    assert json.loads((good.path / "result.json").read_text())["sentence"].endswith(caveat)
+    assert caveat in recheck(good.path).text.splitlines()
+
+
 def test_a_failed_run_fails_again_with_the_same_explanation(bad: Made) -> None:
     found = recheck(str(bad.path))
     assert (found.verdict, found.same) == (RunVerdict.FAILED, True), found.text

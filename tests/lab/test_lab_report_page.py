@@ -117,6 +117,12 @@ def test_what_was_not_shown_is_told_with_its_reason(window: Window, tmp_path: Pa
     assert window.text("#notshown").split("\n") == ["–", "the fault oom", "no memory controller"]  # noqa: RUF001
 
 
+def test_idle_links_are_listed_as_not_covered(window: Window, good: Made) -> None:
+    window.open(good.page)
+    assert "latency on node2-node4\nnot covered" in window.text("#notshown")
+    assert "node1-node4 56, node2-node4 none" in window.text("#faults")
+
+
 def test_each_node_has_a_lane_and_faults_are_shaded_in_theirs(window: Window, good: Made) -> None:
     window.open(good.page)
     assert "5 nodes from 0.00 s to 30.0 s" in window.run("return canvas.getAttribute('aria-label')")

@@ -493,6 +493,31 @@ def test_what_a_delay_keeps_is_bounded(links: Carried) -> None:
 # -- no
 
 
+@pytest.mark.parametrize("effect", [{"drop": True}, {"delay_ms": 5}, {"kbit": 800}], ids=str)
+def test_the_traffic_of_nodes_is_counted_apart_from_probes(links: Carried, effect: dict[str, object]) -> None:
+    near, far = links.pair()
+    near.sendall(b"before")
+    assert taken(far, 6) == b"before"
+    links.rule("counted", BOTH, **effect)
+    links.control.probe("a", "b", timeout=0.2)
+    links.control.flow("a", "b", timeout=0.2)
+    assert links.control.traffic("counted") == {}, "an open connection on which nothing is sent is idle"
+    far.sendall(b"meanwhile")
+    until(lambda: links.control.traffic("counted") == {("b", "a"): 1}, "the bytes to be counted")
+
+
+def test_a_reset_meets_the_open_connections_of_nodes_and_a_refusal_does_not(links: Carried) -> None:
+    near, far = links.pair()
+    links.rule("refuse", BOTH, refuse=True)
+    near.sendall(b"goes on")
+    assert taken(far, 7) == b"goes on"
+    assert links.control.traffic("refuse") == {}
+    links.control.clear("refuse")
+    links.rule("reset", BOTH, reset=True)
+    links.control.probe("a", "b")
+    assert links.control.traffic("reset") == {("a", "b"): 1}
+
+
 def test_connections_are_reset_now_and_as_long_as_it_lasts(links: Carried) -> None:
     near, far = links.pair()
     back_near, back_far = links.pair("b", "a")

@@ -294,6 +294,44 @@ def test_final_reads_that_are_refused_show_a_dead_system(tmp_path: Path) -> None
         play(tmp_path, system, seconds=1.0, patience=2.0)
 
 
+def network_fault(kind: str, east_west: int, north_west: int) -> FaultRecord:
+    """A fault that is over, with the system's packets that met it on two links."""
+    traffic = {("east", "west"): east_west, ("north", "west"): north_west}
+    return FaultRecord(kind, kind, ("west",), 0.0, 0.0, 0.1, 0.1, "proof", traffic=traffic)
+
+
+def test_network_faults_that_met_only_probes_show_nothing(tmp_path: Path) -> None:
+    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), seconds=0.0):
+        made.records.append(network_fault("isolate", 0, 0))
+        with pytest.raises(LabError, match=r"system's own traffic \(isolate on east-west, north-west\)"):
+            made.run()
+
+
+def test_links_that_were_idle_in_every_fault_of_a_kind_are_listed(tmp_path: Path) -> None:
+    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), seconds=0.0):
+        made.records += [network_fault("isolate", 0, 0), network_fault("isolate", 3, 0)]
+        made.records.append(network_fault("refuse", 0, 0))
+        made.run()
+    assert made.facts()["idle_links"] == {
+        "isolate": [["north", "west"]],
+        "refuse": [["east", "west"], ["north", "west"]],
+    }
+
+
+def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    counts = iter((0, 0, 1))
+
+    class Quiet(FaultRecord):
+        def count_traffic(self) -> None:
+            self.traffic = {("east", "west"): next(counts)}
+
+    monkeypatch.setattr(trials, "_TRAFFIC_WAIT", 60.0)
+    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), least_broken=0):
+        made.records.append(record := Quiet("isolate", "isolate", ("west",)))
+        made._worked([record])
+    assert record.traffic == {("east", "west"): 1}
+
+
 def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most clients are refused, also after a fault, and each gets it now and then."""
     monkeypatch.setattr(trials, "_REFUSALS", 0.0)

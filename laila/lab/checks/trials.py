@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import causes, faults, workloads
+from laila.lab import causes, faults, idle_links, workloads
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Unsupported
 from laila.lab.checks.links import all_up
@@ -262,6 +262,8 @@ def _told(context: CheckContext, trial: Trial) -> str:
     if exits := trial.exits.summary():
         context.facts["exits"] = exits
         done += f"; {exits}"
+    if idle := context.facts[idle_links.FACT]:
+        done += f"; not covered: {idle_links.listed(idle)}"
     counts = Counter(op.outcome for ops in trial.ops.values() for op in ops)
     return (
         f"{counts.total()} operations of {len(trial.plan.workloads)} workloads through {len(context.names)} nodes, "

@@ -12,7 +12,7 @@ import enum
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -102,6 +102,24 @@ class NodeAddress:
 
     def __str__(self) -> str:
         return format_address(self.host, self.port)
+
+
+@dataclass(frozen=True, slots=True)
+class Interface:
+    """A node's address in one subnet, and the address of its host there."""
+
+    address: IPv4Interface | IPv6Interface
+    gateway: IPv4Address | IPv6Address
+
+
+@dataclass(frozen=True, slots=True)
+class PublishedPort:
+    """A port of a node's host that leads to the node."""
+
+    protocol: str
+    number: int
+    address: str = ""
+    """The host's address at which it is published; empty for all of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,6 +294,14 @@ class Driver(abc.ABC):
     def ips(self, name: str) -> tuple[str, ...]:
         """The addresses from which the node's packets come, as its peers see them. Raises BadConfig without PACKETS."""
         raise BadConfig(f"nodes of the {self.name} driver have no address of their own")
+
+    def interfaces(self, name: str) -> tuple[Interface, ...]:
+        """The interfaces by which a running node reaches its host. Empty where no node has `published_ports`."""
+        return ()
+
+    def published_ports(self, name: str) -> tuple[PublishedPort, ...]:
+        """The ports of the host by which other nodes may reach a running node. They can change when it restarts."""
+        return ()
 
     def subnets(self, name: str) -> frozenset[IPv4Network]:
         """The subnets of a node: it reaches only nodes that share one. Empty when all nodes reach each other, and when

@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Program
 from laila.errors import LabError
+from laila.lab.drivers.base import Interface, PublishedPort
 from laila.lab.drivers.cgroups import Usage
 from laila.lab.drivers.engine import tar_of
 from laila.lab.supervisor import until
@@ -138,6 +139,38 @@ def published(container: Any, port: int, machine: str) -> str:
             reached = (machine or "127.0.0.1") if host.is_unspecified else str(host)
             return format_address(reached, int(one["HostPort"]))
     return ""
+
+
+def published_ports(container: Any, *, loopback: bool) -> tuple[PublishedPort, ...]:
+    """The TCP and UDP ports of the host that lead other containers to this one. `loopback`: they also reach those at
+    the host's loopback address, as with Docker Desktop and rootless engines.
+    """
+    found = []
+    for exposed, bindings in (container.attrs["NetworkSettings"].get("Ports") or {}).items():
+        protocol = exposed.partition("/")[2]
+        for binding in bindings or ():
+            host = ipaddress.ip_address(binding.get("HostIp") or "0.0.0.0")  # noqa: S104  podman leaves it empty
+            if protocol in ("tcp", "udp") and (loopback or not host.is_loopback):
+                address = "" if host.is_unspecified or host.is_loopback else str(host)
+                found.append(PublishedPort(protocol, int(binding["HostPort"]), address))
+    return tuple(dict.fromkeys(found))
+
+
+def interfaces(container: Any) -> tuple[Interface, ...]:
+    """The addresses of a running container in each of its subnets. On an internal network the engine names no gateway,
+    though the host has the first address there too.
+    """
+    found = []
+    for network in container.attrs["NetworkSettings"]["Networks"].values():
+        for ip, prefix, gateway in (
+            ("IPAddress", "IPPrefixLen", "Gateway"),
+            ("GlobalIPv6Address", "GlobalIPv6PrefixLen", "IPv6Gateway"),
+        ):
+            if network.get(ip):
+                address = ipaddress.ip_interface(f"{network[ip]}/{network[prefix]}")
+                host = network.get(gateway) or address.network.network_address + 1
+                found.append(Interface(address, ipaddress.ip_address(host)))
+    return tuple(found)
 
 
 def local_pid(container: Any) -> int:

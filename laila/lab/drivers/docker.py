@@ -43,8 +43,10 @@ from laila.lab.drivers.base import (
     DriverCapabilities,
     Ending,
     FaultCapability,
+    Interface,
     NodeAddress,
     NodeState,
+    PublishedPort,
     node_environment,
 )
 from laila.lab.drivers.cgroups import Usage
@@ -325,6 +327,12 @@ class DockerDriver(Driver):
         if not (known := tuple(address for address in found if address)):
             raise LabError(f"{name} has no address: it does not run, or is on no network")
         return known
+
+    def interfaces(self, name: str) -> tuple[Interface, ...]:
+        return containers.interfaces(self._container(name))
+
+    def published_ports(self, name: str) -> tuple[PublishedPort, ...]:
+        return containers.published_ports(self._container(name), loopback=bool(self._elsewhere))
 
     def agent(self, name: str) -> LineChannel:
         self.need(name, ALIVE, "start a fault agent for")

@@ -34,6 +34,7 @@ import sys
 import threading
 import time
 import zlib
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, Iterator  # noqa: UP035  Python 3.9 too
@@ -45,6 +46,11 @@ BURST_RATE = 4000.0
 SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 CLONE_NEWNS, CLONE_NEWNET = 0x00020000, 0x40000000
 EXEMPT = "-j RETURN"
+HOLD = "-j NFQUEUE"
+PROBE_PORTS = range(64900, 64964)
+"""The ports of sinks. Rules tell the probes of every agent from the system's packets by them. They lie above the ports
+that Linux gives to connections (32768 to 60999 by default).
+"""
 
 
 class AgentError(Exception):
@@ -70,7 +76,6 @@ FIELDS: dict[str, Any] = {
     "host": "(?s).*",
     "tag": "[ -~]{8}",
     "path": r"(?s)/[^\0]*",
-    "peers": ["[0-9a-f.:]+"],
     "rules": ["-[sd] [0-9a-f.:]+ [ -~]+"],
 }
 """The bounds of fields that are numbers (with whole bounds, whole numbers), and the form of texts, or of those in a
@@ -205,10 +210,14 @@ class Tables:
         """The faults that have a chain."""
         return {line.split()[0][7:] for _, _, line in self._saved() if line.startswith(":LAILA-")}
 
-    def packets(self, name: str) -> int:
-        """How many packets the rules of a fault have matched."""
-        rules = [line for _, _, line in self._saved() if f" -A LAILA-{name} " in line]
-        return sum(int(line[1:].partition(":")[0]) for line in rules if not line.endswith(EXEMPT))
+    def packets(self, name: str) -> Counter[str]:
+        """How many packets the rules of a fault have matched, by their comments; `""` for the rules without one."""
+        found = Counter[str]()
+        for _, _, line in self._saved():
+            if f" -A LAILA-{name} " in line and not line.endswith(EXEMPT):
+                comment = line.partition(" --comment ")[2].strip('" ')
+                found[comment] += int(line[1:].partition(":")[0])
+        return found
 
     def _saved(self) -> Iterator[tuple[str, str, str]]:
         """Yield program, table and line of all chains (`:NAME …`), then of all rules (`[PACKETS:BYTES] -A NAME …`)."""
@@ -444,17 +453,30 @@ class Sink:
     def __init__(self) -> None:
         self.arrived: dict[bytes, int] = {}
         """Datagrams by tag, their first 8 bytes."""
-        dual = socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if dual else socket.AF_INET
-        self._tcp = socket.create_server(("", 0), family=family, dualstack_ipv6=dual, backlog=128)
-        self.port = int(self._tcp.getsockname()[1])
-        self._udp = socket.socket(family, socket.SOCK_DGRAM)
-        enlarge_buffer(self._udp, 8 << 20)  # avoids losses here
-        if dual:
-            self._udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        self._udp.bind(("", self.port))
+        for port in PROBE_PORTS:
+            try:
+                self._listen(port)
+                break
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+        else:
+            raise AgentError(f"probes need a free port from {PROBE_PORTS[0]} to {PROBE_PORTS[-1]}")
+        self.port = port
         for target in (self._accept, self._count):
             threading.Thread(target=target, daemon=True).start()
+
+    def _listen(self, port: int) -> None:
+        dual = socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if dual else socket.AF_INET
+        with contextlib.ExitStack() as on_error:
+            self._udp = on_error.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+            enlarge_buffer(self._udp, 8 << 20)  # avoids losses here
+            if dual:
+                self._udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+            self._udp.bind(("", port))
+            self._tcp = socket.create_server(("", port), family=family, dualstack_ipv6=dual, backlog=128)
+            on_error.pop_all()
 
     def _accept(self) -> None:
         while True:
@@ -558,15 +580,15 @@ class Probes:
                     time.sleep(ahead)
         return {"sent": count}
 
-    def connections(self, peers: list[str]) -> dict[str, Any]:
-        """Established TCP connections with `peers`: local address, local port, peer address, peer port."""
+    def connections(self) -> dict[str, Any]:
+        """Established TCP connections: local address, local port, peer address, peer port."""
         found = []
         for file in (Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6")):
             with contextlib.suppress(OSError):  # a kernel without IPv6
                 for line in file.read_text(encoding="ascii").splitlines()[1:]:
                     _, local, remote, state, *_ = line.split()
-                    if state == "01" and (there := _socket(remote))[0] in peers:  # ESTABLISHED
-                        found.append([*_socket(local), *there])
+                    if state == "01":  # ESTABLISHED
+                        found.append([*_socket(local), *_socket(remote)])
         return {"connections": found}
 
 
@@ -675,25 +697,27 @@ class Agent(Probes):
         return {"rules": len(rules)}
 
     def hold(
-        self, fault: str, peers: list[str], ms: float = 0.0, jitter_ms: float = 0.0, kbit: float = 0.0
+        self, fault: str, rules: list[str], ms: float = 0.0, jitter_ms: float = 0.0, kbit: float = 0.0
     ) -> dict[str, Any]:
-        """Hold packets from `peers` for `ms`, plus or minus `jitter_ms`, where they arrive; each flow keeps its order.
-        With `kbit`, hold packets to `peers` where they leave, so that each peer gets so many kbit/s: a sender that
+        """As `filter`, and hold the packets of the rules that end with HOLD for `ms`, plus or minus `jitter_ms`; each
+        flow keeps its order. With `kbit`, hold them so that each pair of addresses gets so many kbit/s: a sender that
         still owns the held packets waits, as for a slow device.
         """
         queue = 1 + zlib.crc32(fault.encode()) % 0xFFFE
-        hook, side = ("POSTROUTING", "-d") if kbit else ("INPUT", "-s")
-        rules = [f"{side} {peer} -j NFQUEUE --queue-num {queue} --queue-bypass" for peer in peers]
+        rules = [rule.replace(HOLD, f"{HOLD} --queue-num {queue} --queue-bypass") for rule in rules]
         with self._changing(fault):
             self._undo(fault)
             pace = 0.008 / kbit if kbit else 0.0
             self.holds[fault] = QueueProcess(queue, ms / 1000, min(jitter_ms, ms) / 1000, pace)
-            self._tables.install(fault, "mangle", [hook], rules)
+            self._tables.install(fault, "mangle", ["INPUT", "POSTROUTING"], rules)
             return {"holder": self.holds[fault].pid}
 
     def counters(self, fault: str) -> dict[str, Any]:
-        """The number of packets that a fault has affected so far."""
-        return {"packets": self._tables.packets(fault)}
+        """The number of `packets` that a fault has affected so far. Rules with a comment have no action: their packets
+        are `counted` by that comment.
+        """
+        found = self._tables.packets(fault)
+        return {"packets": found.pop("", 0), "counted": found}
 
     def clear(self, fault: str) -> dict[str, Any]:
         """Undo all of a fault, also when another agent injected it. `found`: there was something to undo."""
@@ -837,12 +861,13 @@ def serve(agent: Agent) -> None:
 
 
 PEER = "192.0.2.1"
+_COUNT = f"-s {PEER} -p tcp -m multiport ! --ports 1:2 -m comment --comment counted"
 FEATURES: dict[str, dict[str, Any]] = {
-    "drop": {"op": "filter", "rules": [f"-s {PEER} -j DROP"]},
+    "drop": {"op": "filter", "rules": [_COUNT, f"-s {PEER} -j DROP"]},
     "reject": {"op": "filter", "rules": [f"-s {PEER} -p tcp -j REJECT --reject-with tcp-reset"]},
     "chance": {"op": "filter", "rules": [f"-s {PEER} -m statistic --mode random --probability 0.5 -j DROP"]},
-    "delay": {"op": "hold", "ms": 1},
-    "shape": {"op": "hold", "kbit": 1000},
+    "delay": {"op": "hold", "rules": [f"-s {PEER} {HOLD}"], "ms": 1},
+    "shape": {"op": "hold", "rules": [f"-d {PEER} {HOLD}"], "kbit": 1000},
 }
 """For each feature that faults need, a request that must succeed."""
 
@@ -855,7 +880,7 @@ def trial() -> dict[str, str]:
         return dict.fromkeys(FEATURES, f"no root rights over the network here: {said}")
     agent, found = Agent(0, 0.0, Tables()), dict[str, str]()
     for feature, request in FEATURES.items():
-        answer = agent.answer({**request, "fault": f"try{feature}", "peers": [PEER]})
+        answer = agent.answer({**request, "fault": f"try{feature}"})
         found[feature] = "" if answer["ok"] else answer["error"]["message"]
     for held in agent.holds.values():
         held.end()

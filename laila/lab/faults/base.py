@@ -182,6 +182,11 @@ class FaultRecord:
     proof_of_healing: str = ""
     idle: tuple[str, ...] = ()
     """The nodes beside which no client can work while it lasts."""
+    traffic: Mapping[tuple[str, str], int] = field(default_factory=dict)
+    """The result of `Fault.traffic`, when it was last counted."""
+
+    def count_traffic(self) -> None:
+        """Update `traffic` while the fault lasts. Raises LabError. A plain record has no fault to ask."""
 
     def to_dict(self, began: float) -> dict[str, Any]:
         """Convert to JSON for the report; times are seconds since the run began. A fault that is older than the run
@@ -195,6 +200,7 @@ class FaultRecord:
             "nodes": list(self.nodes),
             "proof": self.proof,
             "proof_of_healing": self.proof_of_healing,
+            "traffic": [{"link": list(link), "count": count} for link, count in self.traffic.items()],
             **{key: round(max(0.0, (value or now) - began), 4) for key, value in times.items()},
         }
 
@@ -260,6 +266,12 @@ class Fault(abc.ABC):
     @abc.abstractmethod
     def prove(self) -> str:
         """Measure the effect; returns how it is known, with numbers. Raises FaultHadNoEffect."""
+
+    def traffic(self) -> dict[tuple[str, str], int]:
+        """For each link that the fault affects, how much of the system's own traffic has met it so far: packets, or
+        connections where a proxy carries the links. The lab's probes do not count. Empty for a fault of nodes.
+        """
+        return {}
 
     def heal(self) -> None:
         """Undo the fault. Not an error when there is nothing left to undo."""

@@ -17,6 +17,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.drivers.proxy.control import REFUSED, RESET, Dial
 from laila.lab.faults import fault_journal, link_selection
+from laila.lab.faults.agent import HOLD
 from laila.lab.faults.base import (
     Fault,
     FaultContext,
@@ -44,9 +45,9 @@ _STANDING = 6
 _SENT = 60
 """Number of datagrams that a proof sends on each way."""
 Bounds = tuple[float, float]
-NEW = "-p tcp --tcp-flags FIN,SYN,RST,ACK SYN"
+NEW = "--tcp-flags FIN,SYN,RST,ACK SYN"
 """Packets that open a connection, for iptables."""
-OPEN = "-p tcp --tcp-flags SYN,RST NONE"
+OPEN = "--tcp-flags SYN,RST NONE"
 """Packets of open connections, without the resets that a rule itself sends."""
 REJECT = "-j REJECT --reject-with tcp-reset"
 
@@ -120,7 +121,13 @@ class NetworkFault(Fault):
         seen = self._seen()
         if not (count := self.wires.hits()):
             raise FaultHadNoEffect(f"{self.spec}: none of the {self.wires.unit} was affected")
-        return f"{seen}, {count} {self.wires.unit} affected; others: {self._others_work()}"
+        others, own = self._others_work(), sum(self.traffic().values())
+        affected = f"{count} {self.wires.unit} affected; {own} of the system's own met the fault so far"
+        return f"{seen}, {affected}; others: {others}"
+
+    def traffic(self) -> dict[Way, int]:
+        counted = self.wires.traffic()
+        return {link: counted[link] + counted[link[::-1]] for link in self.sides.links}
 
     def _seen(self) -> str:
         """Measure the effect on the affected ways. Raises FaultHadNoEffect."""
@@ -270,7 +277,7 @@ class OneWay(NetworkFault, kind="one-way"):
         return link_selection.towards(self.context, self.spec)
 
     def _effect(self) -> Effect:
-        return Effect({"drop": True}, f"{NEW} -j DROP" if self.standing else "-j DROP")
+        return Effect({"drop": True}, tcp_flags=NEW if self.standing else "")
 
     def _arrive(self, ways: Sequence[Way], bounds: Bounds, error: type[LabError] = FaultHadNoEffect) -> str:
         return self._measure(ways, lambda way: 100 * self.wires.arrived(way, _SENT), bounds, " %", error)
@@ -303,8 +310,8 @@ class Reset(NetworkFault, kind="reset"):
 
     def _effect(self) -> Effect:
         if self.again:
-            return Effect({"reset": True}, f"{OPEN} {REJECT}")
-        return Effect({"reset": True}, f"{OPEN} {REJECT}", ends=("in",), once=True)
+            return Effect({"reset": True}, REJECT, OPEN)
+        return Effect({"reset": True}, REJECT, OPEN, ends=("in",), once=True)
 
     def _seen(self) -> str:
         reset = self._talk(RESET)
@@ -324,7 +331,7 @@ class Refuse(NetworkFault, kind="refuse"):
     standing = True
 
     def _effect(self) -> Effect:
-        return Effect({"refuse": True}, f"{NEW} {REJECT}")
+        return Effect({"refuse": True}, REJECT, NEW)
 
     def _seen(self) -> str:
         return f"new connections within {QUICK:g} s: {self._cut((REFUSED,))}, {self._talk(ANSWERED)}"
@@ -378,7 +385,7 @@ class Latency(_MeasuredFault, kind="latency"):
     def _effect(self) -> Effect:
         ms, jitter = self._delay()
         links = {"delay_ms": ms, "jitter_ms": jitter}
-        return Effect(links, hold={"ms": ms, "jitter_ms": jitter}, ends=("in",))
+        return Effect(links, HOLD, hold={"ms": ms, "jitter_ms": jitter}, ends=("in",))
 
     def _number(self, way: Way, struck: bool) -> float:
         """The mean of round trips, infinite when one fails. A single quick one shows that there is no delay."""
@@ -426,7 +433,7 @@ class Bandwidth(_MeasuredFault, kind="bandwidth"):
 
     def _effect(self) -> Effect:
         kbit = {"kbit": self.kbit}
-        return Effect(kbit, hold=kbit, ends=("out",))
+        return Effect(kbit, HOLD, hold=kbit, ends=("out",))
 
     def _number(self, way: Way, struck: bool) -> float:
         """Measure with data that takes a second at the requested bandwidth."""

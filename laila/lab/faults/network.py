@@ -4,7 +4,8 @@ Faults use both controls in the same way, and proofs make their own connections.
 
 `PacketControl` works where an agent runs in each node's network. Packets are dropped, refused or reset at both ends:
 a node that is killed and started again meanwhile has a new network without rules, and the rules at the other end still
-cut it off. Loss and delay are applied where packets arrive, bandwidth limits where they leave.
+cut it off. Loss and delay are applied where packets arrive, bandwidth limits where they leave. `packet_rules` has the
+rules, also those for paths through published ports.
 
 `ProxyControl` works on the links of a driver that carries them by a program of its own.
 """
@@ -14,17 +15,21 @@ from __future__ import annotations
 import secrets
 import statistics
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Any, ClassVar
 
+from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers.base import PEER_PORT, Driver, FaultCapability
+from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.drivers.proxy.control import CONNECTED, RESET, TIMED_OUT, Dial, Pipe
+from laila.lab.faults import packet_rules
+from laila.lab.faults.agent import PROBE_PORTS
 from laila.lab.faults.base import FaultContext, at_once
 from laila.lab.faults.link_selection import Way
+from laila.lab.faults.packet_rules import IN, OUT, Addresses, Match
 
 ANSWERED = "answered"
 _MARGIN = 10.0
@@ -39,9 +44,11 @@ class Effect:
     """The arguments of `ProxyControlClient.rule`."""
     rule: str = "-j DROP"
     """The action of iptables on packets."""
+    tcp_flags: str = ""
+    """Only TCP packets that match these arguments of iptables are affected."""
     hold: Mapping[str, float] = field(default_factory=dict)
-    """How the agent holds packets, instead of the rule: `ms` and `jitter_ms`, or `kbit`."""
-    ends: tuple[str, ...] = ("in", "out")
+    """How the agent holds packets, if that is the action: `ms` and `jitter_ms`, or `kbit`."""
+    ends: tuple[str, ...] = (IN, OUT)
     """Where it acts: on packets that arrive, and on those that leave."""
     once: bool = False
     """Only connections that are open now are affected."""
@@ -67,31 +74,34 @@ class PacketControl:
         self._sinks: dict[str, tuple[AgentClient, int]] = {}
         self._ips: dict[str, list[str]] = {}
         self._good: dict[Way, str] = {}
+        self._ways: set[Way] = set()
+        self._counters: dict[str, Counter[str]] = defaultdict(Counter)
+        """The last counters of each node's present rules. They are kept because a node takes its rules with it."""
+        self._replaced: list[Counter[str]] = []
+        """The counters of earlier rules."""
 
     def impose(self, ways: Sequence[Way], effect: Effect) -> None:
         """Apply an effect to these ways, under the fault's name. Raises LabError."""
         nodes = self._alive(name for way in ways for name in way)
         self._touched |= nodes
         at_once(nodes, self._context.agent)  # before anything is changed
-        self._ips |= {name: list(self._context.driver.ips(name)) for name in nodes}
-        peers: dict[str, list[tuple[str, str]]] = defaultdict(list)
-        for a, b in ways:
-            if {a, b} <= nodes:
-                peers[b] += [("-s", ip) for ip in self._ips[a] if "in" in effect.ends]
-                peers[a] += [("-d", ip) for ip in self._ips[b] if "out" in effect.ends]
+        addresses = {name: Addresses.of(self._context.driver, name) for name in nodes}
+        self._ips |= {name: list(addresses[name].ips) for name in nodes}
+        live = [way for way in ways if {*way} <= nodes]
+        if self._ways:  # new rules count from zero
+            self.traffic()
+        self._ways.update(ways)
 
         def change(node: str) -> None:
-            ips = [ip for _, ip in peers[node]]
-            if effect.hold:
-                self._tell(node, "hold", peers=ips, **effect.hold)
-                return
-            rules = [f"{side} {ip} {effect.rule}" for side, ip in peers[node]]
             if effect.once:
-                rules = self._of_connections(node, ips, effect.rule)
-            if rules:
-                self._tell(node, "filter", rules=rules)
+                matches = self._open_connections(node, live, addresses)
+            else:
+                matches = packet_rules.at_node(node, live, effect.ends, addresses)
+            if rules := [rule for match in matches for rule in match.rules(effect.rule, effect.tcp_flags)]:
+                self._tell(node, "hold" if effect.hold else "filter", rules=rules, **effect.hold)
+                self._replaced.append(self._counters.pop(node, Counter()))
 
-        at_once([node for node in peers if peers[node]], change)
+        at_once(nodes, change)
 
     def lift(self) -> None:
         """Undo everything of the fault. Not an error when there is nothing to undo."""
@@ -100,6 +110,12 @@ class PacketControl:
     def hits(self) -> int:
         """How many packets or connections the fault has affected so far."""
         return sum(int(one["packets"]) for one in self._each("counters").values())
+
+    def traffic(self) -> Counter[Way]:
+        """How many of the system's own packets or connections have met the fault so far, on each way."""
+        at_once(self._alive(self._touched), self._read_counters)
+        total = sum((*self._replaced, *self._counters.values()), Counter[str]())
+        return Counter({way: total[packet_rules.label(way)] for way in self._ways})
 
     # -- measuring
 
@@ -161,6 +177,13 @@ class PacketControl:
         """Do this beside each node that the fault affects, and that has a network now."""
         return at_once(self._alive(self._touched), lambda node: self._tell(node, op))
 
+    def _read_counters(self, node: str) -> None:
+        try:
+            self._counters[node] |= Counter(self._tell(node, "counters")["counted"])
+        except LabError:
+            if self._alive([node]):  # else it has just exited, and its last counters stay
+                raise
+
     def _alive(self, names: Iterable[str]) -> set[str]:
         """The nodes that have a network now."""
         return {name for name in names if self._context.driver.reached(name)}
@@ -178,7 +201,7 @@ class PacketControl:
         )
 
     def _target(self, way: Way) -> dict[str, Any]:
-        agent, port = self._sinks.get(way[1], (None, PEER_PORT))
+        agent, port = self._sinks.get(way[1], (None, PROBE_PORTS[0]))
         if self._alive(way[1:]) and agent is not (now := self._context.agent(way[1])):
             port = int(now.must("sink")["port"])
             self._sinks[way[1]] = now, port
@@ -191,13 +214,17 @@ class PacketControl:
             op, timeout=times * patience + _MARGIN, within=patience, **aim
         )
 
-    def _of_connections(self, node: str, peers: Sequence[str], rule: str) -> list[str]:
-        """The same rule for each TCP connection that is open now, and for no later one: it matches both ports."""
-        found = self._context.agent(node).must("connections", peers=peers)["connections"]
+    def _open_connections(
+        self, node: str, ways: Sequence[Way], addresses: Mapping[str, Addresses]
+    ) -> list[Match]:
+        """Match each TCP connection of these ways that is open at the node now, and no later one, by both ports."""
+        connections = self._context.agent(node).must("connections")["connections"]
         return [
-            f"{side} {peer} {rule.replace('-p tcp', f'-p tcp {theirs} {peer_port} {ours} {port}')}"
-            for side, theirs, ours in (("-s", "--sport", "--dport"), ("-d", "--dport", "--sport"))
-            for _, port, peer, peer_port in found
+            match
+            for peer in [source for source, target in ways if target == node]
+            for _, port, ip, peer_port in connections
+            if packet_rules.leads_to(addresses[node], addresses[peer], ip, peer_port)
+            for match in packet_rules.of_connection((node, peer), port, ip, peer_port)
         ]
 
 
@@ -212,12 +239,16 @@ class ProxyControl:
         self._fault = fault
         self._met: int | None = 0
         """The connections that were affected; None while the rule counts them."""
+        self._traffic = Counter[Way]()
+        """The system's connections that earlier rules have affected."""
         self._pipes: dict[Way, Pipe] = {}
 
     def impose(self, ways: Sequence[Way], effect: Effect) -> None:
+        self._traffic = self.traffic()
         self._links.rule(self._fault, ways, until=self._until, **effect.links)
         self._met = None
         if effect.once:
+            self._traffic = self.traffic()
             self._met = self.hits()
             self.lift()
 
@@ -226,6 +257,9 @@ class ProxyControl:
 
     def hits(self) -> int:
         return self._links.connections(self._fault) if self._met is None else self._met
+
+    def traffic(self) -> Counter[Way]:
+        return self._traffic + self._links.traffic(self._fault) if self._met is None else self._traffic
 
     # -- measuring
 

@@ -29,6 +29,10 @@ class ScheduledFault(FaultRecord):
     fault: Fault
     entry: fault_journal.JournalEntry | None = None
 
+    def count_traffic(self) -> None:
+        if self.proof and not self.healing:
+            self.traffic = self.fault.traffic()
+
 
 @contextmanager
 def broken(
@@ -241,6 +245,8 @@ class _Turn:
     def _heal(self, records: Sequence[ScheduledFault]) -> None:
         if faults := [record for record in records if record.kind != HOOK]:
             self.worked(faults)
+        for record in faults:
+            record.count_traffic()
         if troubles := self.undo(records):
             raise LabError(f"could not undo a fault: {troubles[0]}") from troubles[0]
         for record in () if self.lasting else reversed(self.records):

@@ -1,7 +1,8 @@
 """A trial: clients work, faults are injected in turns, and checkers give verdicts.
 
 A run with too few operations before, during or after a fault shows nothing, and is an error. So is a client that gives
-invalid answers. Operations are stored when they end, so that an interrupted trial can be judged too.
+invalid answers, and a run whose network faults met none of the system's own traffic. Operations are stored when they
+end, so that an interrupted trial can be judged too.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from laila.errors import LabError
+from laila.lab import idle_links
 from laila.lab.checkers.operations import FAIL, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
@@ -41,6 +43,10 @@ refusal: on a busy machine a client needed 20 s to start again.
 """
 _BRIEFLY = 10.0
 """Seconds for final reads when it is known that some cannot succeed."""
+_TRAFFIC_WAIT = 5.0
+"""Maximum seconds by which a network fault is prolonged while none has met the system's traffic. Nodes may exchange
+only heartbeats, laila's every 2 s, and a short fault would miss them by chance.
+"""
 AFTERMATH = 5.0
 """Seconds after a fault in which it may still cause client failures, except for clients that have worked since."""
 SETTLE = 5.0
@@ -120,6 +126,7 @@ class Trial:
                 with in_threads({one.who.name: one.run for one in self._players}, self._over):
                     self._break_things()
                 self._end()
+                self._count_traffic()
         finally:
             for player in self._players:
                 player.close()
@@ -128,11 +135,14 @@ class Trial:
         if self._stuck:
             raise self._stuck
         self._check_clients()
+        self._check_traffic()
 
     def facts(self) -> dict[str, Any]:
         """The faults and the judgements, for the report."""
+        faults = [one.to_dict(self.history.began) for one in self.records if one.proof]
         return {
-            "bites": [one.to_dict(self.history.began) for one in self.records if one.proof],
+            "bites": faults,
+            idle_links.FACT: idle_links.find(faults),
             "judgements": [one.to_dict() for one in self.judgements],
             "trial_operations": {
                 name: dict(Counter(op.outcome for op in ops)) for name, ops in self.ops.items()
@@ -279,6 +289,17 @@ class Trial:
 
     def _worked(self, records: Sequence[FaultRecord]) -> None:
         self._enough(f"during {_kinds(records)}", max(record.injected for record in records))
+        until(self._count_traffic, _TRAFFIC_WAIT, 0.5)
+
+    def _count_traffic(self) -> bool:
+        """Count the system's traffic at the faults that last. Returns whether there is no need to wait for more."""
+        lasting = self.lasting
+        for record in lasting:
+            record.count_traffic()
+        return self._met_traffic() or not any(record.traffic for record in lasting)
+
+    def _met_traffic(self) -> bool:
+        return any(any(record.traffic.values()) for record in self.records)
 
     def _recover(self, what: str, records: Sequence[FaultRecord]) -> None:
         """Wait until the system works again. These faults count as healed only when it has settled."""
@@ -426,6 +447,16 @@ class Trial:
         if broken := [one for one in self.troubles if not self._excused(one)]:
             raise LabError(
                 f"{len(broken)} times a client did not work, with nothing broken: {broken[0].text}"
+            )
+
+    def _check_traffic(self) -> None:
+        """Raises LabError when there were network faults, and all of them affected only the lab's own probes."""
+        if any(record.traffic for record in self.records) and not self._met_traffic():
+            idle = idle_links.find(record.to_dict(self.history.began) for record in self.records)
+            raise LabError(
+                f"no network fault met the system's own traffic ({idle_links.listed(idle)}), so the run shows nothing "
+                "about the network. If these nodes talk through a proxy or a load balancer, make it a node and cut "
+                "its links; else choose faults, links or a workload that the system's traffic depends on"
             )
 
     def _excused(self, trouble: Trouble) -> bool:

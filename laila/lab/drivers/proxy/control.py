@@ -18,6 +18,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -120,9 +121,14 @@ class ProxyControlClient:
 
     def connections(self, id: str) -> int:
         """The number of connections that a rule has affected. Raises LabError when the rule has ended."""
-        if (found := self._ask("connections", rule=id)) is None:
-            raise LabError(f"there is no rule {id!r} for the links any more")
-        return int(found)
+        return int(self._ask_of_rule("connections", id))
+
+    def traffic(self, id: str) -> Counter[Pair]:
+        """For each pair of a rule, the number of the nodes' own connections that it has reset, or on which the first
+        node has sent since it began. Attempts to connect that fail are not counted: the kernel answers them, and the
+        proxy never sees them. Raises LabError when the rule has ended.
+        """
+        return Counter((source, target) for source, target in self._ask_of_rule("traffic", id))
 
     def probe(self, src: str, dst: str, *, nbytes: int = 0, timeout: float = 2.0) -> Dial:
         """Dial from `src` to `dst`, send `nbytes` and a few more, and get a few bytes back within the timeout.
@@ -239,6 +245,11 @@ class ProxyControlClient:
         if not answer.get("ok"):
             raise LabError(f"the program that carries the links: {answer['error']['message']}")
         return answer["result"]
+
+    def _ask_of_rule(self, op: str, id: str) -> Any:
+        if (found := self._ask(op, rule=id)) is None:
+            raise LabError(f"there is no rule {id!r} for the links any more")
+        return found
 
     def _hang_up(self) -> None:
         for end in self._control or ():

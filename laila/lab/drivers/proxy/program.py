@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.lab.drivers.proxy.control import CONTROL, HOST, Pair
-from laila.lab.drivers.proxy.relay import Connection, Way
+from laila.lab.drivers.proxy.relay import Connection, End, Way
 
 ANYBODY = ""
 """The source name of unknown clients. Such a client can be any node, so every rule about another node applies to it."""
@@ -140,7 +140,7 @@ class Forwarder:
     place: Place
     forth: Way
     back: Way
-    came: Callable[[Forwarder], None]
+    came: Callable[[Forwarder, Connection], None]
     """Called for every accepted connection."""
     measured: Mapping[int, tuple[object, int]]
     """The ports from which the lab itself dials to measure. Each has its control client, and the port to which its
@@ -227,7 +227,7 @@ class Forwarder:
         ways, ours = (self.forth, self.back), owner is not None
         connection = Connection(client, (HOST, onward), ways, self._ended, ours=ours)
         self.connections.add(connection)
-        self.came(self)
+        self.came(self, connection)
         if self.reset:
             connection.close(reset=True)
         else:
@@ -255,6 +255,24 @@ class ProxyRule:
     refuse: bool = False
     connections: int = 0
     """The number of connections that it has affected."""
+    _watched: list[tuple[Pair, End, int]] = field(default_factory=list)
+    """The ends of the nodes' own connections whose bytes it affects, and the bytes that had arrived there before."""
+
+    def watch(self, door: Forwarder, connection: Connection) -> None:
+        """Count a connection at a listener that the rule touches."""
+        self.connections += 1
+        forth = (door.source, door.place.name)
+        for pair, end in zip((forth, forth[::-1]), connection.ends, strict=True):
+            if pair in self.pairs and not connection.ours:
+                self._watched.append((pair, end, end.arrived()))
+
+    def traffic(self) -> list[Pair]:
+        """The pair of each of the nodes' own connections that has met the rule. A reset counts once, for the node that
+        dialed, and a refusal does nothing to open connections.
+        """
+        if self.reset:
+            return [pair for pair, end, _ in self._watched if end is end.connection.ends[0]]
+        return [pair for pair, end, before in self._watched if not self.refuse and end.arrived() > before]
 
     def concerns(self, source: str, target: str) -> bool:
         if ANYBODY in (source, target):
@@ -324,7 +342,9 @@ class ProxyProgram:
         made = ProxyRule(rule, frozenset((a, b) for a, b in pairs), None if seconds else client, **effect)
         self.rules[rule] = made
         touched = [door for door in self.doors.values() if made.touches(door)]
-        made.connections = sum(len(door.connections) for door in touched)
+        for door in touched:
+            for connection in door.connections:
+                made.watch(door, connection)
         self._settle()
         if made.reset:
             for connection in [one for door in touched for one in door.connections]:
@@ -337,6 +357,9 @@ class ProxyProgram:
 
     def op_connections(self, client: object, rule: str) -> int | None:
         return self.rules[rule].connections if rule in self.rules else None
+
+    def op_traffic(self, client: object, rule: str) -> list[Pair] | None:
+        return self.rules[rule].traffic() if rule in self.rules else None
 
     def op_measure(self, client: object, port: int, to: int) -> None:
         """Forward connections from `port` to the port `to` instead of to a node; 0 ends that."""
@@ -367,10 +390,10 @@ class ProxyProgram:
             for connection in list(door.connections):
                 connection.pump()
 
-    def _came(self, door: Forwarder) -> None:
+    def _came(self, door: Forwarder, connection: Connection) -> None:
         for rule in self.rules.values():
             if rule.touches(door):
-                rule.connections += 1
+                rule.watch(door, connection)
 
 
 async def carry(names: Sequence[str]) -> None:

@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import random
 import socket
 import struct
+import termios
 import time
 from collections import deque
 from collections.abc import Callable
@@ -64,9 +66,16 @@ class End(asyncio.Protocol):
         self.over = self.full = self._ended = False
         self._queue: deque[tuple[float, bytes | None]] = deque()
         """Data, and the time at which it may be sent. Empty data is the end of the source, None a reset."""
-        self._queued = 0
+        self._queued = self._received = 0
         self._alarm = self._turn = float("inf")
         self._unanswered: float | None = None
+
+    def arrived(self) -> int:
+        """The number of bytes that have arrived here, with those that still wait in the kernel."""
+        if self.transport is None or self.transport.is_closing():
+            return self._received
+        unread = fcntl.ioctl(self.transport.get_extra_info("socket").fileno(), termios.FIONREAD, bytes(4))
+        return self._received + int(struct.unpack("i", unread)[0])
 
     # -- called by asyncio
 
@@ -114,6 +123,7 @@ class End(asyncio.Protocol):
         self._ended = not data
         self._queue.append((now + max(0.0, late), data))
         self._queued += len(data or b"")
+        self._received += len(data or b"")
         self.pump()
 
     def pump(self) -> None:
@@ -204,21 +214,21 @@ class Connection:
         """Whether the lab made this connection to measure. ROUND does not apply then."""
         self.closed = False
         self._ended, self._onward = ended, onward
-        near, far = self._ends = (End(self, *ways), End(self, *ways[::-1]))
+        near, far = self.ends = (End(self, *ways), End(self, *ways[::-1]))
         near.other, far.other = far, near
         self._accepting = self.loop.create_task(self.loop.connect_accepted_socket(lambda: near, client))
         self._dialing: asyncio.Task[None] | None = None
 
     def pump(self) -> None:
         """Forward what can be forwarded now. Called for a new connection, and when the rules have changed."""
-        if self._dialing is None and not self.closed and not any(end.way.drop for end in self._ends):
+        if self._dialing is None and not self.closed and not any(end.way.drop for end in self.ends):
             self._dialing = self.loop.create_task(self._dial())
-        for end in self._ends:
+        for end in self.ends:
             end.pump()
 
     async def _dial(self) -> None:
         try:
-            await self.loop.create_connection(lambda: self._ends[1], *self._onward)
+            await self.loop.create_connection(lambda: self.ends[1], *self._onward)
         except OSError:
             self.close(reset=True)
 
@@ -229,6 +239,6 @@ class Connection:
         self.closed = True
         if self._dialing is not None:
             self._dialing.cancel()
-        for end in self._ends:
+        for end in self.ends:
             end.close(reset=reset)
         self._ended(self)

@@ -1,0 +1,121 @@
+"""The iptables rules that apply a fault to the ways between nodes, and that count the system's packets on them.
+
+Packets go from one node to another directly, or through a port that one of the two publishes on its host. On the second
+path NAT or the engine's proxy replaces the address of the node that dialed, so the other node cannot tell it from other
+clients. The rules for such a path, in both directions, are therefore at the end that dials.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address
+
+from laila.lab.drivers.base import Driver, Interface, PublishedPort
+from laila.lab.faults.agent import PROBE_PORTS
+from laila.lab.faults.link_selection import Way
+
+IN, OUT = "in", "out"
+_NOT_A_PROBE = f"-m multiport ! --ports {PROBE_PORTS[0]}:{PROBE_PORTS[-1]}"
+
+
+@dataclass(frozen=True, slots=True)
+class Addresses:
+    """The addresses by which a node sends and receives packets."""
+
+    ips: Sequence[str]
+    interfaces: Sequence[Interface] = ()
+    published: Sequence[PublishedPort] = ()
+
+    @classmethod
+    def of(cls, driver: Driver, name: str) -> Addresses:
+        """The present addresses of a running node. Raises LabError."""
+        return cls(driver.ips(name), driver.interfaces(name), driver.published_ports(name))
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """Some packets of a way, as the arguments of iptables in the network of one of its ends."""
+
+    way: Way
+    addresses: str
+    protocol: str = ""
+    """`tcp` or `udp`; empty for all protocols."""
+    ports: str = ""
+
+    def rules(self, action: str, tcp_flags: str = "") -> list[str]:
+        """Rules that count the system's packets under the `label` of the way, then the rule with the action.
+
+        Only TCP and UDP are counted, because the lab's probes also cause ICMP: neighbor discovery, and errors.
+        """
+        if tcp_flags and self.protocol == "udp":
+            return []
+        protocol = "tcp" if tcp_flags else self.protocol
+        count = f"{_NOT_A_PROBE} -m comment --comment {label(self.way)}"
+        parts = [(one, count) for one in ([protocol] if protocol else ["tcp", "udp"])] + [(protocol, action)]
+        return [
+            " ".join(filter(None, (self.addresses, one and f"-p {one}", self.ports, tcp_flags, last)))
+            for one, last in parts
+        ]
+
+
+def label(way: Way) -> str:
+    """The name under which agents count the system's packets on a way."""
+    return "_".join(way)
+
+
+def at_node(
+    node: str, ways: Sequence[Way], ends: Collection[str], addresses: Mapping[str, Addresses]
+) -> list[Match]:
+    """The packets of these ways that a node's rules must match. `ends` says where direct packets are matched: where
+    they arrive (IN), where they leave (OUT), or both.
+    """
+    found = []
+    for way in (way for way in ways if node in way):
+        end, option, peer = (OUT, "-d", way[1]) if node == way[0] else (IN, "-s", way[0])
+        if end in ends:
+            found += [Match(way, f"{option} {ip}") for ip in addresses[peer].ips]
+        found += _through_host(way, end, addresses[node], addresses[peer])
+    return found
+
+
+def _through_host(way: Way, end: str, node: Addresses, peer: Addresses) -> list[Match]:
+    """The packets of a way on connections that `node` opens to the published ports of `peer`, where they arrive at
+    `node` (IN) or leave it (OUT).
+    """
+    own, remote, port_option = ("-d", "-s", "--sport") if end == IN else ("-s", "-d", "--dport")
+
+    def hosts(port: PublishedPort) -> Iterator[str]:
+        if port.address:
+            yield f"{remote} {port.address}"
+            return
+        # The host has addresses that the lab cannot list: those of Docker Desktop, of slirp4netns, of a cloud's NAT.
+        # So every address counts as the host's, except those of the other containers in the node's subnet.
+        for interface in node.interfaces:
+            yield f"{remote} {interface.gateway}"
+            yield f"{own} {interface.address.ip} ! {remote} {interface.address.network}"
+
+    return [
+        Match(way, host, port.protocol, f"{port_option} {port.number}")
+        for port in peer.published
+        for host in hosts(port)
+    ]
+
+
+def of_connection(ends: Way, port: int, remote_ip: str, remote_port: int) -> list[Match]:
+    """The packets of one TCP connection in both directions, in the network of the first of its `ends`."""
+    return [
+        Match(ends[::-1], f"-s {remote_ip}", "tcp", f"--sport {remote_port} --dport {port}"),
+        Match(ends, f"-d {remote_ip}", "tcp", f"--dport {remote_port} --sport {port}"),
+    ]
+
+
+def leads_to(node: Addresses, peer: Addresses, remote_ip: str, remote_port: int) -> bool:
+    """Whether a TCP connection of `node` leads to `peer`: directly, or by a published port (see `_through_host`)."""
+    remote = ip_address(remote_ip)
+    nearby = any(remote in one.address.network and remote != one.gateway for one in node.interfaces)
+    return remote_ip in peer.ips or any(
+        remote_ip == port.address if port.address else not (nearby or remote.is_loopback)
+        for port in peer.published
+        if (port.protocol, port.number) == ("tcp", remote_port)
+    )

@@ -1,0 +1,45 @@
+"""Find the links on which network faults met none of the system's own traffic.
+
+A proof shows that a fault works on the lab's probes. A link that the system did not use meanwhile, or used by a path
+that the lab does not know, has not been tested.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+FACT = "idle_links"
+"""The key of the result of `find` in the facts of a run."""
+_LISTED = 6
+"""Maximum number of links of one fault in a sentence."""
+
+
+def find(faults: Iterable[Mapping[str, Any]]) -> dict[str, list[list[str]]]:
+    """For each kind of fault, the links that were idle every time. `faults` come from `FaultRecord.to_dict`."""
+    counts = Counter[tuple[str, tuple[str, ...]]]()
+    for fault in faults:
+        for one in fault["traffic"]:
+            counts[fault["what"], tuple(one["link"])] += one["count"]
+    found: dict[str, list[list[str]]] = {}
+    for (kind, link), count in sorted(counts.items()):
+        if not count:
+            found.setdefault(kind, []).append(list(link))
+    return found
+
+
+def describe(kind: str, links: Sequence[Sequence[str]]) -> str:
+    """Name a fault and its idle links: `partition on east-west, east-north`."""
+    more = f" and {len(links) - _LISTED} more" if len(links) > _LISTED else ""
+    return f"{kind} on {', '.join('-'.join(link) for link in links[:_LISTED])}{more}"
+
+
+def listed(idle: Mapping[str, Sequence[Sequence[str]]]) -> str:
+    """Describe a result of `find`."""
+    return "; ".join(describe(kind, links) for kind, links in idle.items())
+
+
+def caveat(facts: Mapping[str, Any]) -> str:
+    """The idle links of a run for its verdict, without a full stop; empty when there are none."""
+    return f"Not covered, because the links were idle: {listed(facts[FACT])}" if facts.get(FACT) else ""
