@@ -16,7 +16,7 @@ from laila.node.config import KEYS, Key, load
 
 _DESCRIPTION = """\
 Run a node until SIGTERM or SIGINT; then it finishes running requests within the grace
-period and exits 0.
+period and exits 0. It exits 1 if versions of a replica are still only in its write-ahead log.
 
 A flag wins over its environment variable (--listen over LAILA_LISTEN), that over the
 config file (TOML, same names), that over the default. A configuration that cannot be run

@@ -8,7 +8,7 @@ from typing import Any
 from laila.cli.output import when
 from laila.common.formatting import plain, size, span, table
 from laila.stores.replicated.configuration import Configuration, Member
-from laila.stores.replicated.quorum_call import said_of
+from laila.stores.replicated.quorum_call import accept_advice, said_of
 
 WORDS = {"rebuilding": "being rebuilt", "foreign": "another store's"}
 """The texts for the states of a replica that are not shown by their names."""
@@ -28,6 +28,9 @@ def status_lines(found: Mapping[str, Any]) -> list[str]:
     head = ["REPLICA", "STATE", "NAMES", "BEHIND", "SUSPECT", "QUARANTINED", "MEMBERSHIP"]
     lines = [quorum_words(found), "", table(head, rows)]
     wrong = [_said_of(one["where"], one["error"]) for one in found["replicas"] if one.get("error")]
+    wrong += [f"{plain(name)}: {plain(accept_advice(name))}" for name in found["lost"]["names"][:_MOST]]
+    if found["lost"]["count"] > _MOST:
+        wrong.append(f"and {found['lost']['count'] - _MOST:,} more names that are lost; --json lists them")
     return [*lines, *(["", *wrong] if wrong else [])]
 
 
@@ -38,7 +41,8 @@ def quorum_words(found: Mapping[str, Any]) -> str:
     if found["quorum"]:
         spare = found["fit"] - needed
         more = f"{spare} more may fail" if spare else "no other may fail"
-        return f"quorum: {said}, {needed} are needed; saves and loads work, {more}"
+        but = f" (except of {_names(count)}, see below)" if (count := found["lost"]["count"]) else ""
+        return f"quorum: {said}, {needed} are needed; saves and loads work{but}, {more}"
     return (
         f"quorum LOST: {said}, {needed} are needed; saves and loads fail, saved versions are kept: "
         "bring replicas back, nothing else is needed"

@@ -13,7 +13,7 @@ import errno
 import logging
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.common import startup
 from laila.common.secret import exposure, read_further, read_secret
-from laila.errors import LailaError
+from laila.errors import LailaError, StorageError
 from laila.node import logs
 from laila.node.config import NodeConfig, strangers
 from laila.node.discovery import Discovery
@@ -206,7 +206,10 @@ class Daemon:
 
 
 def run(config: NodeConfig, asked: threading.Event) -> None:
-    """Run a node until `asked` is set. Raises BadConfig if the node cannot run."""
+    """Run a node until `asked` is set.
+
+    Raises BadConfig if the node cannot run, and StorageError if it has stopped with versions only in a write-ahead log.
+    """
     secrets = _read_secrets(config)
     logs.configure(config.log_level, config.log_format, config.name, secrets)
     for warning in _warnings(config):
@@ -220,7 +223,26 @@ def run(config: NodeConfig, asked: threading.Event) -> None:
         log.info("draining", extra={"grace": config.grace})
     finally:
         node.close()
+    _require_checkpointed(node.state.replicas)
     log.info("stopped")
+
+
+def _require_checkpointed(replicas: Iterable[ServedReplica]) -> None:
+    """Raise StorageError if the files of a closed replica are out of date. After a clean exit, people copy them."""
+    problems = []
+    for served in replicas:
+        if names := served.replica.only_in_log():
+            log.error(
+                "stopped with versions only in the log", extra={"replica": served.name, "names": len(names)}
+            )
+            problems.append(f"{len(names)} in {served.where}, such as {names[0]!r}")
+    if problems:
+        raise StorageError(
+            f"the node stopped with versions that are only in its write-ahead log ({'; '.join(problems)}). They are "
+            "not lost, but their *.maif files are out of date: keep .laila/log, free space or repair the disk, and "
+            "start the node again",
+            reason="EIO",
+        )
 
 
 def _warnings(config: NodeConfig) -> Iterator[str]:

@@ -185,7 +185,7 @@ _REPLICA = {
     "lag": ("lag", "Names of which the replica here lacks the newest version, by the last comparison."),
     "owed": ("owed", "Hints kept here: names of which other replicas missed a version."),
     "suspect": ("suspect", "Names that do not count here until they are repaired."),
-    "quarantined": ("quarantined", "Names under which damaged bytes lie in quarantine here."),
+    "quarantined": ("quarantined", "Names with damaged bytes in quarantine here, and damaged logs there."),
     "membership": ("number", "Number of the membership; rises with each change."),
     "quorum": ("quorum", "1 if enough replicas count, 0 if not."),
     "compared_timestamp_seconds": ("compared", "When replicas were compared last (epoch)."),

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import running
 from running import Nodes, until
 
+from laila import ReplicatedStore
+from laila.maif import create_maif, load_maif
 from laila.node.status import lacking
 
 pytestmark = pytest.mark.real
@@ -64,3 +68,22 @@ def test_a_node_without_room_is_not_ready_and_says_so_once(nodes: Nodes, small: 
     said = [event for event in node.events() if event["event"] in ("not ready", "ready again")]
     assert [event["event"] for event in said] == ["not ready", "ready again"]
     assert said[0]["reasons"] == [reason]
+
+
+def test_a_node_that_stops_with_versions_only_in_its_log_says_so_and_fails(
+    nodes: Nodes, small: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    always_busy = (
+        "from laila.stores.replicated import logged_replica as it; it.BUSY = 0; it.QUIET = it.DELAY = 600\n"
+        "from laila.cli.main import program; program()"
+    )
+    monkeypatch.setattr(running, "LAILA", (sys.executable, "-c", always_busy))
+    node = nodes.node("n1", "--replicas", f"store={small}/replica").start().ready()
+    with ReplicatedStore([f"laila://{node.address}/store"], secret=nodes.secret, background=False) as store:
+        store.save("doc", create_maif("writer"))
+    file = fill(small)
+    assert node.stop() == 1
+    assert f"only in its write-ahead log (1 in {small}/replica, such as 'doc')" in node.log_text()
+    file.unlink()
+    assert node.start().ready().stop() == 0
+    assert load_maif(small / "replica" / "doc.maif").sequence == 1

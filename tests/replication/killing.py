@@ -124,7 +124,9 @@ class Logged(Groups):
         return work
 
     def stat(self) -> dict[str, Any]:
-        return super().stat() | {"acknowledged": self.acknowledged.exists()}
+        found = super().stat() | {"acknowledged": self.acknowledged.exists()}
+        self.witness.checkpoint()  # type: ignore[attr-defined]  # else each victim reads more empty segments
+        return found
 
 
 class Cares(Victims):

@@ -5,28 +5,34 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import random
 import shutil
+import struct
 import threading
-from collections.abc import Callable, Iterator
+import zlib
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgpack
 import pytest
 
 from laila import ReplicatedStore
 from laila.artifacts import TrustSet
-from laila.errors import ArtifactError, MembershipStale, StorageError
+from laila.cli.replica_table import status_lines
+from laila.errors import ArtifactError, MembershipStale, QuorumLost, StorageError
 from laila.maif import create_maif, load_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated import directory_replica, logged_replica, stored_replica, write_ahead_log
 from laila.stores.replicated.directory_replica import DirectoryReplica
 from laila.stores.replicated.logged_replica import LoggedReplica
-from laila.stores.replicated.replica import RESTORED, SHARED, Replica
+from laila.stores.replicated.replica import ANY, RESTORED, SHARED, Replica
 from laila.stores.replicated.version_file import VersionFile
 from laila.stores.replicated.versions import Suspect, VersionInfo
+from laila.stores.replicated.write_ahead_log import DATA, INDEX
 from tests.effort import amount
 from tests.peering.support import until
 from tests.replication import test_directory_replica
@@ -126,8 +132,8 @@ def crashed(path: Path, name: str = "crashed") -> Path:
     return Path(shutil.copytree(path, path.with_name(name)))
 
 
-def sequences(replica: Replica, names: str) -> list[object]:
-    return [one.sequence if isinstance(one, VersionInfo) else one for one in replica.stat(names, 0)]
+def sequences(replica: Replica, names: Sequence[str]) -> list[object]:
+    return [one.sequence if isinstance(one, VersionInfo) else one for one in replica.stat(names, ANY)]
 
 
 def full_disk(monkeypatch: pytest.MonkeyPatch, module: Any) -> None:
@@ -163,7 +169,7 @@ def test_a_put_is_one_fsync_and_the_files_are_on_disk_before_the_log_goes(
     assert files(path) == {"a": 2, "b": 2}
 
 
-def test_threads_that_wait_share_one_record(
+def test_threads_that_wait_share_one_write(
     node: Served, author: Author, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.put(author.version("a", 1), 0)
@@ -280,6 +286,7 @@ def test_a_record_that_a_power_failure_tore_is_left_out(
     first = segment.read_bytes()
     node.put(author.version("a", 2), 0)
     second = segment.read_bytes()[len(first) :]
+    first = first[:INDEX] + segment.read_bytes()[INDEX : len(first)]  # the index may have reached the disk
     torn = [second[:size] for size in (0, 3, 8, 9, len(second) - 1)]
     torn += [bytes(len(second)), second[:512] + bytes(512) + second[1024:], os.urandom(len(second))]
     for number, tail in enumerate([*torn, second]):
@@ -295,29 +302,123 @@ def flipped(at: int) -> Callable[[bytes], bytes]:
     return lambda data: data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
 
 
-DAMAGE: dict[str, Callable[[bytes], bytes]] = {
-    **{f"a bit of byte {at}": flipped(at) for at in (0, 15, 16, 21, 700, -99)},
-    "the last sector": lambda data: data[:-512] + bytes(512),
-    "all zeros": lambda data: bytes(len(data)),
-    "cut after a record": lambda data: data[: 8 + len(data) // 2],
-    "empty": lambda data: b"",
+def zeroed(start: int, size: int) -> Callable[[bytes], bytes]:
+    return lambda data: data[:start] + bytes(size) + data[start + size :]
+
+
+def damaged_copy(path: Path, damage: Callable[[bytes], bytes], name: str = "crashed") -> Path:
+    (segment,) = segments(left := crashed(path, name))
+    segment.write_bytes(damage(segment.read_bytes()))
+    return left
+
+
+def states(replica: Replica, names: Sequence[str]) -> str:
+    """The sequence of each name as a digit, "?" for a suspect name, and "-" for one that does not exist."""
+    return "".join("?" if isinstance(one, Suspect) else str(one or "-") for one in sequences(replica, names))
+
+
+DAMAGE: dict[str, tuple[Callable[[bytes], bytes], str]] = {
+    "the size of the header": (flipped(3), "223-"),
+    "the header": (flipped(15), "223-"),
+    "the first block": (zeroed(0, INDEX), "223-"),
+    "the size of a record": (flipped(DATA + 2), "?23-"),
+    "the checksum of a record": (flipped(DATA + 5), "?23-"),
+    "the name in a record": (flipped(DATA + 11), "?23-"),
+    "the file in a record": (flipped(DATA + 700), "?23-"),
+    "a version that was superseded": (lambda data: flipped(data.index(b"version 2 of c"))(data), "223-"),
+    "the last sector": (lambda data: data[:-512] + bytes(512), "22?-"),
+    "cut in the second record": (lambda data: data[: data.index(b"version 2 of b")], "2??-"),
+    "cut before the versions": (lambda data: data[: 2 * INDEX], "???-"),
+    "the index and a record": (lambda data: flipped(INDEX + 9)(flipped(DATA + 700)(data)), "????"),
+    "the header and the index": (zeroed(0, 2 * INDEX), "????"),
+    "cut in the index": (lambda data: data[: INDEX + 30], "????"),
+    "all zeros": (lambda data: bytes(len(data)), "????"),
+    "empty": (lambda data: b"", "????"),
 }
+"""What is damaged, and the `states` of a, b, c and d afterwards."""
 
 
-@pytest.mark.parametrize("damage", DAMAGE)
-@pytest.mark.usefixtures("without_zeros")
-def test_after_damage_to_the_log_the_replica_does_not_count(
-    node: Served, path: Path, author: Author, other: Opener, damage: str
+@pytest.fixture
+def logged(node: Served, path: Path, author: Author, without_zeros: None) -> Path:
+    """A replica with version 1 of a, b and c in files, and versions 2, 2, 2 and 3 in the log."""
+    node.put_many([author.version(name, 1) for name in "abc"], 0)
+    node.checkpoint()
+    node.put_many([author.version(name, 2) for name in "abc"], 0)
+    node.put(author.version("c", 3), 0)
+    return path
+
+
+@pytest.mark.parametrize("what", DAMAGE)
+def test_after_damage_to_the_log_only_the_names_that_it_may_have_touched_are_suspect(
+    logged: Path, other: Opener, what: str
 ) -> None:
-    for name in "ab":
-        node.put(author.version(name, 1), 0)
-    (segment,) = segments(left := crashed(path))
-    segment.write_bytes(data := DAMAGE[damage](segment.read_bytes()))
+    damage, expected = DAMAGE[what]
+    (segment,) = segments(left := damaged_copy(logged, damage))
+    data = segment.read_bytes()
     for _ in "before", "after it was set aside":
         with contextlib.closing(other(left)) as program:
-            assert [type(one) for one in program.stat("abc", 0)] == [Suspect] * 3
-    assert other(left).stamp().rebuilding
+            assert states(program, "abcd") == expected
+    assert other(left).stamp().rebuilding == (expected == "????")
     assert (left / ".laila" / "quarantine" / f"{segment.name}.log").read_bytes() == data
+    assert other(left).quarantined() == [f"{segment.name}.log"]
+    assert files(left).keys() == set("abc"), "intact files stay in their places"
+
+
+def test_no_single_damaged_byte_costs_more_than_one_name_or_brings_an_old_version_back(
+    logged: Path, other: Opener
+) -> None:
+    size, offsets = segments(logged)[0].stat().st_size, random.Random(0)  # noqa: S311
+    for number in range(amount(10, 300)):
+        at = offsets.choice(
+            [offsets.randrange(24), INDEX + offsets.randrange(90), offsets.randrange(DATA, size)]
+        )
+        with contextlib.closing(other(damaged_copy(logged, flipped(at), str(number)))) as program:
+            assert states(program, "abcd") in ("223-", "?23-", "2?3-", "22?-"), at
+
+
+def test_a_suspect_name_keeps_its_newest_intact_version(logged: Path, other: Opener) -> None:
+    program = other(left := damaged_copy(logged, flipped(-99)))
+    assert (states(program, "c"), files(left)["c"]) == ("?", 2)
+
+
+def test_a_block_that_the_disk_cannot_read_costs_only_its_versions(
+    logged: Path, other: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (segment,) = segments(left := crashed(logged))
+    pread, status = os.pread, segment.stat()
+
+    def failing(descriptor: int, count: int, at: int) -> bytes:
+        if os.path.samestat(os.fstat(descriptor), status) and at < status.st_size <= at + count:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return pread(descriptor, count, at)
+
+    monkeypatch.setattr(os, "pread", failing)
+    assert states(other(left), "abcd") == "22?-"
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+def test_a_segment_without_an_index_is_read(
+    node: Served, path: Path, author: Author, other: Opener, damaged: bool
+) -> None:
+    """The first builds with a log wrote these."""
+
+    def record(body: bytes) -> bytes:
+        return struct.pack(">II", len(body), zlib.crc32(body)) + body
+
+    copies = [author.version(name, 1) for name in "ab"]
+    versions = record(msgpack.packb([(one.name, one.stand.words(), bytes_of(one)) for one in copies]))
+    data = record((16 + len(versions)).to_bytes(8)) + versions + bytes(1000)
+    (path / ".laila" / "log" / ("0" * 32)).write_bytes(flipped(700)(data) if damaged else data)
+    assert states(other(), "abc") == ("???" if damaged else "11-")
+
+
+def test_a_full_index_ends_its_segment(
+    node: Served, path: Path, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_ahead_log, "DATA", INDEX + 30)
+    for name in "abc":
+        node.put(author.version(name, 1), 0)
+    assert (len(segments(path)), files(path), states(other(crashed(path)), "abc")) == (2, {"b": 1}, "111")
 
 
 @pytest.mark.parametrize("make", [Path.mkdir, os.mkfifo, lambda path: path.symlink_to("nowhere")])
@@ -351,39 +452,77 @@ def test_a_read_does_not_wait_for_a_checkpoint(
         assert pool.submit(sequences, program, "a").result(60) == [1]
 
 
-@pytest.mark.usefixtures("without_zeros")
 def test_a_damaged_log_that_cannot_be_set_aside_makes_the_replica_suspect(
-    node: Served, path: Path, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
+    logged: Path, other: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in "ab":
-        node.put(author.version(name, 1), 0)
-    (segment,) = segments(left := crashed(path))
-    segment.write_bytes(flipped(-99)(segment.read_bytes()))
+    left = damaged_copy(logged, lambda data: flipped(INDEX + 9)(flipped(-99)(data)))
     full_disk(monkeypatch, directory_replica)
     program = other(left)
     program.checkpoint()
-    assert [type(one) for one in program.stat("ab", 0)] == [Suspect] * 2
+    assert states(program, "ab") == "??"
     with pytest.raises(StorageError, match="log"):
         program.names(0)
     with pytest.raises(StorageError, match="log"):
         program.branches([""])
 
 
-def test_a_store_rebuilds_a_replica_whose_log_was_damaged(tmp_path: Path) -> None:
+def test_a_name_that_cannot_be_marked_is_suspect_all_the_same(
+    logged: Path, other: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    left = damaged_copy(logged, flipped(-99))
+    full_disk(monkeypatch, directory_replica)
+    program = other(left)
+    assert (states(program, "abc"), program.names(0).unsure) == ("22?", ["c"])
+    assert "damaged in the write-ahead log" in program.check("c", 0).error
+    with pytest.raises(ArtifactError, match="damaged in the write-ahead log"):
+        program.fetch("c", 0)
+
+
+@contextlib.contextmanager
+def store_after_crash(
+    folder: Path, damage: Callable[[bytes], bytes], damaged: int
+) -> Iterator[ReplicatedStore]:
+    """Three replicas with "old" in its files and "recent" only in their logs, of which the first ones are damaged."""
     identity = Identity.ephemeral()
-    places, trust = [tmp_path / name for name in "xyz"], TrustSet([identity])
-    options: dict[str, Any] = {"identity": identity, "background": False, "write_quorum": 3}
-    with ReplicatedStore([Served(places[0], trust), *places[1:]], **options) as store:
-        store.save("a", create_maif("writer"))
-        (segment,) = segments(places[0])
-        data = segment.read_bytes()
-    (places[0] / "a.maif").unlink()
-    segment.write_bytes(flipped(99)(data))
-    with contextlib.closing(LoggedReplica(places[0], trust)) as replica:
-        replica.checkpoint()
+    places, trust = [folder / name for name in "xyz"], TrustSet([identity])
+    options: dict[str, Any] = {"identity": identity, "background": False}
+    with ReplicatedStore([Served(place, trust) for place in places], **options) as store:
+        store.save("old", create_maif("writer"))
+        store.verify_replicas("old")
+        store.save("recent", create_maif("writer"))
+        until(
+            lambda: all(states(one, ["recent"]) == "1" for one in store._members.crowd.replicas.values()), 60
+        )
+        logs = {segment: segment.read_bytes() for place in places for segment in segments(place)}
+    for number, (segment, data) in enumerate(logs.items()):
+        (places[number] / "recent.maif").unlink()
+        segment.write_bytes(damage(data) if number < damaged else data)
     with ReplicatedStore(places, **options) as store:
-        assert store.repair().rebuilt == [str(places[0])]
-    assert files(places[0]) == {"a": 1}
+        yield store
+
+
+@pytest.mark.parametrize("what", ["the file in a record", "empty"])
+def test_a_store_repairs_a_replica_whose_log_was_damaged(tmp_path: Path, what: str) -> None:
+    with store_after_crash(tmp_path, DAMAGE[what][0], damaged=1) as store:
+        with contextlib.closing(LoggedReplica(tmp_path / "x", store._trust)) as program:
+            program.checkpoint()
+        assert store.repair().rebuilt == ([str(tmp_path / "x")] if what == "empty" else [])
+        rows = store.status()["replicas"]
+    assert [(row["state"], row["quarantined"]) for row in rows] == [("ok", 1), ("ok", 0), ("ok", 0)]
+    assert files(tmp_path / "x") == {"old": 1, "recent": 1}
+
+
+def test_one_bit_in_two_logs_stops_one_name_until_it_is_accepted(tmp_path: Path) -> None:
+    with store_after_crash(tmp_path, flipped(DATA + 700), damaged=2) as store:
+        assert store.load("old").sequence == 1
+        store.save("new", create_maif("writer"))
+        with pytest.raises(QuorumLost, match="`laila replicas accept recent`"):
+            store.load("recent")
+        status = store.status()
+        assert (status["quorum"], status["lost"]) == (True, {"count": 1, "names": ["recent"]})
+        assert "`laila replicas accept recent`" in "\n".join(status_lines(status))
+        store.accept("recent")
+        assert (store.load("recent").sequence, store.status()["lost"]["count"]) == (1, 0)
 
 
 def test_a_program_that_does_not_trust_the_writer_leaves_its_versions_in_the_log(
@@ -426,9 +565,22 @@ def test_on_a_full_disk_logged_versions_stay_and_can_be_read(
         with pytest.raises(StorageError, match="ENOSPC"):  # the log does not grow without a limit
             node.put(author.version("a", 3), 0)
         assert (held(node, "a"), node.names(0).live, len(segments(path))) == (bytes_of(copy), ["a"], 2)
-        assert node.check("a", 0).found == copy.stand
-    node.checkpoint()
-    assert (files(path), segments(path)) == ({"a": 2}, [])
+        assert (node.check("a", 0).found, node.only_in_log()) == (copy.stand, ["a"])
+    node.close()
+    assert (files(path), segments(path), node.only_in_log()) == ({"a": 2}, [], [])
+
+
+def test_closing_tries_again_to_write_the_files_of_a_dead_writer(
+    logged: Path, other: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = other(left := crashed(logged))
+    with monkeypatch.context() as patch:
+        full_disk(patch, directory_replica)
+        patch.setattr(program, "_start_checkpoints", lambda: None)
+        program.checkpoint()
+    assert program.only_in_log() == ["a", "b", "c"]
+    program.close()
+    assert (program.only_in_log(), files(left)) == ([], {"a": 2, "b": 2, "c": 3})
 
 
 @pytest.mark.parametrize("full", [True, False], ids=["full disk", "too long"])

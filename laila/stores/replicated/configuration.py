@@ -108,6 +108,15 @@ class Configuration:
                 return False
         return True
 
+    def beyond_repair(self, lost: Collection[str]) -> bool:
+        """Return whether the other replicas cannot tell what these have lost, even if all of them answer.
+
+        They can if they are a read quorum, or if no write was acknowledged without one of them.
+        """
+        if self.enough(READ, self.where.keys() - lost):
+            return False
+        return any(len(group.intersection(lost)) >= size for group, size in self._quorums[WRITE])
+
     @cached_property
     def _quorums(self) -> Mapping[str, list[tuple[frozenset[str], int]]]:
         """Each group and the size of its quorum, by kind."""

@@ -60,6 +60,8 @@ _DISK = re.compile(r"\((EROFS|ENOSPC|EDQUOT|EACCES|EPERM)\)")
 _MOST = 2000
 """Bytes of a suspect mark."""
 _MARK = re.compile(rb"([0-9a-f]{16})\n(.*)", re.DOTALL)
+LOG_SUFFIX = ".log"
+"""The suffix of a log segment in quarantine."""
 PARTS = ("gone", "suspect", "quarantine", "incoming", "log", "locks")
 
 
@@ -144,9 +146,10 @@ class DirectoryLayout:
         move_durably(Path(path), self.quarantine / f"{name}.{secrets.token_hex(4)}{SUFFIX}")
 
     def quarantined(self) -> list[str]:
-        """The names of the files in quarantine, sorted. Raises StorageError."""
-        files = names_in(self.quarantine, SUFFIX, checked=False)
-        return sorted(name for name in {file.rpartition(".")[0] for file in files} if is_name(name))
+        """The names of the artifacts and the log segments in quarantine, sorted. Raises StorageError."""
+        files = names_in(self.quarantine, checked=False)
+        names = {file.removesuffix(SUFFIX).rpartition(".")[0] for file in files if file.endswith(SUFFIX)}
+        return sorted(filter(is_name, names | {file for file in files if file.endswith(LOG_SUFFIX)}))
 
     # -- suspect marks; these methods raise OSError --
 

@@ -7,7 +7,8 @@ a program that uses the directory itself, and each repair.
 
 - Every program that opens the directory reads the log. The state of a name is the newer one of file and log.
 - The next program that finds the segment of a writer that has died makes its checkpoint.
-- A damaged segment may have had any name. So the replica does not count from then on, and is rebuilt.
+- A name whose newest version is damaged in a segment becomes suspect, and keeps its newest intact version. Only when
+  the damage hides which names those are, the whole replica does not count from then on, and is rebuilt.
 """
 
 from __future__ import annotations
@@ -96,7 +97,10 @@ class LoggedReplica(DirectoryReplica):
         return super().mark(stamp, before)
 
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
-        logged = list(map(self._read_log().newest, names))
+        wal = self._read_log()
+        if any(name in segment.lost for segment in wal.segments.values() for name in names):
+            self.checkpoint()  # a repair can clear the suspicion only when the name has its mark
+        logged = list(map(wal.newest, names))
         return list(map(_newer, logged, super().stat(names, number)))
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
@@ -139,7 +143,8 @@ class LoggedReplica(DirectoryReplica):
         logged, health = self._log.newest(name), super().check(name, number)
         if logged is None or not logged.follows(health.found):
             return health
-        logged = self._log.verified(logged.copy)  # it is newer than the checkpoint, or that failed
+        if logged.doubt is None:
+            logged = self._log.verified(logged.copy)  # it is newer than the checkpoint, or that failed
         return Health(logged.found, logged.doubt is None, logged.doubt.reason if logged.doubt else "")
 
     def mark_suspect(self, name: str, reason: str) -> None:
@@ -156,7 +161,21 @@ class LoggedReplica(DirectoryReplica):
         wal.end_segment()
         self._write_files(wal, wal.segments.values())
 
+    def only_in_log(self) -> list[str]:
+        segments = [one for one in self._log.segments.values() if one.own or one.ended]
+        logged = [one for segment in segments for one in list(segment.versions.values())]
+        files = self._names.slots()
+        return sorted(
+            {
+                one.copy.name
+                for one in logged
+                if one.copy.name not in files or one.follows(files[one.copy.name].stand)
+            }
+        )
+
     def close(self) -> None:
+        if any(one.ended for one in self._log.segments.values()):
+            self._start_checkpoints()  # an earlier one failed, and the disk may have room by now
         self._over.set()
         if (thread := self._thread) is not None:
             thread.join(_PATIENCE)
@@ -202,12 +221,12 @@ class LoggedReplica(DirectoryReplica):
     def _all_logged(self) -> dict[str, Logged]:
         """Return the newest logged version of each name. Raises StorageError when some may be missing."""
         wal = self._read_log()
-        if wal.damaged:
+        if wal.lost_unknown:
             raise StorageError(f"{self.where}: {_DAMAGED}", reason="EBADMSG")
         return wal.everything()
 
     def _unsure(self) -> Suspect | None:
-        return Suspect(_DAMAGED) if self._log.damaged else super()._unsure()
+        return Suspect(_DAMAGED) if self._log.lost_unknown else super()._unsure()
 
     @property
     def _quiet(self) -> bool:
@@ -290,18 +309,30 @@ class LoggedReplica(DirectoryReplica):
         super().put_many([one.copy for one in versions if one.doubt is None], ANY)
         if not ended:
             return
-        if segment.damaged and (stamp := self._identity()).store:
+        if segment.lost_unknown and (stamp := self._identity()).store:
             rebuilding = replace(stamp, rebuilding=True, incarnation=uuid.uuid4().hex[:16])
             if not super().mark(rebuilding, stamp):
                 return
             log.warning("the log was damaged: the replica will be rebuilt", extra={"replica": self.where})
-        lacking = [one for one in versions if one.doubt and one.follows(self._slot(one.copy.name).stand)]
-        if not segment.damaged and any(one.untrusted for one in lacking):
+        doubted = [one for one in (*versions, *segment.lost.values()) if one.doubt]
+        lacking = [one for one in doubted if one.follows(self._slot(one.copy.name).stand)]
+        if not segment.lost_unknown and any(one.untrusted for one in lacking):
             self._failed_at = time.monotonic()  # a program that trusts their writer must find them
             return
         for one in lacking:
-            super().mark_suspect(one.copy.name, one.doubt.reason if one.doubt else "")
+            self._mark_lost(one.copy.name, one.doubt.reason if one.doubt else "")
         wal.remove(segment)
+        if segment.damaged:
+            names = sorted(one.copy.name for one in lacking)
+            log.warning("a damaged log is in quarantine", extra={"replica": self.where, "suspect": names})
+
+    def _mark_lost(self, name: str, reason: str) -> None:
+        """Mark a name as suspect. Its file is older but intact, so it stays: `accept` may need it."""
+        for _ in self._tries(f"mark {name!r}"):
+            after = self._mark(name, self._slot(name, writing=True), reason, writing=True)
+            if after is not None:
+                self._names.keep(name, after)
+                return
 
 
 def _newer(logged: Logged | None, found: Found) -> Found:

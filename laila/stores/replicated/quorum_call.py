@@ -11,6 +11,7 @@ changes of thread. If it fails in any way, it is repeated in a thread of the rep
 from __future__ import annotations
 
 import os
+import shlex
 import threading
 import time
 from collections import deque
@@ -95,6 +96,14 @@ def said_of(where: str, words: str) -> str:
 def listed(reasons: Mapping[str, str]) -> str:
     """The reasons by location, in words."""
     return "; ".join(said_of(where, reason) for where, reason in reasons.items()) or "they did not answer"
+
+
+def accept_advice(name: str) -> str:
+    """The way out when too many replicas have lost a name."""
+    return (
+        "Too many replicas have lost it, so its newest version is unknown. Bring back every replica that still "
+        f"exists, then run `laila replicas accept {shlex.quote(name)}` to continue with the newest version left"
+    )
 
 
 def no_quorum(

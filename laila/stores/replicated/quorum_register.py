@@ -41,11 +41,11 @@ from ...errors import (
 from .configuration import READ, WRITE, Configuration
 from .member_calls import MemberCalls, NewestTags
 from .member_connections import MemberConnections
-from .quorum_call import Responses, listed, no_quorum
+from .quorum_call import Responses, accept_advice, listed, no_quorum
 from .quorum_rounds import Quorum, QuorumRounds
 from .replica import SHARED, Begun, Listing, Replica
 from .version_file import VersionFile
-from .versions import Found, Suspect, Tag, VersionInfo
+from .versions import Found, Suspect, Tag, VersionInfo, suspect_marks
 
 T = TypeVar("T")
 log = logging.getLogger("laila.stores.replicated")
@@ -172,7 +172,7 @@ class QuorumRegister:
             return listing
 
         answers = self.rounds.ask(view, call, quorum, deadline)
-        have = self._counting(quorum, answers, "list names")
+        have = self._counting(quorum, answers)
         lists = [set(answers.got[id].live) for id in have]
         unsure = {name for id in have for name in answers.got[id].unsure}
         everywhere = set.intersection(*lists) - unsure
@@ -185,7 +185,7 @@ class QuorumRegister:
         floor = self._seen.get(name)
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
         answers = self.rounds.look(quorum, name, deadline)
-        counting = self._counting(quorum, answers, f"read {name!r}")
+        counting = self._counting(quorum, answers, name)
         stands = _versions(answers, counting)
         newest = max(stands.values(), key=lambda stand: stand.tag, default=None)
         if agreed:
@@ -210,7 +210,7 @@ class QuorumRegister:
             return None
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
         answers = self.rounds.look(quorum, name, deadline)
-        counting = self._counting(quorum, answers, f"read {name!r}")
+        counting = self._counting(quorum, answers, name)
         same = all(isinstance(one, VersionInfo) and one.tag == floor for one in answers.got.values())
         return copy if same and view.enough(WRITE, counting) else None
 
@@ -238,7 +238,7 @@ class QuorumRegister:
             received: dict[str, VersionFile] = {}
             answers = self._ask_for(view, name, received, liars, deadline, holders)
             answers.got |= {id: Suspect(text) for id, text in liars.items()}
-            claims = _versions(answers, self._counting(quorum, answers, f"read {name!r}"))
+            claims = _versions(answers, self._counting(quorum, answers, name))
             newest = max(claims.values(), key=lambda stand: stand.tag, default=None)
             self._refuse_older(name, floor, newest)
             copy = None
@@ -357,7 +357,7 @@ class QuorumRegister:
             self._seen.remember(name, tag)
             lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
         # Only these marks may be cleared: a later loss has its own.
-        marks = {id: one.mark for id, one in found.items() if isinstance(one, Suspect) and one.mark}
+        marks = suspect_marks(found)
         if lacking or marks:
             self._heal(view, name, copy, lacking, marks)
 
@@ -481,8 +481,8 @@ class QuorumRegister:
                 return True
         return False
 
-    def _counting(self, quorum: Quorum[T], answers: Responses[T], doing: str) -> frozenset[str]:
-        """Return the replicas that count. Raises QuorumLost unless they are a read quorum."""
+    def _counting(self, quorum: Quorum[T], answers: Responses[T], name: str = "") -> frozenset[str]:
+        """Return the replicas that count for a name, or a listing. Raises QuorumLost unless they are a read quorum."""
         view, have = quorum.view, quorum.of(answers)
         if view.enough(READ, have):
             return have
@@ -495,7 +495,11 @@ class QuorumRegister:
                 reasons[where[id]] = "it is being rebuilt, and its answers do not count yet"
         answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(READ)}"
         unreachable = _unreachable(view, READ, have, answers)
-        raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ), unreachable=unreachable)
+        marked = suspect_marks(answers.got).keys()
+        lost = marked and view.beyond_repair(marked | set(filter(self.members.rebuilding, where)))
+        doing = f"read {name!r}" if name else "list names"
+        advice = f". {accept_advice(name)}" if lost else ""
+        raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ), advice, unreachable)
 
     def _until(self, deadline: float | None) -> float:
         return time.monotonic() + self.timeout if deadline is None else deadline

@@ -258,7 +258,14 @@ class Replica(ABC):
         """Run `check` for each name; damaged versions are moved to quarantine."""
 
     def quarantined(self) -> list[str]:
-        """Return the names with files in quarantine, sorted."""
+        """Return the names with files in quarantine, and the file names of the log segments there, sorted."""
+        return []
+
+    def only_in_log(self) -> list[str]:
+        """Return the names whose newest version is in the write-ahead log and not in their file, sorted.
+
+        Does not wait for a disk, and works after `close`. Versions that another running process logged are left out.
+        """
         return []
 
     def close(self) -> None:

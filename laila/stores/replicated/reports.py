@@ -13,7 +13,7 @@ from .configuration import READ, WRITE, Configuration, Member, SignedMembership
 from .merkle_tree import TreeWalk
 from .quorum_call import Responses
 from .replica import Health, Replica
-from .versions import Found, Suspect, VersionInfo
+from .versions import Found, Suspect, VersionInfo, suspect_marks
 
 if TYPE_CHECKING:
     from .member_connections import MemberConnections
@@ -195,8 +195,9 @@ def describe(
     members: MemberConnections, label: Callable[[Member], str], timeout: float | None = None
 ) -> dict[str, Any]:
     """Return the state of the store, whether it has a quorum, and for each replica: where, id, state, names,
-    behind, suspect, quarantined, number (of the membership that it knows), error. JSON-ready. Compares digests and
-    reads no content.
+    behind, suspect, quarantined, number (of the membership that it knows), error. `lost` has the count and the first
+    names of those that are suspect on so many replicas that only `accept` helps. JSON-ready. Compares digests and reads
+    no content.
     """
 
     def call(id: str, replica: Replica) -> tuple[bool, int, int]:
@@ -208,10 +209,15 @@ def describe(
     answers = members.ask(call, timeout)
     walk = TreeWalk(members.crowd, answers.got, timeout=timeout or members.timeout)
     behind, suspect = Counter[str](), Counter[str]()
+    rebuilding_ids = {id for id, (rebuilding, _, _) in answers.got.items() if rebuilding}
+    lost = []
     for difference in walk:
         if not is_probe(difference.name):
             behind.update(difference.behind)
             suspect.update(id for id, found in difference.found.items() if isinstance(found, Suspect))
+            marked = suspect_marks(difference.found).keys()
+            if marked and view.beyond_repair(marked | rebuilding_ids):
+                lost.append(difference.name)
     errors = answers.reasons({}) | walk.unreachable
     rows = []
     for member in view:
@@ -235,6 +241,7 @@ def describe(
         "count": len(rows),
         "needed": max(view.needed(READ), view.needed(WRITE)),
         "quorum": view.enough(READ, counting) and view.enough(WRITE, counting),
+        "lost": {"count": len(lost), "names": sorted(lost)[:LISTED]},
         "replicas": rows,
     }
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 
@@ -94,6 +95,11 @@ class Suspect:
 
 Found = VersionInfo | Suspect | None
 """The state of a name on a replica. None: it never had one."""
+
+
+def suspect_marks(found: Mapping[str, object]) -> dict[str, str]:
+    """Return the suspect marks among the answers of replicas about one name, by replica."""
+    return {id: one.mark for id, one in found.items() if isinstance(one, Suspect) and one.mark}
 
 
 def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Signer) -> None:
