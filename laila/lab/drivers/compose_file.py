@@ -3,7 +3,8 @@
 `docker compose config` resolves several files, variables, profiles, `include` and `extends` into one table. `fit`
 removes fixed names and host ports from it, which could collide with other runs or programs, and adds the run's labels.
 The lab carries out the restart policy of a node instead of the engine, because a node killed on purpose must stay down.
-docs/lab-compose.md lists all changes. The table is written as JSON, which compose accepts too.
+docs/lab-compose.md lists all changes, and `compose_ports` says when host ports must stay. The table is written as JSON,
+which compose accepts too.
 """
 
 from __future__ import annotations
@@ -222,10 +223,13 @@ def fit(
     labels: Mapping[str, str],
     nodes: Mapping[str, Mapping[str, str]],
     publish: int = 0,
+    *,
+    keep_ports: bool = False,
 ) -> Table:
     """Adapt a table to a run, as a compose project of its own with these labels. `nodes` are the services that are
     nodes, with more labels for each. Each node publishes the port `publish` at a free port of this machine's loopback
-    address; with 0 only the file's own ports are published. Raises BadConfig for a service that cannot be a node.
+    address; with 0 only the file's own ports are published. `keep_ports`: fixed ports of the host are not moved.
+    Raises BadConfig for a service that cannot be a node.
     """
     changed = copy.deepcopy(table)
     changed["name"], services = project, changed["services"]
@@ -238,7 +242,7 @@ def fit(
             service[BY_COMPOSE] = True
         if (service.get("logging") or {}).get("driver", "local") not in ("json-file", "local"):
             service["logging"] = {"driver": "json-file"}  # the lab reads logs, and no collector must get them
-        _publish(service, publish if name in publishing else 0)
+        _publish(service, publish if name in publishing else 0, keep_ports)
     for kind in ("networks", "volumes"):
         for name, one in (changed.get(kind) or {}).items():
             if not (one or {}).get("external"):
@@ -269,12 +273,22 @@ def _has_inline_files(table: Table, service: Table) -> bool:
     return any("file" not in table[kind][one["source"]] for kind in kinds for one in service.get(kind) or ())
 
 
-def _publish(service: Table, more: int) -> None:
-    """Publish the ports of a service, and the port `more` unless it is 0, at free ports of the loopback address."""
-    known = {(port["target"], port.get("protocol", "tcp")) for port in service.pop("ports", None) or ()}
+def is_fixed(port: Table) -> bool:
+    """Whether an entry of `ports` names its port of the host."""
+    return str(port.get("published") or 0) != "0"
+
+
+def _publish(service: Table, more: int, keep_fixed: bool) -> None:
+    """Publish the ports of a service, and the port `more` unless it is 0, at free ports of the loopback address. With
+    `keep_fixed`, those at fixed ports stay where they are.
+    """
+    ports = service.pop("ports", None) or ()
+    kept = [port for port in ports if keep_fixed and is_fixed(port)]
+    known = {(port["target"], port.get("protocol", "tcp")) for port in ports}
     known |= {(more, "tcp")} if more else set()
-    if known and not service.get("network_mode", "").startswith(NO_OWN_NETWORK):
-        service["ports"] = [
+    known -= {(port["target"], port.get("protocol", "tcp")) for port in kept}
+    if (kept or known) and not service.get("network_mode", "").startswith(NO_OWN_NETWORK):
+        service["ports"] = kept + [
             {"target": target, "protocol": protocol, "host_ip": "127.0.0.1"}
             for target, protocol in sorted(known)
         ]

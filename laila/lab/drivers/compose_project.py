@@ -17,6 +17,7 @@ from typing import Any
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.compose_disks as compose_disks
 import laila.lab.drivers.compose_file as compose_file
+import laila.lab.drivers.compose_ports as compose_ports
 import laila.lab.drivers.disks as disks
 import laila.lab.drivers.podman as podman
 from laila.errors import BadConfig, LabError
@@ -67,6 +68,8 @@ class ComposeProject(DockerDriver):
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
         self.project = topology.attach or f"laila-{run.run_id}"
+        self._host_reference = ""
+        """Why the project keeps its fixed host ports; empty when they are moved."""
 
     def _make(self) -> None:
         """Make the whole project, without starting it."""
@@ -80,6 +83,7 @@ class ComposeProject(DockerDriver):
             if missing := self._missing_images(table):
                 raise LabError(f"{error}; the engine lacks the image {', '.join(missing)}") from error
             raise
+        self._require_free_ports(table)
         if clock_shift.made(self.run):  # a volume can be filled only when a container mounts it
             container = self._container(self.topology.names[0])
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
@@ -95,6 +99,21 @@ class ComposeProject(DockerDriver):
         _, why = compose_file.run([*project, *words], timeout, {supervisor.RUN: self.run.run_id})
         if why:
             raise LabError(f"compose could not {doing}: {why}")
+
+    def _require_free_ports(self, table: Table) -> None:
+        """Raises LabError when somebody else has a fixed host port that the project keeps. The engine would refuse only
+        the service that publishes it, and others may have dialed it by then. The containers must exist already, so that
+        of two runs that begin together at least one sees the other.
+        """
+        if not (ports := compose_ports.fixed_ports(table)):
+            return
+        find = partial(compose_ports.conflict, self._engine, ports, self.project)
+        if conflict := self._asking("list its containers", find):
+            raise LabError(
+                f"{conflict}. The lab cannot move that port, because {self._host_reference}: a node that dials the "
+                "host would work on the wrong system. Free the port, or use `attach` to test a running project; if no "
+                "service dials it, take its number out of `ports`"
+            )
 
     def _missing_images(self, table: Table) -> list[str]:
         """The images of the services that the engine does not have: the error of a pull may name only a registry."""
@@ -156,7 +175,10 @@ class ComposeProject(DockerDriver):
         client = topology.client
         publish = client.port if client is not None and client.where == HERE else 0
         labels = {service: {NODE_LABEL: name} for service, name in names.items()}
-        fitted = compose_file.fit(table, self.project, self._labels(), labels, publish)
+        directory = compose_file.directory(compose_files(topology))
+        self._host_reference = compose_ports.host_reference(table, directory, self._engine.endpoint.machine)
+        keep = bool(self._host_reference)
+        fitted = compose_file.fit(table, self.project, self._labels(), labels, publish, keep_ports=keep)
         self._add_disks(fitted, names)
         self._add_clocks(fitted, names)
         fit_to_engine(fitted, self._engine)
