@@ -373,7 +373,7 @@ def started(program: Program, timeout: float = 20.0) -> Program:
             said[read[0]] += read[1]
         word, _, said[STDOUT] = said[STDOUT].partition(b"\n")
         if word == b"+":
-            program.unread = [read for read in said.items() if read[1]]
+            program.unread[:0] = [read for read in said.items() if read[1]]
             return program
         if not word and not said[STDERR]:
             program.code()  # raises LabError for a program that was never started

@@ -295,6 +295,7 @@ class Supervisor:
     def op_hello(self) -> dict[str, Any]:
         return {
             "root": str(self.root),
+            "python": sys.executable,
             "version": list(sys.version_info[:3]),
             "system": os.uname().sysname,
             "machine": os.uname().machine,
@@ -508,11 +509,11 @@ class Host(Supervisor):
         """
         way = [] if os.getuid() == 0 else ["sudo", "-n"]
         try:
-            status = run_program([*way, "cat", "/proc/self/status"], 15)
-        except (OSError, subprocess.TimeoutExpired):
-            return {"root": False}
+            status = run_program(["env", "LC_ALL=C", *way, "cat", "/proc/self/status"], 15)
+        except (OSError, subprocess.TimeoutExpired) as error:
+            return {"root": False, "why": str(error)}
         if status.returncode:
-            return {"root": False}
+            return {"root": False, "why": "; ".join(status.stderr.splitlines()[-3:])}
         with tempfile.TemporaryDirectory() as place:
             program = Path(place) / "agent.py"
             program.write_text(agent, encoding="utf-8")

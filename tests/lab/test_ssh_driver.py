@@ -12,27 +12,31 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, ClassVar
 
 import fault_holder
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from driver_conformance import DriverConformance
 from fault_conformance import FaultConformance, holding
 from killed_controller import DIAL, breaking, collected, kill_when, run_of
 from lab_support import collects, run_check, states, until
 from ssh_machines import CHECKOUT, Key, Machine, Machines, machines
 
-from laila.common.line_channel import MAX_LINE
+from laila.common.line_channel import MAX_LINE, Output
 from laila.errors import BadConfig, DeadlineExceeded, LabError
 from laila.lab import drivers, persistent_labs, run_registry, topology_file
 from laila.lab.checks import READY
 from laila.lab.drivers import clock_shift
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.ssh import driver as ssh
 from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
@@ -375,7 +379,7 @@ class TestUnreachableHosts:
         key = hosts.each[0].host_key.public.decode() if mark else Key.make().public.decode()
         known.write_text(f"{mark} {address} {key}\n{address} {key}\n".lstrip())
         said = refused(with_host(hosts.topology(2), "node1", hosts.host(0, known_hosts=str(known))))
-        assert ("is not in" if mark else "has CHANGED") in said
+        assert ("is revoked in" if mark else "has CHANGED") in said
 
     def test_nobody_is_let_in_with_another_key(self, hosts: Machines, tmp_path: Path) -> None:
         key = tmp_path / "key"
@@ -475,12 +479,143 @@ class TestOtherUsers:
                 driver.prepare()
                 driver.start("node1")
                 said = driver.lever(FaultCapability.PACKETS)
-                assert said.startswith(f"lab@{machine.address} is not root, and sudo is absent or asks")
+                assert said.startswith(f"lab@{machine.address} is not root, and cannot use sudo (")
+                assert "`lab ALL=(ALL) NOPASSWD: ALL`" in said
                 assert driver.lever(FaultCapability.MOUNTS) == said
                 with pytest.raises(LabError, match="no fault agent for node1: lab@"):
                     driver.agent("node1")
         finally:
             machine.run("mv", "/etc/sudoers.away", "/etc/sudoers")
+
+    def test_sudo_that_requires_a_terminal_is_named(self, hosts: Machines) -> None:
+        with (
+            appended(hosts.each[0], "/etc/sudoers", "Defaults requiretty"),
+            on(hosts.topology(2, user="lab")) as driver,
+        ):
+            assert "`Defaults:lab !requiretty`" in driver.lever(FaultCapability.PACKETS)
+
+    def test_a_tilde_in_python_is_the_users_home_also_under_sudo(self, hosts: Machines) -> None:
+        machine = hosts.each[0]
+        machine.run("ln", "-s", "/opt/laila", "/home/lab/my venv")
+        host = hosts.host(0, user="lab", python="~/my venv/bin/python")
+        with on(with_host(hosts.topology(2), "node1", host)) as driver:
+            driver.prepare()
+            context = fault_holder.context_of(driver, 1)
+            context.agent("node1").must("filter", fault="tilde", rules=["-s 192.0.2.1 -j DROP"])
+            assert chains(machine) == ["LAILA-tilde"]
+            context.dismiss()
+
+
+@contextmanager
+def appended(machine: Machine, file: str, line: str) -> Iterator[None]:
+    machine.run("sh", "-c", 'touch "$1"; cp -p "$1" "$1.before"; echo "$2" >>"$1"', "sh", file, line)
+    try:
+        yield
+    finally:
+        machine.run("mv", f"{file}.before", file)
+
+
+def log_in(host: HostSpec) -> None:
+    """Raises LabError unless the lab can."""
+    connection.Connector(host).connect().close()
+
+
+@pytest.fixture
+def ssh_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[bytes], None]]:
+    """A real agent, and an empty home directory. Yields a function that loads a private key into the agent."""
+
+    def add(private: bytes) -> None:
+        subprocess.run(["ssh-add", "-q", "-"], input=private, check=True, timeout=60)
+
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
+        path = Path(directory, "agent")
+        monkeypatch.setenv("SSH_AUTH_SOCK", str(path))
+        with subprocess.Popen(["ssh-agent", "-D", "-a", path], stdout=subprocess.PIPE) as agent:
+            assert agent.stdout is not None
+            agent.stdout.readline()  # it listens
+            yield add
+            agent.terminate()
+
+
+@pytest.mark.container
+class TestWhatOpenSshAccepts:
+    def test_output_of_the_login_shell_is_skipped(self, hosts: Machines) -> None:
+        noise = "echo Welcome; echo 'no tty' >&2; printf 'no newline'"
+        with appended(hosts.each[0], "/root/.bashrc", noise), on(hosts.topology(2)) as driver:
+            driver.prepare()
+            driver.start("node1")
+            assert driver.exec("node1", ["sh", "-c", "echo out; echo err >&2"]) == Output(
+                0, b"out\n", b"err\n"
+            )
+
+    def test_a_login_shell_that_runs_no_command_is_named(self, hosts: Machines) -> None:
+        with appended(hosts.each[0], "/root/.bashrc", "echo This account is closed; exit 1"):
+            said = refused(hosts.topology(2))
+        assert "did not run the lab's command (This account is closed)" in said
+
+    def test_the_last_of_eight_keys_in_the_agent(
+        self, hosts: Machines, ssh_agent: Callable[[bytes], None]
+    ) -> None:
+        for _ in range(7):
+            ssh_agent(Key.make().private)
+        with pytest.raises(LabError, match="refuses the keys of your SSH agent"):
+            log_in(hosts.host(0, key=""))
+        ssh_agent(hosts.key.private)
+        log_in(hosts.host(0, key=""))
+
+    @pytest.mark.parametrize("name", ["key.pub", "encrypted"])
+    def test_a_file_selects_a_key_of_the_agent(
+        self, hosts: Machines, ssh_agent: Callable[[bytes], None], tmp_path: Path, name: str
+    ) -> None:
+        (tmp_path / "key.pub").write_bytes(hosts.key.public + b" me@laptop\n")
+        (tmp_path / "encrypted").touch(mode=0o600)
+        (tmp_path / "encrypted").write_bytes(hosts.key.private)
+        encrypt = ["ssh-keygen", "-q", "-p", "-a", "1", "-N", "passphrase", "-f", str(tmp_path / "encrypted")]
+        subprocess.run(encrypt, check=True, capture_output=True, timeout=60)
+        ssh_agent(Key.make().private)
+        with pytest.raises(LabError, match="your SSH agent does not have that key: load it with ssh-add"):
+            log_in(hosts.host(0, key=str(tmp_path / name)))
+        ssh_agent(hosts.key.private)
+        log_in(hosts.host(0, key=str(tmp_path / name)))
+
+    @pytest.mark.parametrize("kind", ["rsa", "ecdsa", "ed25519"])
+    def test_a_key_in_pkcs8(self, hosts: Machines, tmp_path: Path, kind: str) -> None:
+        key = {
+            "rsa": lambda: rsa.generate_private_key(65537, 2048),
+            "ecdsa": lambda: ec.generate_private_key(ec.SECP256R1()),
+            "ed25519": ed25519.Ed25519PrivateKey.generate,
+        }[kind]()
+        (tmp_path / "key").write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        public = key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
+        with appended(hosts.each[0], "/etc/ssh/lab/root.keys", public):
+            log_in(hosts.host(0, key=str(tmp_path / "key")))
+
+    @pytest.mark.parametrize(
+        ("lines", "said"),
+        [
+            ("{host} {key}\n{host} {other}", ""),
+            ("{host} {other}\n{host} {key}", ""),
+            ("  {host}  {spaced}\t a comment", ""),
+            ("{hashed} {key}", ""),
+            ("damaged\n|1|x {key}\n{host} ssh-ed25519 ???\nelsewhere,*.*.?*.* {key}", ""),
+            ("*,!{host} {key}", "is not in"),
+            ("# {host} {key}\n[{host}]:2222 {key}\n@unknown {host} {key}", "is not in"),
+            ("{host} {key}\n@revoked  *  {spaced}", "is revoked in"),
+            ("@cert-authority * {key}", "only through @cert-authority.*ssh-keyscan"),
+        ],
+    )
+    def test_known_hosts(self, hosts: Machines, tmp_path: Path, lines: str, said: str) -> None:
+        machine, file = hosts.each[0], tmp_path / "known_hosts"
+        key = machine.host_key.public.decode()
+        file.write_text(f"{machine.address} {key}\n")
+        subprocess.run(["ssh-keygen", "-H", "-f", file], check=True, capture_output=True, timeout=60)
+        fields = {"host": machine.address, "hashed": file.read_text().split()[0], "key": key}
+        file.write_text(
+            lines.format(**fields, spaced=key.replace(" ", "  "), other=Key.make().public.decode())
+        )
+        with pytest.raises(LabError, match=said) if said else nullcontext():
+            log_in(hosts.host(0, known_hosts=str(file)))
 
 
 @pytest.mark.container

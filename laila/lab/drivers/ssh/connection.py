@@ -1,22 +1,28 @@
 """An SSH connection to a host whose key is known. It fails soon when the host no longer answers. Errors say what to do.
 
 Host keys are checked against one known_hosts file of OpenSSH, and never added to it. Unknown keys, changed keys and
-keys in a line `@revoked` are refused. Host certificates and patterns in that file are not supported, so hosts that only
-they would allow are refused. Logins use a key: the one that is named, else those of the SSH agent and of ~/.ssh.
+keys in a line `@revoked` are refused. Host certificates are not supported, so a host that only `@cert-authority` would
+allow is refused. Logins use a key: the one that is named, else those of the SSH agent and of ~/.ssh (`identities`).
 """
 
 from __future__ import annotations
 
+import base64
 import functools
+import hashlib
 import importlib
 import logging
+import os
 import socket
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
 from laila.common.home import expanded
 from laila.common.host_port import format_address
-from laila.errors import LabError
+from laila.errors import BadConfig, LabError
+from laila.lab.drivers.ssh.known_hosts import KnownKeys, parse
 from laila.lab.topology import HostSpec
 
 CONNECT_WITHIN = 10.0
@@ -53,35 +59,76 @@ def known_hosts(spec: HostSpec) -> Path:
     return expanded(spec.known_hosts or DEFAULT_KNOWN_HOSTS, "give the host a known_hosts without ~")
 
 
-def connect(spec: HostSpec) -> Any:
-    """Connect to a host, and return paramiko's client. Raises LabError."""
-    paramiko = library()
-    client = paramiko.SSHClient()
-    _load_known(client, spec)
-    client.set_missing_host_key_policy(_refusal(spec))
-    key = _key(spec)
-    try:
-        client.connect(
-            spec.address,
-            port=spec.port,
-            username=spec.user,
-            pkey=key,
-            allow_agent=key is None,
-            look_for_keys=key is None,
-            timeout=CONNECT_WITHIN,
-            banner_timeout=CONNECT_WITHIN,
-            auth_timeout=CONNECT_WITHIN,
-            channel_timeout=CONNECT_WITHIN,
-        )
-        transport = client.get_transport()
-        transport.set_keepalive(KEEPALIVE)
-        _watch(transport.sock)
-        return client
-    except BaseException as error:
-        client.close()
-        if isinstance(error, LabError) or not isinstance(error, Exception):
+class Connector:
+    """Makes the connections to one host. One thread at a time may use it."""
+
+    def __init__(self, spec: HostSpec) -> None:
+        self._spec = spec
+        self._accepted = b""
+        """The public key of the last login. It is tried first, because hosts count failed attempts."""
+
+    def connect(self) -> Any:
+        """Connect and log in. Returns paramiko's transport. Raises LabError."""
+        known = _known_keys(self._spec)
+        try:
+            with ExitStack() as stack:
+                keys = _login_keys(
+                    self._spec, lambda: stack.enter_context(closing(library().Agent())).get_keys()
+                )
+                transport = self._log_in(known, sorted(keys, key=lambda key: key.asbytes() != self._accepted))
+        except (LabError, BadConfig):
             raise
-        raise _translated(spec, error) from error
+        except Exception as error:  # paramiko's own, and those of sockets
+            raise _unreachable(self._spec, error) from error
+        transport.set_keepalive(KEEPALIVE)
+        return transport
+
+    def _log_in(self, known: KnownKeys, keys: list[Any]) -> Any:
+        """Offer each key once. sshd ends a connection after a few keys, and the others then go on a new one."""
+        spec, transport = self._spec, _handshake(self._spec, known)
+        problem = f"there is no key for {where(spec)}: name one, or load one into your SSH agent"
+        offered = f"the key {spec.key}" if spec.key else "the keys of your SSH agent and ~/.ssh"
+        try:
+            for key in keys:
+                if not transport.is_active():
+                    transport.close()
+                    transport = _handshake(spec, known)
+                try:
+                    further = transport.auth_publickey(spec.user, key)
+                except library().BadAuthenticationType as error:
+                    allowed = ", ".join(error.allowed_types)
+                    raise LabError(f"{where(spec)} does not accept keys, only: {allowed}") from error
+                except library().AuthenticationException as error:
+                    problem = f"{where(spec)} refuses {offered}: {error}"
+                    continue
+                if further:
+                    raise LabError(f"{where(spec)} asks for more than a key: {', '.join(further)}")
+                self._accepted = key.asbytes()
+                return transport
+            raise LabError(problem)
+        except BaseException:
+            transport.close()
+            raise
+
+
+def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
+    """An encrypted connection to a host that has shown a trusted key, before the login."""
+    sock = socket.create_connection((spec.address, spec.port), CONNECT_WITHIN)
+    transport = library().Transport(sock)
+    try:
+        _watch(sock)
+        transport.banner_timeout = transport.auth_timeout = transport.channel_timeout = CONNECT_WITHIN
+        # A host has keys of several types, and shows the one that the client prefers.
+        options, wanted = transport.get_security_options(), set(known.trusted.values())
+        wanted |= {"rsa-sha2-512", "rsa-sha2-256"} if "ssh-rsa" in wanted else set()
+        options.key_types = sorted(options.key_types, key=lambda name: name not in wanted)
+        transport.start_client(timeout=CONNECT_WITHIN)
+        _verify(spec, known, transport.get_remote_server_key())
+    except BaseException:
+        transport.close()
+        sock.close()
+        raise
+    return transport
 
 
 def _watch(sock: socket.socket) -> None:
@@ -99,82 +146,65 @@ def _watch(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, number, int(value))
 
 
-def _load_known(client: Any, spec: HostSpec) -> None:
-    """Load every key of the file that is not revoked. Damaged lines are skipped."""
-    path, keys = known_hosts(spec), client.get_host_keys()
+def _known_keys(spec: HostSpec) -> KnownKeys:
+    path = known_hosts(spec)
     try:
-        lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
+        return parse(path.read_text(encoding="utf-8", errors="replace"), name_of(spec))
     except OSError as error:
         if not spec.known_hosts and isinstance(error, FileNotFoundError):
-            return  # no host is known
+            return KnownKeys()
         why = error.strerror or error
         raise LabError(
             f"cannot read the known hosts that {where(spec)} must be one of: {path}: {why}"
         ) from error
-    revoked = {word for line in lines if line.startswith("@revoked") for word in line.split()[3:4]}
-    for line in lines:
-        if not line.strip() or line.startswith(("#", "@")):
-            continue
-        try:
-            entry = library().hostkeys.HostKeyEntry.from_line(line.strip())
-        except Exception:  # noqa: S112  whatever its parsers raise
-            continue
-        if entry is not None and entry.key.get_base64() not in revoked:
-            for name in entry.hostnames:
-                keys.add(name, entry.key.get_name(), entry.key)
 
 
-def _refusal(spec: HostSpec) -> Any:
-    """A paramiko policy that refuses unknown keys, with an error that says what to do."""
+def _verify(spec: HostSpec, known: KnownKeys, key: Any) -> None:
+    """Raises LabError, which says what to do, unless the host's key is trusted."""
+    name, file, shown = name_of(spec), known_hosts(spec), _shown(key.get_name(), key.asbytes())
+    if key.asbytes() in known.revoked:
+        raise LabError(f"the host key of {name} is revoked in {file}: {shown}; give the host a new key")
+    if key.asbytes() in known.trusted:
+        return
+    if known.trusted:
+        expected = " and ".join(_shown(key_type, blob) for blob, key_type in known.trusted.items())
+        raise LabError(
+            f"the host key of {name} has CHANGED: {file} has {expected}, it shows {shown}. Either it was "
+            "reinstalled, or the connection is intercepted. If it was reinstalled, remove the old key "
+            f"(ssh-keygen -f {file} -R '{name}') and add the new one"
+        )
+    problem = f"the host key of {name} is not in {file}"
+    if known.authorities:
+        problem = (
+            f"{file} trusts {name} only through @cert-authority, and the lab does not check host certificates"
+        )
+    port = "" if spec.port == 22 else f"-p {spec.port} "
+    raise LabError(
+        f"{problem}; it shows {shown}. Compare that with what `ssh-keygen -lf /etc/ssh/ssh_host_…_key.pub` says on "
+        f"the machine itself; when it is the same, add it: ssh-keyscan {port}{spec.address} >> {file}"
+    )
 
-    class Refusal(library().RejectPolicy):  # type: ignore[misc]  # paramiko publishes no types
-        def missing_host_key(self, client: Any, hostname: str, key: Any) -> None:
-            file, port = known_hosts(spec), "" if spec.port == 22 else f"-p {spec.port} "
-            raise LabError(
-                f"the host key of {name_of(spec)} is not in {file}; it shows {_shown(key)}. Compare that with what "
-                f"`ssh-keygen -lf /etc/ssh/ssh_host_…_key.pub` says on the machine itself; when it is the same, add "
-                f"it: ssh-keyscan {port}{spec.address} >> {file}"
-            )
 
-    return Refusal()
+def _login_keys(spec: HostSpec, agent_keys: Callable[[], Sequence[Any]]) -> list[Any]:
+    """The keys to offer, in order. The SSH agent is asked only if it is needed."""
+    from laila.lab.drivers.ssh import identities  # it imports paramiko, which may be missing
 
-
-def _key(spec: HostSpec) -> Any:
     if not spec.key:
-        return None
+        directory = os.path.expanduser("~/.ssh")  # noqa: PTH111  without a home there are no files, and no error
+        return identities.defaults(Path(directory), agent_keys())
     path = expanded(spec.key)
     try:
-        return library().PKey.from_path(path)
+        return [identities.named(path, agent_keys)]
     except OSError as error:
         raise LabError(f"cannot read the key {path} for {where(spec)}: {error.strerror or error}") from error
-    except TypeError as error:
-        raise LabError(
-            f"the key {path} for {where(spec)} has a passphrase: load it into your SSH agent, and name no key"
-        ) from error
-    except Exception as error:  # whatever its parsers raise
-        raise LabError(f"{path} is no private key that can be used: {error}") from error
 
 
-def _translated(spec: HostSpec, error: Exception) -> LabError:
-    paramiko = library()
-    if isinstance(error, paramiko.BadHostKeyException):
-        file = known_hosts(spec)
-        return LabError(
-            f"the host key of {name_of(spec)} has CHANGED: {file} has {_shown(error.expected_key)}, it shows "
-            f"{_shown(error.key)}. Either it was reinstalled, or the connection is intercepted. If it was reinstalled, "
-            f"remove the old key (ssh-keygen -f {file} -R '{name_of(spec)}') and add the new one"
-        )
-    if isinstance(error, paramiko.AuthenticationException):
-        with_what = f"the key {spec.key}" if spec.key else "the keys of your SSH agent and ~/.ssh"
-        return LabError(f"{where(spec)} refuses {with_what}: {error}")
-    if isinstance(error, paramiko.SSHException) and "authentication methods" in str(error):
-        return LabError(f"there is no key for {where(spec)}: name one, or load one into your SSH agent")
+def _unreachable(spec: HostSpec, error: Exception) -> LabError:
     if isinstance(error, TimeoutError):
         return LabError(f"cannot reach {where(spec)}: no answer within {CONNECT_WITHIN:g} s")
-    refusals = getattr(error, "errors", None)  # of a host with several addresses, each with its own error
-    why = "; ".join(sorted({str(one.strerror) for one in refusals.values()})) if refusals else ""
-    return LabError(f"cannot reach {where(spec)}: {why or getattr(error, 'strerror', None) or error}")
+    return LabError(f"cannot reach {where(spec)}: {getattr(error, 'strerror', None) or error}")
 
 
-def _shown(key: Any) -> str:
-    return f"{key.get_name()} {key.fingerprint}"
+def _shown(key_type: str, blob: bytes) -> str:
+    """A key as `ssh-keygen -l` shows it."""
+    return f"{key_type} SHA256:{base64.b64encode(hashlib.sha256(blob).digest()).decode().rstrip('=')}"

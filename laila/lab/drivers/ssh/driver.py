@@ -148,11 +148,7 @@ class SshDriver(HostedDriver):
             if isinstance(powers, LabError):
                 return str(powers)
             if not powers["root"]:
-                user = host.spec.user
-                return (
-                    f"{host.where} is not root, and sudo is absent or asks for a password: log in as root, or let "
-                    f"{user} use sudo without one (`{user} ALL=(ALL) NOPASSWD: ALL` in /etc/sudoers.d/{user})"
-                )
+                return _without_root(host, powers["why"])
             lacks = {**powers["lacks"], "mounts": "" if powers["mounts"] else "root may not mount there"}
             if said := lacks.get(feature):
                 return f"{host.where}: {said}"
@@ -238,6 +234,16 @@ def _version(host: SshHost) -> str:
             f"install it there (pip install laila-kit=={VERSION}), or name the Python that has it by `python`"
         )
         raise LabError(f"{error}; {how}") from error
+
+
+def _without_root(host: SshHost, why: str) -> str:
+    """Say why a user cannot become root, and what to do. `why` is the error of sudo."""
+    user = host.spec.user
+    rule = f"Defaults:{user} !requiretty" if "must have a tty" in why else f"{user} ALL=(ALL) NOPASSWD: ALL"
+    return (
+        f"{host.where} is not root, and cannot use sudo ({why}): log in as root, or put `{rule}` into "
+        f"/etc/sudoers.d/{user}"
+    )
 
 
 def _left(told: dict[SshHost, Any], word: str) -> list[str]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import re
 import secrets
 import shlex
 import threading
@@ -22,13 +23,16 @@ from laila.common.line_channel import STDERR, STDOUT, Program
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, programs, with_marks
-from laila.lab.supervisor import HELPER, RUN, TOKEN
+from laila.lab.supervisor import HELPER, RUN, TOKEN, last_line
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 
 T = TypeVar("T")
 OLDEST_PYTHON = (3, 11)
 SEES_WITHIN = 10.0
 """Seconds in which one host must see what another one wrote on a shared volume."""
+LOGIN_TIMEOUT = 30.0
+"""Seconds that the start-up files of the login shell may take."""
+_HOME = re.compile(r"~[\w.-]*")
 _AT_ONCE = 16
 _RETRY_AFTER = 3.0
 """Seconds for which an unreachable host is not tried again, because many callers may ask at once."""
@@ -102,7 +106,8 @@ class SshHost:
         self.supervisor = SupervisorClient(self.where, self._supervise, spec.python)
         self.ask = self.supervisor.ask
         self._run = run_id
-        self._clients: list[Any] = []
+        self._connector = connection.Connector(spec)
+        self._transports: list[Any] = []
         self._failed: tuple[float, str] = (0.0, "")
         self._connecting = threading.RLock()
         self._powers: dict[str, Any] | None = None
@@ -143,18 +148,36 @@ class SshHost:
         powers, ours = self.powers(), self.hello()["connection"]
         marks = {RUN: self._run, HELPER: "agent", TOKEN: secrets.token_hex(8)}
         spare = ["--spare", f"{ours[0]},{ours[3]}"] if len(ours) == 4 else []
-        words = [self.spec.python, _PYTHON, f"{root}/agent.py", "--book", f"{root}/faults", *spare]
+        python = self.hello()["python"]  # sudo has another PATH and another home directory
+        words = [python, _PYTHON, f"{root}/agent.py", "--book", f"{root}/faults", *spare]
         # The agent enters the shell above it: that is in the host's namespaces, and lives as long as the agent.
         script = (
             f"{shlex.join([*words, '--lease', f'{AGENT_LEASE:g}'])} {'--pid $$' if mounts else ''}; exit $?"
         )
         sudo = ["sudo", "-n"] if powers["sudo"] else []  # it removes the environment, so `env` is below it
-        return self._execute(shlex.join([*sudo, *with_marks(marks, ["/bin/sh", "-c", script])]), marks[TOKEN])
+        return self._start(shlex.join([*sudo, *with_marks(marks, ["/bin/sh", "-c", script])]), marks[TOKEN])
 
     def python(self, marks: Mapping[str, str], *words: str) -> Program:
         """Start Python below a shell, whose exit code for a signal is 128 and the signal's number."""
-        argv = with_marks(marks, [self.spec.python, _PYTHON, *words])
-        return self._execute(f"{shlex.join(argv)}; exit $?", marks.get(TOKEN, ""))
+        command = [
+            shlex.join(with_marks(marks, [])),
+            _quoted_path(self.spec.python),
+            _PYTHON,
+            shlex.join(words),
+        ]
+        return self._start(f"{' '.join(command)}; exit $?", marks.get(TOKEN, ""))
+
+    def _start(self, script: str, token: str) -> Program:
+        """Run a script. Its outputs come without what the user's login files have printed. Raises LabError."""
+        marker = f"laila-{secrets.token_hex(8)}"
+        program = self._execute(f"echo {marker}; echo {marker} >&2; {script}", token)
+        try:
+            _skip_login_output(program, f"{marker}\n".encode(), self.where)
+        except BaseException:
+            program.cut()
+            program.close()
+            raise
+        return program
 
     def _execute(self, script: str, token: str) -> Program:
         """Run a script by /bin/sh, independent of the user's login shell."""
@@ -187,27 +210,56 @@ class SshHost:
 
     def _transport(self, *, fresh: bool) -> Any:
         with self._connecting:
-            for client in [one for one in self._clients if not one.get_transport().is_active()]:
-                self._clients.remove(client)
-                client.close()
-            if fresh or not self._clients:
+            for transport in [one for one in self._transports if not one.is_active()]:
+                self._transports.remove(transport)
+                transport.close()
+            if fresh or not self._transports:
                 at, why = self._failed
                 if time.monotonic() - at < _RETRY_AFTER:
                     raise LabError(why)
                 try:
-                    self._clients.append(connection.connect(self.spec))
+                    self._transports.append(self._connector.connect())
                 except LabError as error:
                     self._failed = (time.monotonic(), str(error))
                     raise
-            return self._clients[-1].get_transport()
+            return self._transports[-1]
 
     def close(self) -> None:
         """Close all connections. Programs that still run there lose their input; nodes go on."""
         self.supervisor.close()
         with self._connecting:
-            for client in self._clients:
-                client.close()
-            self._clients.clear()
+            for transport in self._transports:
+                transport.close()
+            self._transports.clear()
+
+
+def _quoted_path(path: str) -> str:
+    """A path as a word for the host's shell, which replaces a leading `~` or `~USER`."""
+    home, slash, rest = path.partition("/")
+    return home + slash + shlex.quote(rest) if slash and _HOME.fullmatch(home) else shlex.quote(path)
+
+
+def _skip_login_output(program: Program, marker: bytes, where: str) -> None:
+    """Discard both outputs of a program up to a marker. Raises LabError when the marker does not come."""
+    late = threading.Timer(LOGIN_TIMEOUT, program.cut)
+    late.daemon = True
+    late.start()
+    output = {STDOUT: b"", STDERR: b""}
+    try:
+        while not all(marker in data for data in output.values()):
+            stream, data = program.read()
+            if not data:
+                text = (output[STDOUT] + output[STDERR]).replace(marker, b"").decode("utf-8", "replace")
+                said = last_line(text, "it printed nothing")
+                raise LabError(
+                    f"the login shell of {where} did not run the lab's command ({said}); it must run commands without "
+                    "a terminal, and its start-up files must not wait for input"
+                )
+            output[stream] = (output[stream] if marker in output[stream] else output[stream][-_BLOCK:]) + data
+    finally:
+        late.cancel()
+    rest = [(stream, output[stream].partition(marker)[2]) for stream in (STDERR, STDOUT)]
+    program.unread = [read for read in rest if read[1]]
 
 
 class SshHosts:
