@@ -33,7 +33,7 @@ REFUSED: dict[str, tuple[Callable[[], object], str]] = {
     "setting": (lambda: settings.path("~/state", Path()), "without ~"),
     "lab": (run_registry.home, "set LAILA_LAB_HOME"),
     "known-hosts": (lambda: connection.known_hosts(HOST), "known_hosts without ~"),
-    "ssh-key": (lambda: connection._key(HOST), "without ~"),
+    "ssh-key": (lambda: connection._login_keys(HOST, list), "without ~"),
     "kubeconfig": (lambda: KubernetesAddress("default", "", "other").file, "set KUBECONFIG"),
 }
 

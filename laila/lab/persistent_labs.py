@@ -99,17 +99,25 @@ def collect(*, everything: bool = False) -> list[Collected]:
     """Remove abandoned runs: their controller is dead and they are not meant to stay. `everything`: all idle runs.
 
     In labs that stay, faults are healed whose controller is dead. Runs without a record are found by the labels of the
-    engine's and the cluster's objects. Runs that another machine started there are left alone.
+    engine's and the cluster's objects. Runs that another machine started there are left alone. A controller in a
+    container of the engine, such as a CI job, is dead when that container has ended.
     """
     run_registry.sweep()
     done: list[Collected] = []
-    for run in run_registry.runs():
-        gone = run.abandoned or (everything and not (run.state == "working" and run.controller.alive))
+    # In this order, so that a run which begins meanwhile is never judged without its record and its container.
+    found, recorded, job_ended = list(labelled()), run_registry.runs(), _other_jobs()
+
+    def abandoned(run: run_registry.Run) -> bool:
+        return run.state == "working" and job_ended.get(run.run_id, run.abandoned)
+
+    for run in recorded:
+        alive = not job_ended[run.run_id] if run.run_id in job_ended else run.controller.alive
+        gone = abandoned(run) or (everything and not (run.state == "working" and alive))
         if gone or run.state == "standing":
             done += _collected(run, gone)
-    known = {run.run_id for run in run_registry.runs()}
-    for run in labelled():
-        if run.run_id not in known and run.abandoned and (run.mode == "check" or everything):
+    known = {run.run_id for run in recorded}
+    for run in found:
+        if run.run_id not in known and abandoned(run) and (run.mode == "check" or everything):
             done += _collected(run)
     return done
 
@@ -159,6 +167,17 @@ def _containers() -> Labels:
 
     with closing(engine.connect(timeout=10)) as client:
         return engine.labelled_runs(client), {}
+
+
+def _other_jobs() -> dict[str, bool]:
+    """See `engine.runs_of_other_jobs`; empty when no engine answers."""
+    from laila.lab.drivers import engine
+
+    try:
+        with closing(engine.connect(timeout=10)) as client:
+            return engine.runs_of_other_jobs(client)
+    except LabError:
+        return {}
 
 
 def _namespaces() -> Labels:

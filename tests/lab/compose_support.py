@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import json
 import os
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ import pytest
 from laila.lab import drivers, run_registry
 from laila.lab.drivers import compose_file, engine
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.endpoint import EngineEndpoint
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, replicated
 from laila.lab.topology_file import load
@@ -36,6 +38,20 @@ def need_engine(image: str = IMAGE) -> None:
         if os.environ.get("CI"):
             pytest.fail(f"container tests must run in CI, but {why}")
         pytest.skip(why)
+
+
+def engine_access() -> dict[str, dict[str, str]]:
+    """The mounts by which a container uses this machine's engine: its socket, `docker` and the compose plugin."""
+    words = ["docker", "info", "--format", "{{json .ClientInfo.Plugins}}"]
+    plugins = json.loads(subprocess.run(words, capture_output=True, check=True, timeout=60).stdout)
+    targets = {
+        EngineEndpoint.current().socket: "/var/run/docker.sock",
+        str(shutil.which("docker")): "/usr/bin/docker",
+        next(
+            one["Path"] for one in plugins if one["Name"] == "compose"
+        ): "/usr/libexec/docker/cli-plugins/docker-compose",
+    }
+    return {source: {"bind": target, "mode": "ro"} for source, target in targets.items()}
 
 
 def new_run(shape: Topology) -> run_registry.Run:

@@ -98,21 +98,21 @@ class Machines:
 
 
 @contextmanager
-def machines(folder: Path, count: int = 3) -> Iterator[Machines]:
+def machines(folder: Path, count: int = 3, mounts: dict[str, Any] | None = None) -> Iterator[Machines]:
+    """`mounts` are further volumes of each machine, in the form of the Docker SDK."""
     need_image()
     run_id = run_registry.new_run_id()
     labels = {RUN_LABEL: run_id, MODE_LABEL: "check", CONTROLLER_LABEL: str(ProcessId.of(os.getpid()))}
     client = engine.connect()
     network = client.networks.create(f"laila-{run_id}-network", internal=True, labels=labels)
     volume = client.volumes.create(f"laila-{run_id}-checkout", labels=labels)
+    volumes = {volume.name: {"bind": CHECKOUT, "mode": "rw"}, **(mounts or {})}
     made: list[Any] = []
     try:
         network.reload()
         found = Machines(folder, network.attrs["IPAM"]["Config"][0]["Gateway"])
         for number in range(count):
-            made.append(
-                _create(client, f"laila-{run_id}-machine{number + 1}", network.name, volume.name, labels)
-            )
+            made.append(_create(client, f"laila-{run_id}-machine{number + 1}", network.name, volumes, labels))
             found.each.append(Machine(made[-1], Key.make()))
         made[0].put_archive(CHECKOUT, _package())
         for machine in found.each:
@@ -128,14 +128,14 @@ def machines(folder: Path, count: int = 3) -> Iterator[Machines]:
         client.close()
 
 
-def _create(client: Any, name: str, network: str, volume: str, labels: dict[str, str]) -> Any:
+def _create(client: Any, name: str, network: str, volumes: dict[str, Any], labels: dict[str, str]) -> Any:
     return client.containers.create(
         IMAGE,
         name=name,
         hostname=name.rpartition("-")[2],
         network=network,
         labels=labels,
-        volumes={volume: {"bind": CHECKOUT, "mode": "rw"}},
+        volumes=volumes,
         cap_add=["NET_ADMIN", "SYS_ADMIN"],  # what root on a machine of its own may do too
         security_opt=["apparmor=unconfined"],
     )

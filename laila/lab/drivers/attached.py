@@ -114,7 +114,9 @@ class AttachedDriver(ComposeDriver):
         """
         known = self._container(name).attrs["NetworkSettings"].get("Ports") or {}
         offered = {port: published for port, published in known.items() if port.endswith("/tcp")}
-        reached = [port for port, published in offered.items() if published or not self._elsewhere]
+        reached = [
+            port for port, published in offered.items() if published or self._job or not self._elsewhere
+        ]
         return min((int(port.partition("/")[0]) for port in reached), default=0), 0
 
 

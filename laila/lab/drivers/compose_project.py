@@ -34,6 +34,7 @@ from laila.lab.drivers.docker import (
     in_memory,
 )
 from laila.lab.drivers.engine import NODE_LABEL, connect, has_start_interval, tar_of
+from laila.lab.drivers.job_container import in_container
 from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, SHIPPED, Topology
 
@@ -182,7 +183,21 @@ class ComposeProject(DockerDriver):
         self._add_disks(fitted, names)
         self._add_clocks(fitted, names)
         fit_to_engine(fitted, self._engine)
+        self._share_files(fitted)
         return fitted
+
+    def _share_files(self, table: Table) -> None:
+        """Make the files that services mount visible to the engine, where it may not see this program's files."""
+        if self._job is None and self._engine.endpoint.socket and not in_container():
+            return
+        from laila.lab.drivers.bind_mounts import BindSources  # it imports the SDK
+
+        def relocate() -> None:
+            job_mounts = None if self._job is None else self._job.mounts()
+            sources = BindSources(self._engine, job_mounts, self._name("files"), self._labels())
+            sources.relocate(table, compose_file.directory(compose_files(self.topology)))
+
+        self._asking("take the files that the services mount", relocate)
 
     def _add_disks(self, table: Table, names: Mapping[str, str]) -> None:
         """Put each volume that a node may write on a disk of its own, if the topology asks for disks."""

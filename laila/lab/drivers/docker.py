@@ -29,6 +29,7 @@ import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.containers as containers
 import laila.lab.drivers.disks as disks
+import laila.lab.drivers.job_container as job_container
 import laila.lab.drivers.podman as podman
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output, Program, run_to_end
@@ -53,6 +54,7 @@ from laila.lab.drivers.cgroups import Usage
 from laila.lab.drivers.endpoint import EngineEndpoint
 from laila.lab.drivers.engine import (
     CONTROLLER_LABEL,
+    JOB_LABEL,
     MODE_LABEL,
     NODE_LABEL,
     RUN_LABEL,
@@ -61,6 +63,7 @@ from laila.lab.drivers.engine import (
     connect,
     elsewhere,
     labelled,
+    labels_of,
     no_cgroups,
     short,
     tar_of,
@@ -197,11 +200,24 @@ class DockerDriver(Driver):
 
     def remove(self) -> list[str]:
         supervisor.end_agents(self.run.run_id)
+        left = self._disconnect_jobs()
         for kind, one in self._made():
             with suppress(self._errors.DockerException, OSError):  # `remains` lists everything that is left
+                if kind == "network" and (job := labels_of(kind, one).get(JOB_LABEL)):
+                    job_container.disconnect(self._engine, job, one.id)  # its record may have ended with it
                 one.remove(**_REMOVAL[kind])
         self.disks.remove()
-        return self.remains()
+        return left + self.remains()
+
+    def _disconnect_jobs(self) -> list[str]:
+        """Take containers of the lab itself off the networks that they joined for this run. Returns the failures."""
+        left = []
+        for job, network in self.run.facts.get("joined", ()):
+            try:
+                job_container.disconnect(self._engine, job, network)
+            except (self._errors.DockerException, OSError) as error:
+                left.append(f"container {job[:12]} on network {network[:12]}: {short(error)}")
+        return left
 
     def remains(self) -> list[str]:
         found = [f"{kind} {one.name}" for kind, one in self._made()]
@@ -280,9 +296,14 @@ class DockerDriver(Driver):
         return NodeAddress(containers.host_of(self._engine, self._container(name)), PEER_PORT, STATUS_PORT)
 
     def _reach(self, name: str, port: int) -> str:
-        """The container's own address where the engine runs on this machine, else the port that it publishes."""
+        """The container's own address where the engine runs on this machine or runs the lab too, else the port that it
+        publishes.
+        """
         self.need(name, ALIVE, "reach")
         container = self._container(name)
+        if self._job is not None and port:
+            find = partial(self._job.address_of, container)
+            return format_address(self._asking(f"connect the lab's own container to {name}", find), port)
         if not self._elsewhere or not port:
             return format_address(containers.host_of(self._engine, container), port)
         if address := containers.published(container, port, self._engine.endpoint.machine):
@@ -291,6 +312,17 @@ class DockerDriver(Driver):
             f"port {port} of {name} is not reached from this machine, because {self._elsewhere}: publish it "
             f'(`ports: ["{port}"]`) on a network that is not internal, or run the client beside the node'
         )
+
+    @cached_property
+    def _job(self) -> job_container.JobContainer | None:
+        """The container in which the lab itself runs, if that is one of this engine."""
+        if not (own := job_container.own_id(self._engine)):
+            return None
+
+        def joining(network: str) -> None:
+            self.note(joined=[*self.run.facts.get("joined", ()), [own, network]])
+
+        return job_container.JobContainer(self._engine, own, joining)
 
     def _local_pid(self, name: str) -> int:
         return 0 if (container := self._find(name)) is None else containers.local_pid(container)
@@ -452,6 +484,7 @@ class DockerDriver(Driver):
             RUN_LABEL: self.run.run_id,
             MODE_LABEL: self.run.mode,
             CONTROLLER_LABEL: str(self.run.controller),
+            **({} if self._job is None else {JOB_LABEL: self._job.id}),
             **more,
         }
 

@@ -66,6 +66,10 @@ class EngineEndpoint:
         return self.host.removeprefix("unix://") if self.host.startswith("unix://") else ""
 
     @property
+    def over_ssh(self) -> bool:
+        return self.host.startswith("ssh://")
+
+    @property
     def machine(self) -> str:
         """The host name or address of the engine's machine; empty for this machine."""
         name = "" if self.socket else urlsplit(self.host if "://" in self.host else f"//{self.host}").hostname
@@ -73,7 +77,7 @@ class EngineEndpoint:
 
     def tls_options(self) -> dict[str, Any]:
         """The arguments of the SDK's `TLSConfig`; empty without TLS."""
-        if not self.tls or self.socket or self.host.startswith("ssh://"):
+        if not self.tls or self.socket or self.over_ssh:
             return {}
         ca, cert, key = (Path(self.tls, f"{name}.pem") for name in ("ca", "cert", "key"))
         return {

@@ -13,15 +13,18 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+import laila.lab.drivers.job_container as job_container
 import laila.lab.drivers.podman as podman
 from laila.common.macos import IS_MACOS
 from laila.errors import LabError
-from laila.lab.drivers.endpoint import EngineEndpoint
+from laila.lab.drivers.endpoint import DEFAULT_HOST, EngineEndpoint
 
 RUN_LABEL = "laila.lab.run"
 NODE_LABEL = "laila.lab.node"
 MODE_LABEL = "laila.lab.mode"
 CONTROLLER_LABEL = "laila.lab.controller"
+JOB_LABEL = "laila.lab.job"
+"""The id of the container in which the controller runs, if that is a container of this engine."""
 
 
 def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
@@ -36,7 +39,7 @@ def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
     try:
         _try_socket(endpoint.socket)
         return _client(docker, endpoint, timeout)
-    except Exception as error:  # the SDK lets errors of requests, urllib3 and paramiko through
+    except Exception as error:  # the SDK lets errors of requests and urllib3 through
         reason = f"{endpoint}: {getattr(error, 'strerror', None) or short(error)}"
         advice = "start one, such as Docker Desktop" if IS_MACOS else "start one, or use --driver process"
         raise LabError(f"no container engine answers ({reason}); {advice}") from error
@@ -45,8 +48,13 @@ def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
 def _client(docker: Any, endpoint: EngineEndpoint, timeout: int) -> Any:
     tls = docker.TLSConfig(**options) if (options := endpoint.tls_options()) else False
     # With a version the SDK sends no request yet.
-    client = docker.DockerClient(endpoint.host, tls=tls, timeout=timeout, version="1.41")
+    host = DEFAULT_HOST if endpoint.over_ssh else endpoint.host  # the adapter below replaces that socket
+    client = docker.DockerClient(host, tls=tls, timeout=timeout, version="1.41")
     client.endpoint, api = endpoint, client.api
+    if endpoint.over_ssh:
+        from laila.lab.drivers.ssh_engine import SshAdapter  # it imports the SDK
+
+        api.mount("http+docker://", SshAdapter(endpoint.host))
     # No proxy applies to a local socket, and requests would search the environment for one at each call.
     api.trust_env = not api.base_url.startswith("http+docker://")
     if tls:  # requests prefers REQUESTS_CA_BUNDLE to the authority of a session, but not to that of a request
@@ -84,6 +92,8 @@ def elsewhere(client: Any) -> str:
     """Why root on this machine cannot see the engine's containers as processes and mount in them; empty when it can."""
     if not client.endpoint.socket:
         return f"the engine is on another machine ({client.endpoint})"
+    if job_container.own_id(client):
+        return "the lab runs in a container"
     info = client.info()
     desktop = "Docker Desktop" in str(info.get("OperatingSystem"))
     if desktop or info.get("KernelVersion") != platform.release():
@@ -124,7 +134,10 @@ def absent(image: str) -> str:
 
 def short(error: BaseException) -> str:
     """The last line of an error. Of the SDK's errors it takes the engine's own words, without status and URL."""
-    text = str(getattr(error, "explanation", None) or error).strip().splitlines()
+    explanation = getattr(error, "explanation", None)
+    while error.args and isinstance(error.args[-1], Exception):  # requests and urllib3 wrap the cause
+        error = error.args[-1]
+    text = str(explanation or error).strip().splitlines()
     return text[-1][:200] if text else type(error).__name__
 
 
@@ -142,11 +155,31 @@ def labelled(client: Any, label: str) -> Iterator[tuple[str, Any]]:
 
 def labelled_runs(client: Any) -> list[tuple[str, str, str]]:
     """(run id, mode, controller) of all labelled containers, networks and volumes, each once, for `laila lab gc`."""
-    found = []
-    for kind, one in labelled(client, RUN_LABEL):
-        labels = one.labels if kind == "container" else one.attrs["Labels"]
-        found.append((labels[RUN_LABEL], labels.get(MODE_LABEL, ""), labels.get(CONTROLLER_LABEL, "")))
+    found = [
+        (one[RUN_LABEL], one.get(MODE_LABEL, ""), one.get(CONTROLLER_LABEL, ""))
+        for one in _run_labels(client)
+    ]
     return list(dict.fromkeys(found))
+
+
+def runs_of_other_jobs(client: Any) -> dict[str, bool]:
+    """The runs whose controller is not in this process's container (or, like this process, in none), and for each
+    whether it has certainly ended. Its pid means nothing here, even if the two have the same host name.
+    """
+    own = job_container.own_id(client)
+    jobs = {labels[RUN_LABEL]: labels.get(JOB_LABEL, "") for labels in _run_labels(client)}
+    return {
+        run: bool(job) and job_container.has_ended(client, job) for run, job in jobs.items() if job != own
+    }
+
+
+def _run_labels(client: Any) -> list[dict[str, str]]:
+    return [labels_of(kind, one) for kind, one in labelled(client, RUN_LABEL)]
+
+
+def labels_of(kind: str, one: Any) -> dict[str, str]:
+    """The labels of an object that `labelled` has returned."""
+    return dict(one.labels if kind == "container" else one.attrs["Labels"])
 
 
 def tar_of(name: str, data: bytes, mode: int, uid: int) -> bytes:
