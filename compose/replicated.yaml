@@ -26,7 +26,7 @@ x-node: &node
   tmpfs: ["/tmp:size=64m,mode=1777"]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  healthcheck:
+  healthcheck: # a node with an empty volume is healthy when it is rebuilt, or when all peers are empty too
     test: ["CMD", "laila", "health"]
     interval: 10s
     timeout: 10s # a node that is only slow on a busy machine is not ill

@@ -45,7 +45,7 @@ def quorum_words(found: Mapping[str, Any]) -> str:
         return f"quorum: {said}, {needed} are needed; saves and loads work{but}, {more}"
     return (
         f"quorum LOST: {said}, {needed} are needed; saves and loads fail, saved versions are kept: "
-        "bring replicas back, nothing else is needed"
+        "bring replicas back. If a majority has lost its data for good, run `laila replicas recover`"
     )
 
 

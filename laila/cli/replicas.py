@@ -188,6 +188,22 @@ def restored(arguments: argparse.Namespace) -> None:
 
 
 @_action(
+    "continue with the replicas that are left after a majority lost its data",
+    "When a majority of the replicas has lost its disks, the store stops: the others may lack acknowledged saves.\n"
+    "This rebuilds the lost replicas from those that are left. A save that only the lost ones had is gone for good,\n"
+    "so first put back any disk that still exists. Every member must answer, with its data or empty, and no program\n"
+    "may be changing the members. While a quorum counts, nothing is changed.",
+    ("a quorum counts", "there is no store"),
+    "examples:\n  laila replicas recover",
+)
+def recover(arguments: argparse.Namespace) -> None:
+    with _opened(arguments) as store:
+        rebuilt = store.recover()
+    lines = [f"{plain(where)} was rebuilt and counts again" for where in rebuilt]
+    tell(arguments, {"rebuilt": rebuilt}, "\n".join(lines) or "a quorum counts; there is nothing to recover")
+
+
+@_action(
     "bring every replica to the newest version",
     "Bring every replica to the newest version of the names given, or of all: missing, old and damaged ones.\n"
     "Damaged files go into quarantine, nothing is deleted. Replicas that agree exchange digests only.",
@@ -364,5 +380,5 @@ GROUP = group(
     "replicas",
     "Manage the replicas of a ReplicatedStore.\n" + _WHERE,
     _EXAMPLES + "\n\nEvery action has its own --help.",
-    [status, verify, repair, scrub, accept, restored, history, members, detach],
+    [status, verify, repair, scrub, accept, restored, recover, history, members, detach],
 )

@@ -42,7 +42,8 @@ def _snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 @command(
-    "Exit 0 if the node listens and its pools are usable, 1 if not. For health checks." + _WHERE,
+    "Exit 0 if the node listens, its pools are usable and its replicas count, 1 if not. For health checks."
+    + _WHERE,
     "examples:\n  laila health\n  laila health --live    only: the process answers\n"
     '  HEALTHCHECK CMD ["laila", "health"]    in a Dockerfile',
     _STATUS,

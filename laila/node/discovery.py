@@ -86,6 +86,11 @@ class Discovery:
         with self._lock:
             return [self._unresolved.get(one, f"{one.address.host} was not looked up yet") for one in names]
 
+    def dialers(self) -> list[Dialer]:
+        """The dialers of all known peers, without those that lead to this node itself."""
+        with self._lock:
+            return [dialer for dialer in self._targets.values() if dialer.state is not DialerState.SELF]
+
     def refusals(self) -> list[str]:
         """The authentication errors of the dialed peers, such as a different secret or a wrong clock. Empty while any
         link is up, and while no peer answers.
@@ -134,7 +139,6 @@ class Discovery:
         except (OSError, UnicodeError) as error:
             self._lost(source, f"{source.address.host} cannot be looked up: {error}")
             return
-        self._found.add(source)
         self._unresolved.pop(source, None)
         if self._logged.pop(source, None):
             log.info("name resolves", extra={"peer": str(source), "addresses": len(hosts)})
@@ -151,6 +155,7 @@ class Discovery:
             self._add(source, address)
         for address in known - wanted:
             self._vanished(source, address)
+        self._found.add(source)  # last, so that a name that counts as found has its dialers
 
     def _lost(self, source: PeerSource, reason: str) -> None:
         if self._logged.get(source) != reason:

@@ -7,6 +7,9 @@ The membership document in a replica names the store and its other members. Whil
 there is no such document, and the maintenance thread checks again every second. Its store borrows the served replica,
 so that no file is verified twice. It compares all replicas every few seconds; replicas that agree exchange only
 digests.
+
+A node is ready only while its replicas count in quorums, because an orchestrator stops the next node as soon as this
+one is ready. A blank replica cannot tell a new cluster from a lost disk, so the maintenance thread asks the peers.
 """
 
 from __future__ import annotations
@@ -21,12 +24,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.common.clock import CachedGauge, Pace
-from laila.errors import BadConfig, LailaError
+from laila.errors import BadConfig, LailaError, StorageError
 from laila.node.pools import PoolConfig
 from laila.node.settings import checked_name, distinct, kind_of, named, path
 
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
+    from laila.node.discovery import Discovery
     from laila.peering.policy import DefaultPolicy
     from laila.peering.transport.identity import Identity
     from laila.stores.replicated.replica import Replica
@@ -48,6 +52,9 @@ COUNTING = (OK, BEHIND)
 
 SERVICE = "replica/"
 _POOL = "pool:"
+_WAS_MEMBER = (
+    "it belongs to a store: it is rebuilt while a majority counts, or else by `laila replicas recover`"
+)
 EVERY = 1.0
 """Seconds between two checks of a replica that belongs to no store."""
 COMPARED = 4.0
@@ -147,6 +154,32 @@ def trust_of(identity: Identity, secrets: Sequence[str]) -> TrustSet:
     return TrustSet([identity], secret=secrets[0], also_accept=secrets[1:])
 
 
+def check_peers_blank(name: str, trust: TrustSet, policy: DefaultPolicy, discovery: Discovery) -> str | None:
+    """Ask the configured peers for their replica `name`. Return None if none of them can have a store, else the reason.
+
+    Waits up to `PATIENCE` seconds for each peer that is linked.
+    """
+    from laila.stores.replicated.peer_replica import PeerReplica
+
+    unknown = discovery.lacking()
+    for dialer in discovery.dialers():
+        peer = policy.communication.peers.get(dialer.peer_id) if dialer.peer_id else None
+        if peer is None or not peer.connected:
+            unknown.append(f"{dialer.address} does not answer")
+            continue
+        replica = PeerReplica(dialer.address, lambda peer=peer: peer, f"{SERVICE}{name}", trust, PATIENCE)  # type: ignore[misc]
+        try:
+            if replica.stamp().store:
+                return (
+                    f"{dialer.address} has the store: a member is rebuilt while a majority counts, a new node needs "
+                    "`laila replicas members add`, and a lost majority `laila replicas recover`"
+                )
+        except LailaError as error:
+            if not (isinstance(error, StorageError) and error.reason == "UnknownService"):
+                unknown.append(str(error))
+    return f"a peer may have the store: {'; '.join(unknown)}" if unknown else None
+
+
 class ServedReplica:
     """One served replica: its state, and from `maintain` on its maintenance."""
 
@@ -167,19 +200,44 @@ class ServedReplica:
         self._found: dict[str, Any] | None = None
         self._reached: dict[str, float] = {}
         self._thread: threading.Thread | None = None
+        self._check_peers: Callable[[], str | None] = lambda: None
+        self._blank_reason: str | None = None
+        """Why the node is not ready if the replica is blank; None when its peers are blank too."""
 
-    def maintain(self, open_store: Callable[[str], ReplicatedStore], secrets: Iterable[str] = ()) -> None:
+    def maintain(
+        self,
+        open_store: Callable[[str], ReplicatedStore],
+        secrets: Iterable[str] = (),
+        check_peers: Callable[[], str | None] = lambda: None,
+    ) -> None:
         """Start the maintenance thread. `open_store(id)` opens the store, in which the replica has the member id `id`.
 
         `secrets`: those that the node accepts. With more than one, the signers of the replica's versions are certified
-        under each. Call `end` before the node's links are closed.
+        under each. `check_peers`: see `check_peers_blank`. Call `end` before the node's links are closed.
         """
+        self._check_peers = check_peers
+        self._blank_reason = check_peers()  # so that a node without peers is ready as soon as it logs that
         self._secrets = tuple(dict.fromkeys(secrets))
         self.service.taken = self._took
         self._thread = threading.Thread(
             target=self._run, args=(open_store,), name=f"laila-caretaker-{self.name}", daemon=True
         )
         self._thread.start()
+
+    def not_ready_reason(self) -> str | None:
+        """Why no other node may be stopped in reliance on this replica, or None. Waits at most for the local disk."""
+        try:
+            stamp = self.replica.stamp()
+        except (LailaError, OSError) as error:
+            return f"replica {self.name}: {error}"
+        if stamp.rebuilding:
+            return (
+                f"replica {self.name} is being rebuilt; that needs a majority that counts, "
+                "or else `laila replicas recover`"
+            )
+        if not stamp.store and (reason := self._blank_reason):
+            return f"replica {self.name} is blank, and {reason}"
+        return None
 
     def view(self) -> dict[str, Any]:
         """The state of the replica, and what is known of the others, as `/status.json` shows it (docs/node.md).
@@ -251,8 +309,12 @@ class ServedReplica:
                 if self._store is not None:
                     pause = self._compare(self._store)
                 elif self.replica.membership() is not None:
+                    self._blank_reason = _WAS_MEMBER
                     self._open(open_store)
                     pause = 0.0
+                else:
+                    self._blank_reason = self._check_peers()
+                    pause = EVERY
                 self._trouble = None
             except Exception as error:  # the thread must survive every error
                 if self._over.is_set():

@@ -1,8 +1,8 @@
 """The status of a node: the status document, whether it is ready and why not, the metrics, and the status pages.
 
 The daemon fills `NodeStatus` during the start. The threads of the status port read it at any time, so each field is
-replaced as a whole and never changed in place. Readiness does not wait for peers: a node is ready when it is usable
-itself.
+replaced as a whole and never changed in place. A node is ready when it is usable and its replicas count, so that
+another node may be stopped.
 """
 
 from __future__ import annotations
@@ -119,6 +119,7 @@ class NodeStatus:
         if self.policy is None or self.phase != "ready":
             return [f"the node is {self.phase}"]
         found = [*complaints(self.policy.memory.pools), *lacking(self.directories)]
+        found += filter(None, (served.not_ready_reason() for served in self.replicas))
         if self.discovery is not None:
             found += self.discovery.refusals()
             found += self.discovery.lacking() if self.await_names else []
@@ -223,7 +224,7 @@ class Metrics:
         build = {"version": node["version"], "python": platform.python_version()}
         yield InfoMetricFamily("laila_build", "Versions of laila and Python.", value=build)
         yield _metric("start_time_seconds", "When this node started (epoch).", (), {(): node["started"]})
-        text = "1 if the node listens and its pools are usable."
+        text = "1 if the node listens, its pools are usable and its replicas count."
         yield _metric("ready", text, (), {(): node["ready"]})
         if policy is not None:
             yield from _links(node["peers"], policy.communication.stats)

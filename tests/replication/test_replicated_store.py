@@ -857,6 +857,8 @@ def test_a_wrong_secret_and_a_node_without_a_replica(
     with outside() as policy, pytest.raises(QuorumLost) as lost:
         ReplicatedStore(places, secret=uuid.uuid4().hex, timeout=10, policy=policy)
     assert all("secret" in reason for reason in lost.value.reasons.values()), lost.value.reasons
+    with outside() as policy:
+        ReplicatedStore(places, secret=SECRET, policy=policy).close()
     nodes[2][0].services._handlers.clear()
     with outside() as policy, ReplicatedStore(places, secret=SECRET, policy=policy) as store:
         store.save("plan", artifact("one"))
@@ -868,6 +870,8 @@ def test_a_node_of_another_version_is_one_replica_less(
 ) -> None:
     """One that speaks no protocol version of ours is named, with what to do; two of three are enough."""
     places = [f"laila://127.0.0.1:{port}/store" for _, port in nodes]
+    with outside() as policy:
+        ReplicatedStore(places, secret=SECRET, policy=policy).close()
     older = nodes[2][0].communication
     hello = older._hello()
     other = Hello(hello.node_id, "future", hello.instance, first=7, last=9)

@@ -2,7 +2,8 @@
 
 - If no listed replica knows a membership, and most answer, the store is created. The listed replicas decide on
   membership number 1, so programs that open the same new list at the same time get one store. Then each replica
-  learns the membership and gets its stamp.
+  learns the membership and gets its stamp. Listed nodes must all answer: nodes get new, empty disks without anybody's
+  decision, and the silent one may be the last that has the store.
 - If a replica knows a membership, the newest one counts, whatever the list contains. A list with other places, or
   fewer, gives a `MembershipDiffers` warning. A replica that is no member, or belongs to another store, is refused.
 - A replica that does not answer now is still a member, and is enrolled when it answers (`enrol`).
@@ -38,7 +39,7 @@ from .member_connections import GRACE, MemberConnections, ask_all, share_voucher
 from .paxos import Acceptor, decide
 from .quorum_call import ReplicaGroup, Responses, listed, no_quorum
 from .replica import Replica, ReplicaIdentity
-from .replica_addresses import ReplicaPlace, close_quietly
+from .replica_addresses import SCHEME, ReplicaPlace, close_quietly
 
 FOUNDING = 5.0
 """Seconds to wait for the program that creates the store to mark a replica that it lists under another path."""
@@ -108,7 +109,7 @@ class Bootstrap:
             document = self._newest(answers)
             if document is None and not self.create:
                 raise self._unknown(answers)
-            if document is None and self._majority_is_unreachable(answers) and self._left() > GRACE:
+            if document is None and self._nodes_are_unreachable(answers) and self._left() > GRACE:
                 time.sleep(0.1)  # the nodes may be starting
                 continue
             if document is None and self._prepare(answers):
@@ -206,9 +207,13 @@ class Bootstrap:
 
     # -- making a store --
 
-    def _majority_is_unreachable(self, answers: Responses[Said]) -> bool:
-        """Return whether too few replicas answer, and enough will when the unreachable ones come back."""
-        return len(answers.got) <= len(self.listed) // 2 < len(answers.got) + len(answers.unreachable)
+    def _missing_nodes(self, answers: Responses[Said]) -> set[str]:
+        return {key for key, where in self._where.items() if where.startswith(SCHEME)} - answers.got.keys()
+
+    def _nodes_are_unreachable(self, answers: Responses[Said]) -> bool:
+        """Return whether listed nodes have not answered, and all of them may still do so."""
+        missing = self._missing_nodes(answers)
+        return bool(missing) and missing <= answers.unreachable
 
     def _prepare(self, answers: Responses[Said]) -> bool:
         """Create missing directories, because no replica knows a store. Return whether any replica was prepared."""
@@ -232,6 +237,14 @@ class Bootstrap:
                 "are needed",
                 answers.reasons(self._where),
                 needed,
+            )
+        if self._missing_nodes(answers):
+            raise no_quorum(
+                "no replica that answers knows a store; to create one, every listed node must answer, because a silent "
+                "one may have it",
+                answers.reasons(self._where),
+                count,
+                "; start that node, or leave it out of the list and add it later",
             )
         self._require_different(answers)
         data = encode(view, self.signer, self.trust, change="made the store")

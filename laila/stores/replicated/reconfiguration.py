@@ -130,6 +130,13 @@ class Reconfiguration:
             raise self._overtaken(document, f"give {where} a vote again")
         return self.members.view
 
+    def restore_votes(self) -> None:
+        """Give lost votes back, on the same conditions as `renew(lost=True)`, but also during a change."""
+        view = self._refresh().view
+        answers = self._votes(view)
+        silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
+        self._restore_votes(view, answers, silent)
+
     # -- how --
 
     def _votes(self, view: Configuration) -> Responses[Acceptor | None]:

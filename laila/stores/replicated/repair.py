@@ -73,14 +73,15 @@ class Repair:
         rate: RateLimit | None = None,
         progress: Callable[[Progress], None] | None = None,
         cancel: threading.Event | None = None,
+        from_survivors: bool = False,
     ) -> RepairReport:
         """Compare these names, or all, and repair the differences; with `targets`, only on these member ids.
 
-        `rate` in bytes per second. Failures are not raised but listed in the report.
+        `rate` in bytes per second. Failures are not raised but listed in the report. `from_survivors`: rebuild from the
+        replicas that count, even if they are no quorum and may lack acknowledged versions (recovery.py).
         """
-        run = _Pass(
-            self.register, self.timeout, targets, rate or RateLimit(), progress, cancel or threading.Event()
-        )
+        rate, cancel = rate or RateLimit(), cancel or threading.Event()
+        run = _Pass(self.register, self.timeout, targets, rate, progress, cancel, from_survivors)
         report = run.run(None if names is None else list(dict.fromkeys(names)))
         if report.rebuilt:
             self._rebuilt()
@@ -108,6 +109,7 @@ class _Pass:
     _rate: RateLimit
     _progress: Callable[[Progress], None] | None
     _cancel: threading.Event
+    _from_survivors: bool = False
 
     def __post_init__(self) -> None:
         self._started = time.monotonic()
@@ -296,7 +298,9 @@ class _Pass:
                 return self._register.read(name, spread=False, holders=holders), {}
             except QuorumLost as error:
                 lost = error
-        (there,), _ = self._stat([name], view, asked)
+        (there,), silent = self._stat([name], view, asked)
+        if self._from_survivors and silent:
+            raise lost
         sure = [id for id, one in there.items() if not isinstance(one, Suspect)]
         doubted = {id: str(lost) for id in ids if id in sure or not self._covered(view, sure, id)}
         if len(doubted) == len(ids):
@@ -307,6 +311,8 @@ class _Pass:
                 self._hopeless = True
                 self._leave_out(failed)
             raise lost
+        if not sure:  # in a recovery: no survivor has a version that counts
+            return None, doubted
         members = tuple(member for member in view if member.id in sure)
         everyone = Quorums(write=len(members), read=len(members))
         among = replace(view, members=members, next=(), quorums=everyone)
@@ -317,6 +323,8 @@ class _Pass:
 
         A new replica, which is not among the members yet, cannot have acknowledged a write that they do not know.
         """
+        if self._from_survivors:
+            return not self._unreachable  # the operator accepts a loss, but only of what no replica has
         new = id in self._rebuilding and all(member.id != id for member in view.members)
         return view.enough(READ, sure) or all(
             sum(member.id not in sure for member in group) < view.quorums.of(WRITE, len(group))

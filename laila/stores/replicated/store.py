@@ -45,6 +45,7 @@ from .hinted_handoff import Hints
 from .member_connections import VETTED
 from .quorum_register import QuorumRegister
 from .reconfiguration import Reconfiguration
+from .recovery import recover
 from .repair import Repair
 from .replica import RESTORED, Replica
 from .replica_addresses import ReplicaAddresses, ReplicaPlace, close_quietly, where_of
@@ -355,6 +356,21 @@ class ReplicatedStore(Closable):
         for name in names:
             self.accept(name)
         return names
+
+    def recover(self) -> list[str]:
+        """Continue with the replicas that are left after a majority has lost its data for good.
+
+        The lost members are rebuilt from the others and count again. **An acknowledged save that only they had is
+        lost**, so first put back any disk that still exists. No program may be changing the members meanwhile.
+
+            store.recover()  # ['laila://n2:7400/store', 'laila://n3:7400/store']
+
+        Returns the locations of the rebuilt members. While a quorum counts, nothing is changed and the list is empty.
+        Raises QuorumLost unless every member answers, with its data or empty; the call can then be repeated.
+        """
+        self._check()
+        self._register.forget_seen()
+        return recover(self._members, self._changes(None), self._repair)
 
     def scrub(
         self,
