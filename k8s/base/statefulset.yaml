@@ -96,7 +96,7 @@ spec:
             - name: status
               containerPort: 7480
               protocol: TCP
-          # None of these depends on peers: a node that is cut off is well, and restarting it would not mend the network.
+          # These two do not depend on peers: a node that is cut off is well, and restarting it would not mend the network.
           # /healthz answers from the start on, also while pools and replicas are being opened.
           startupProbe:
             httpGet:
@@ -112,7 +112,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6 # a node on a busy machine is slow, not dead
-          # /readyz tries the pools, and says by itself after 5 seconds that a disk hangs.
+          # /readyz tries the pools, and says by itself after 5 seconds that a disk hangs. A node whose replica is
+          # empty or being rebuilt is not ready, so that the PodDisruptionBudget keeps the other nodes running.
           readinessProbe:
             httpGet:
               path: /readyz

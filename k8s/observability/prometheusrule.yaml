@@ -14,6 +14,26 @@ spec:
           annotations:
             summary: "{{ $labels.pod }} does not answer on its status port"
             action: "kubectl describe pod, kubectl logs --previous: its last line says why it ended"
+        - alert: LailaMajorityDown
+          # A pod that does not answer has no laila_ready, and its `up` is 0.
+          expr: |
+            (sum by (namespace) (laila_ready) or 0 * count by (namespace) (up{job="laila"}))
+              <= count by (namespace) (up{job="laila"}) / 2
+          for: 2m
+          labels: {severity: critical}
+          annotations:
+            summary: "half or more of the nodes in {{ $labels.namespace }} are down or not ready"
+            action: "kubectl get pods; kubectl exec POD -- laila health: the reasons"
+        - alert: LailaNoTargets
+          # The first part finds one cluster of several, for a day. The second part holds for as long as there is none.
+          expr: |
+            (count by (namespace) (max_over_time(up{job="laila"}[1d])) unless count by (namespace) (up{job="laila"}))
+              or absent(up{job="laila"})
+          for: 2m
+          labels: {severity: critical}
+          annotations:
+            summary: "no node is scraped, so no other alert can fire (namespace: {{ $labels.namespace }})"
+            action: "kubectl get pods: they are gone or Pending, or the Service or the ServiceMonitor does not select them"
         - alert: LailaNodeNotReady
           expr: laila_ready == 0
           for: 5m
@@ -71,7 +91,25 @@ spec:
           labels: {severity: critical}
           annotations:
             summary: "{{ $labels.pod }} sees too few replicas of {{ $labels.store }} that count"
-            action: "bring nodes back; nothing that was acknowledged is lost"
+            action: "bring nodes back; if a majority has lost its volumes for good: laila replicas recover"
+        - alert: LailaStoreErased
+          # Nodes that are all blank are ready, like those of a new cluster. Only their past tells the difference.
+          expr: |
+            (count by (namespace, store) (max_over_time(laila_replica_membership[1d]))
+              unless count by (namespace, store) (laila_replica_membership))
+              and count by (namespace, store) (laila_replica_names)
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: "no running node has the store {{ $labels.store }} any more"
+            action: "the volumes were deleted or exchanged; put them back, or restore the backup"
+        - alert: LailaReplicaRebuilding
+          expr: max by (namespace, store) (laila_replica_members{state=~"blank|rebuilding"}) > 0
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "a replica of {{ $labels.store }} lost its data and does not count yet"
+            action: "stop no other node until it is ready; laila replicas status shows the progress"
         - alert: LailaQuorumFailures
           expr: sum by (namespace, store) (increase(laila_replica_quorum_failures_total[10m])) > 0
           for: 5m

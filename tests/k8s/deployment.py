@@ -35,20 +35,25 @@ secret = open(os.environ["LAILA_SECRET_FILE"]).read().strip()
 store = ReplicatedStore(os.environ["LAILA_REPLICATED"].split(","), secret=secret)
 ended = threading.Event()
 threading.Thread(target=lambda: (sys.stdin.readline(), ended.set()), daemon=True).start()
-acknowledged, refused, longest, last = [], 0, 0.0, time.monotonic()
+acknowledged, refused, longest = [], 0, 0.0
 while not ended.is_set():
     name = f"load-{len(acknowledged) + refused}"
     artifact = create_maif(name)
     artifact.add_text(name)
+    began = time.monotonic()
     try:
         store.save(name, artifact)
+        if acknowledged:
+            store.load(acknowledged[-1])
     except Exception as error:
         refused += 1
         print(json.dumps({"refused": type(error).__name__, "why": str(error)[:200]}), flush=True)
         continue
     acknowledged.append(name)
-    longest, last = max(longest, time.monotonic() - last), time.monotonic()
+    longest = max(longest, time.monotonic() - began)
     print(json.dumps({"saved": name}), flush=True)
+    if len(acknowledged) % 100 == 0:  # bursts reach the write-ahead log, and pauses leave time for a rebuild
+        ended.wait(2)
 lost, until = [], time.monotonic() + 60
 for name in acknowledged:
     while True:
@@ -336,7 +341,7 @@ class Deployment:
         words = ["python3", "-c", LOAD]
         work = Load(LineChannel(PodProgram(self.cluster, (self.namespace, CLIENT, CLIENT), words)))
         self.until(
-            lambda: work.saved >= 3, f"the load to begin; {work.said[-3:]} {work.channel.stderr()}", 60
+            lambda: work.saved >= least, f"the load to begin; {work.said[-3:]} {work.channel.stderr()}", 60
         )
         try:
             yield work
@@ -347,6 +352,7 @@ class Deployment:
             work.close()
         assert not work.result["lost"], f"acknowledged, and not given any more: {work.result['lost']}"
         assert work.result["acknowledged"] >= least, work.result
+        print(f"the load: {work.result}")
 
 
 class Load:
@@ -359,6 +365,16 @@ class Load:
         self.channel = channel
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
+
+    @property
+    def names(self) -> set[str]:
+        """The names whose saves were acknowledged so far."""
+        return {line["saved"] for line in list(self.said) if "saved" in line}
+
+    @property
+    def failures(self) -> list[dict[str, Any]]:
+        """The calls that failed so far."""
+        return [line for line in list(self.said) if "refused" in line and "why" in line]
 
     def _read(self) -> None:
         for line in self.channel.lines():

@@ -55,7 +55,8 @@ def test_two_secrets_on_two_pods(deployment: Deployment) -> None:
     """Nobody is deceived; who has the other one is not ready and says why, so that a rollout stops there."""
     deployment.apply()
     deployment.wait_rolled_out()
-    deployment.wait_linked(THREE)
+    with deployment.load():  # blank nodes would not be ready without the answer of the third one
+        deployment.wait_linked(THREE)
     other = {"metadata": {"name": "another"}, "stringData": {"secret": new_secret(), "also-accept": ""}}
     core = deployment.cluster.core
     deployment.cluster.ask("make a secret", core.create_namespaced_secret, deployment.namespace, other)

@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 import yaml
+from deployment import IMAGE
 from shelf import shelf
 
 from laila import ReplicatedStore
 from laila.lab.drivers.kubernetes.cluster import Cluster
-from tests.pages import commands
+from tests.pages import blocks, commands
 
 ROOT = Path(__file__).parents[2]
 NAMESPACE = "laila"
@@ -33,6 +34,8 @@ from laila import ReplicatedStore
 with ReplicatedStore({MEMBERS}, background=False) as store:
     print("content:", store.load("kept").get_content_list()[0]["text"])
 """
+PROGRAM = f"image: {IMAGE}\n          command: [sleep, infinity]"
+"""The user's image in the example of a program."""
 Walk = Callable[..., str]
 
 
@@ -81,6 +84,11 @@ def test_a_clusters_life(walk: Walk, tmp_path: Path) -> None:
     assert "laila-1" in said
     assert "laila-2" in said
     walk(python.format("{SAVE}"))
+    (program,) = (block.text for block in blocks("docs/deploy/kubernetes.md") if block.language == "yaml")
+    (tmp_path / "k8s/overlays/mine/my-program.yaml").write_text(program.replace("image: my-program", PROGRAM))
+    walk(page("Your programs"))
+    in_program = 'kubectl exec deployment/my-program -- python3 -c "${}"'
+    walk(in_program.format("{SAVE}"))
     walk(page("Upgrade"))
     mine = yaml.safe_load((tmp_path / "k8s/overlays/mine/kustomization.yaml").read_text())
     assert mine["configMapGenerator"][0]["literals"] == ["LAILA_LOG_LEVEL=debug"]
@@ -90,6 +98,8 @@ def test_a_clusters_life(walk: Walk, tmp_path: Path) -> None:
     walk(page("Rotate the secret"))
     after = (tmp_path / "k8s/secret/secret.txt").read_text()
     assert before != after
+    walk("kubectl rollout status deployment my-program")
+    assert "content: kept" in walk(in_program.format("{LOAD}"))
     assert "content: kept" in walk(python.format("{LOAD}"))
     walk(page("Back up"))
     with tarfile.open(tmp_path / "laila-backup.tar") as backup:

@@ -49,7 +49,7 @@ def test_a_rolling_update_under_load_loses_nothing_acknowledged(nodes: Deploymen
         nodes.apply()
         nodes.wait_rolled_out()
     assert {nodes.pod(name).metadata.uid for name in THREE}.isdisjoint(before.values())  # type: ignore[union-attr]
-    assert not [said for said in load.said if "why" in said], "a majority answered all the time"
+    assert not load.failures, "a majority answered all the time"
     nodes.wait_linked(THREE)
     nodes.until(
         lambda: nodes.exec("laila-0", "laila", "replicas", "verify").code == 0, "all replicas to agree", 60
@@ -104,10 +104,12 @@ def test_three_nodes_five_nodes_three_nodes(nodes: Deployment) -> None:
     five = [f"laila-{number}" for number in range(5)]
     with nodes.load():
         nodes.apply()
-        nodes.wait_rolled_out()
+        nodes.until(lambda: nodes.sees("laila-0") == five[1:], "the new pods to run", 180)
         nodes.wait_linked(five)
         for number in (3, 4):
+            assert not nodes.ready(f"laila-{number}"), "it is no member yet"
             nodes.laila("laila-0", "replicas", "members", "add", where(nodes, number), timeout=120)
+        nodes.wait_rolled_out()
         assert members(nodes) == [where(nodes, number) for number in range(5)]
         for number in (4, 3):
             nodes.laila("laila-0", "replicas", "members", "remove", where(nodes, number), timeout=120)

@@ -7,6 +7,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - LAILA_REPLICAS=store=/var/lib/laila/replica
+      # A pod that is Pending is not in the DNS. A node with an empty volume must know that it exists, and wait for it.
+      - "LAILA_PEERS=dns:laila-peers:7400,laila-0.laila-peers:7400,laila-1.laila-peers:7400,laila-2.laila-peers:7400"
     options:
       immutable: true
 
