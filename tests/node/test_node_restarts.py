@@ -83,7 +83,7 @@ def test_a_rolling_restart_fails_no_call(nodes: Nodes, program: DefaultPolicy) -
 def test_opening_and_saving_wait_for_a_majority_that_is_starting(
     nodes: Nodes, program: DefaultPolicy
 ) -> None:
-    first, second, _ = cluster = three(nodes)
+    first, second, third = cluster = three(nodes)
     first.start().ready()
 
     def dialed_again_and_again() -> None:
@@ -99,8 +99,10 @@ def test_opening_and_saving_wait_for_a_majority_that_is_starting(
         )
         dialed_again_and_again()
         second.start()
+        third.start()  # a new store needs all listed nodes
         with call.result() as store:
             second.kill()
+            third.kill()
             call = threads.submit(store.save, "plan", artifact("one"))
             dialed_again_and_again()
             second.start()
