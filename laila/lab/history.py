@@ -5,6 +5,7 @@ used only where it is shown to be the same clock. `what` is
 
 - `invoke` for an operation of a workload's client (`laila.lab.checkers.operations`), `workload` for the options of a
   workload;
+- `end` for the last line of a history with workloads. Their lines announce it, so a file without it is incomplete;
 - `op` for an operation of a check's own client;
 - a kind of `OLDER`, in runs of checks that were made before trials checked shared volumes and replicas;
 - else the kind of event: step, up, link, lost, kill, refused, note.
@@ -63,6 +64,7 @@ is kept. The file has all of them.
 FLUSHED = 0.05
 """Seconds that a line may stay in the buffer."""
 WORKLOAD = "workload"
+END = "end"
 STEP = "op"
 READS = frozenset({"remember", "exists", "load", "read", "replica_load"})
 """Operations of steps that change nothing: a failed one certainly had no effect. Older runs have `replica_…`."""
@@ -150,7 +152,7 @@ class Told:
                 self._invoked(record["phase"], op)
         elif record.keys() >= {"t", "text"}:
             self.events.append(record)
-        elif what != WORKLOAD:
+        elif what not in (WORKLOAD, END):
             raise KeyError(f"{what} without a time and a text")
 
     def _invoked(self, workload: str, op: Op) -> None:
@@ -174,6 +176,7 @@ class History(Told, Closable):
         self._file = path.open("wb", buffering=1 << 16)
         self._lock = PollingLock()
         self._failure: OSError | None = None
+        self._has_workloads = False
         self._closing = threading.Event()
         self._flusher = threading.Thread(target=self._flush_often, name="history", daemon=True)
         self._flusher.start()
@@ -207,7 +210,8 @@ class History(Told, Closable):
 
     def workload(self, name: str, options: Mapping[str, Any]) -> None:
         """Add the options of a workload that is about to begin."""
-        self._told({"what": WORKLOAD, "workload": name, "options": dict(options)})
+        self._has_workloads = True
+        self._told({"what": WORKLOAD, "workload": name, "options": dict(options), "until": END}, flush=True)
 
     def invoke(self, workload: str, op: Op) -> None:
         """Add one operation of a workload that has ended, or that its client no longer waits for."""
@@ -247,7 +251,11 @@ class History(Told, Closable):
         """Write everything to the file and close it. Later lines are dropped."""
         self._closing.set()
         with self._lock:
-            self._file.close()
+            try:
+                if self._has_workloads and self._failure is None:
+                    self._write(_line({"what": END}))
+            finally:
+                self._file.close()
         self._flusher.join()
 
 

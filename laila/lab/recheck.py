@@ -52,7 +52,7 @@ def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
         judged = saved_history.judge_history(run_folder.lines(run.path))
         found = tuple(one for one in judged if one.operations or one.name or one.check != saved_history.CHECK)
         if run.interrupted:
-            why = "operations under way when the run ended are missing; without them"
+            why = f"{saved_history.INCOMPLETE}; without them"
             found = tuple(saved_history.doubted(one, why) for one in found)
         if not found:
             text = (

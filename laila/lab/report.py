@@ -139,7 +139,11 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
         yield _case(f"{prefix}.steps", step.title, step.state, step.detail, step.evidence, step.seconds)
     for one in result.facts.get("judgements", ()):
         why, judged = one.get("why"), f"{one['operations']} operations judged"
-        text = f"{why.get('title', why['kind'])}: {why['text']}" if why else one.get("reason") or judged
+        text = (
+            f"{why.get('title', why['kind'])}: {why['text']}"
+            if why
+            else one.get("reason") or one.get("excuses") or judged
+        )
         name = " ".join(filter(None, (one["check"], str(one["name"]))))
         group = ".".join(filter(None, (prefix, "judgements", one.get("workload"))))
         more: tuple[str, ...] = (f"{judged}, {one['faults']} contradictions",) if why else ()

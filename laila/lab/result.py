@@ -110,10 +110,12 @@ class RunResult:
 
     @property
     def _caveats(self) -> str:
-        """Nodes that exited by themselves, volumes that kept their power, idle links, steps that cannot be done."""
+        """Nodes that exited, volumes that kept their power, idle links, excuses, and steps that cannot be done."""
         text = f" {exits}." if (exits := self.facts.get("exits")) else ""
         text += "".join(f" {spared}." for spared in self.facts.get("spared", ()))
         text += f" {idle}." if (idle := idle_links.caveat(self.facts)) else ""
+        judged = self.facts.get("judgements", ())
+        text += "".join(f" {one['name']}: {one['excuses']}." for one in judged if one.get("excuses"))
         excused = [step.title for step in self.steps if step.excused]
         return text + (f" Not shown here: {', '.join(excused)}." if excused else "")
 

@@ -3,6 +3,8 @@
 Lines with `what` = `invoke` are operations, each with its `workload`; `what` = `workload` has the options of a
 workload. In older runs the operations of steps are judged too. All other lines are skipped. Unreadable lines are
 reported by number. Then a violation becomes unknown, because an unreadable line could explain it.
+
+The same holds for the history of a killed run, which lacks its last line and the operations that were under way.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from itertools import islice
 from typing import Any
 
@@ -18,7 +20,7 @@ from laila.errors import BadConfig
 from laila.lab.checkers import atomic
 from laila.lab.checkers.operations import INVOKED, Op, without_collector
 from laila.lab.checkers.verdict import Judgement, Verdict, conclude, worst_first
-from laila.lab.history import OLDER, WORKLOAD, older_operations
+from laila.lab.history import END, OLDER, WORKLOAD, older_operations
 from laila.lab.workloads import make
 from laila.lab.workloads.protocol import misfit
 
@@ -27,6 +29,10 @@ AT_ONCE = 200
 """Lines that are parsed together: this takes half the time of one by one."""
 TOLD = 8
 """The most damaged lines that are reported one by one."""
+INCOMPLETE = "operations under way when the run ended are missing"
+_FIELDS = frozenset({"what", "workload", *(one.name for one in fields(Op))})
+_QUERIES = frozenset({"read", "list", "dequeue", "balances"})
+"""Operations without an argument."""
 
 
 @dataclass(slots=True)
@@ -39,6 +45,8 @@ class SavedHistory:
     """The operations of an older run, by step."""
     damaged: list[tuple[int, str]] = field(default_factory=list)
     """Line number (the first is 1) and reason."""
+    incomplete: bool = False
+    """Whether the last line, which a workload has announced, is missing: the run was killed, or the file was cut."""
 
 
 @without_collector()
@@ -50,8 +58,17 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     found = [replace(one, workload=name) for name, judgements in judged for one in judgements]
     if saved.damaged:
         why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
-        return [*(doubted(one, why) for one in found), *_damage(saved.damaged)]
+        found = [*(doubted(one, why) for one in found), *_damage(saved.damaged)]
+    if saved.incomplete:
+        return as_incomplete(found)
     return found or [conclude(CHECK, "", 0, reason="there is no operation of a workload in it")]
+
+
+def as_incomplete(found: Iterable[Judgement]) -> list[Judgement]:
+    """Return the judgements of an incomplete history: one that says so, and the others without a certain violation."""
+    reason = f"the history is incomplete, because its run was killed or the file was cut: {INCOMPLETE}"
+    doubtful = (doubted(one, f"{INCOMPLETE}; without them") for one in found)
+    return [conclude(CHECK, "last line", 0, reason=reason), *doubtful]
 
 
 def read(lines: Iterable[str | bytes]) -> SavedHistory:
@@ -98,6 +115,10 @@ def _keep(record: Any, saved: SavedHistory) -> None:
     if what == INVOKED:
         workload = record["workload"]
         op = Op.from_record(record)
+        if not _FIELDS.issuperset(record):
+            raise ValueError(f"the field {min(record.keys() - _FIELDS)!r} is unknown")
+        if op.value is not None and op.op in _QUERIES:
+            raise ValueError(f"a {op.op} has no value; its answer belongs in result")
         # reads and writes may have any value; not asking saves a second in a million operations
         if op.op not in ("read", "write") and (wrong := misfit(op)):
             raise ValueError(wrong)
@@ -108,9 +129,14 @@ def _keep(record: Any, saved: SavedHistory) -> None:
         if not isinstance(record["workload"], str) or not isinstance(options, dict):
             raise ValueError("a workload has a name, and options by name")
         saved.options[record["workload"]] = options
+        saved.incomplete |= record.get("until") == END
+    elif what == END:
+        saved.incomplete = False
     elif isinstance(what, str) and what in OLDER:
         ops = older_operations(record)
         saved.older[record["phase"]] += ops
+    elif record.keys() >= {"op", "start"}:
+        raise ValueError(f'"what" is {what!r}, not {INVOKED!r}')
 
 
 def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
@@ -119,6 +145,8 @@ def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
         judge = make(workload, **saved.options[workload])
     except BadConfig as error:
         return [conclude(CHECK, workload, len(ops), reason=str(error))]
+    if others := {op.op for op in ops}.difference(judge.ops, judge.also):
+        return [conclude(CHECK, workload, len(ops), reason=f"{workload} has no operation {min(others)}")]
     return judge.judge(ops)
 
 

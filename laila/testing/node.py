@@ -16,6 +16,7 @@ from laila.errors import BadConfig
 from laila.lab import causes, client_errors, run_folder
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
+from laila.lab.trials.client import address_lookup
 from laila.testing.manual import ManualActions
 
 
@@ -51,9 +52,12 @@ class Node:
     def address(self, port: int) -> str:
         """The `host:port` at which this machine reaches a port of the node. It may change after `start`, so ask for it
         before each connection: it comes from a cache. Raises LabError for a node that neither runs nor is paused.
+
+        If `invoke` of a client ends with that error before it can have sent anything, the outcome is `fail`.
         """
         self.lab.ports.add((self.name, port))
-        return self._driver.reach(self.name, port)
+        with address_lookup():
+            return self._driver.reach(self.name, port)
 
     @property
     def state(self) -> str:

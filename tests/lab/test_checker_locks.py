@@ -333,7 +333,8 @@ def test_a_late_write_of_one_who_died_is_a_fault_only_where_the_store_asks_for_t
     late = [acquire(0, 0.1, "node9/0", 1), write("1:late", 0.2, None, "node9/0", "count")]
     second = counting(2, 0.5, 1.2, 2, "node2/0", None)
     third = counting(3, 0.6, 2.2, 3, "node3/0", "1:late")
-    assert kind_of(counted(late, second, third)) == "ok"
+    assert kind_of(counted(late, second, third)) == "unknown", "the excuse is all that this history shows"
+    assert kind_of(counted(late, second, third, counting(4, 3, 3.2, 4, "node4/0", "3:node3/0"))) == "ok"
     assert kind_of(counted(late, second, third, fenced=True)) == critical_section.OVERTAKEN
     assert kind_of(counted(late, counting(2, 0.5, 1.2, 2, "node2/0", "1:late"), fenced=True)) == "unknown"
 

@@ -67,8 +67,8 @@ def test_a_value_of_the_future_is_nobodys() -> None:
 
 def test_a_write_of_which_nobody_knows_may_cover_later_ones() -> None:
     ops = (write(1, 0, 1), write(2, 2, None), write(1_000_001, 4, 5, "node1/0#1"))
-    assert kind_of(judged(*ops, read(1_000_001, 6, 7), read(2, 8, 9))) == "ok"
-    assert kind_of(judged(*ops, read(2, 6, 7, "node1/0#1"))) == "ok"
+    assert kind_of(judged(*ops, read(1_000_001, 6, 7), read(2, 8, 9), read(2, 10, 11))) == "ok"
+    assert kind_of(judged(*ops, read(1, 0, 1), read(1, 2, 3), read(2, 6, 7, "node1/0#1"))) == "ok"
     assert kind_of(judged(*ops, read(1_000_001, 6, 7), read(1, 8, 9))) == sessions.BACKWARDS
 
 

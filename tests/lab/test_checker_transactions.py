@@ -108,15 +108,17 @@ def some_transactions(chance: random.Random) -> list[Op]:
     return [txn(*op) for op in ops]
 
 
-def all_appends_are_read(ops: Sequence[Op]) -> bool:
-    read = {element for op in ops if op.ok for what, _, seen in op.result if what == "r" for element in seen}
-    return all(
-        step[2] in read for op in ops if op.outcome != FAIL for step in op.value if step[0] == "append"
-    )
+def unread_appends(chance: random.Random) -> list[Op]:
+    """Three to five transactions that find some lists empty and append to others, which nobody reads later."""
+    ops = []
+    for number in range(chance.randint(3, 5)):
+        reads = [["r", key, []] for key in chance.sample("uvwxyz", chance.randint(0, 2))]
+        appends = [["append", key, number] for key in chance.sample("uvwxyz", chance.randint(1, 2))]
+        ops.append(txn(reads + appends, 0, chance.randint(1, 9)))
+    return ops
 
 
 def test_it_agrees_with_a_search_through_all_orders() -> None:
-    """Exactly, but for snapshot isolation where no read shows the order of some appends: then it may miss a cycle."""
     kinds: Counter[str] = Counter()
     for seed in range(amount(2000, 30_000)):
         ops = some_transactions(seeded(seed))
@@ -125,9 +127,30 @@ def test_it_agrees_with_a_search_through_all_orders() -> None:
             kinds.update(kind_of(one) for one in found)
             if worst(found) is Verdict.ILLEGAL:
                 assert not possible(ops, level), (seed, level, str(found[0]))
-            elif level != SNAPSHOT or all_appends_are_read(ops):
+            else:
                 assert possible(ops, level), (seed, level)
     assert kinds.keys() >= {"ok", G0, G1A, G1B, G1C, G_SINGLE, G2, REAL_TIME, LOST_UPDATE, DIVERGED}
+
+
+def test_it_finds_an_order_of_unread_appends_if_there_is_one() -> None:
+    kinds: Counter[str] = Counter()
+    for seed in range(amount(600, 20_000)):
+        ops = unread_appends(seeded(seed))
+        found = judge(ops, SNAPSHOT)
+        assert (worst(found) is not Verdict.ILLEGAL) == possible(ops, SNAPSHOT), seed
+        assert "no order was found" not in found[0].reason
+        kinds[kind_of(found[0])] += 1
+    assert min(kinds["ok"], kinds[dependencies.WRITE_CONFLICT]) > 20
+
+
+def test_a_search_for_that_order_which_gives_up_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    ops = [
+        txn([["r", "z", []], ["append", "y", 1]], 0, 1),
+        txn([["r", "y", []], ["append", "y", 2], ["append", "z", 3]], 2, 3),
+    ]
+    assert kind_of(*judge(ops, SNAPSHOT)) == dependencies.WRITE_CONFLICT
+    monkeypatch.setattr(dependencies, "VISITS", 0)
+    assert "no order was found" in judge(ops, SNAPSHOT)[0].reason
 
 
 def test_components_and_cycles_are_those_of_a_search_through_all_paths() -> None:

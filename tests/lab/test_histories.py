@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from history_support import read, seeded, write
+from history_support import read, seeded, swap, write
 
 from laila.lab import saved_history, workloads
 from laila.lab.checkers.operations import INVOKED, Op
@@ -126,7 +126,7 @@ def test_the_order_of_lines_does_not_matter(file: Path) -> None:
 
 
 def line(op: Op, workload: str = "register") -> str:
-    return json.dumps({"what": INVOKED, "workload": workload, "phase": "p", **op.to_record()})
+    return json.dumps({"what": INVOKED, "workload": workload, **op.to_record()})
 
 
 def whole(count: int) -> list[str]:
@@ -215,6 +215,9 @@ def test_a_line_that_says_nothing_is_named_with_its_number(text: str, reason: st
         {"client": 3},
         {"key": None},
         {"op": "fly"},
+        {"op": "read", "value": "a"},
+        {"results": "a"},
+        {"what": "invoked"},
         {"op": "cas", "value": "a"},
         {"op": "cas", "value": ["a", "b"], "result": "yes"},
         {"op": "list", "result": 3},
@@ -227,6 +230,11 @@ def test_a_record_that_cannot_be_is_no_record(changes: dict[str, Any]) -> None:
     record = {**json.loads(line(write("a", 0, 1))), **changes}
     found = judge_history([*whole(3), json.dumps(record)])
     assert [one.name for one in found if one.check == saved_history.CHECK] == ["line 8"]
+
+
+def test_an_operation_of_another_workload_is_not_skipped() -> None:
+    (found,) = judge_history([*whole(3), line(swap("a", "b", True, 5, 6))])
+    assert (found.verdict, found.reason) == (Verdict.UNKNOWN, "register has no operation cas")
 
 
 def test_many_damaged_lines_are_counted() -> None:

@@ -169,6 +169,36 @@ def test_swaps_show_the_keys_of_a_history_without_reads(judge: Judge, old: int, 
     assert judge(in_turn(f"write [7 0]; write [8 0]; cas [7 [0 3]]; cas [8 [{old} 4]]"), "cas")[0] == code
 
 
+def test_sets_are_equal_in_any_order(judge: Judge) -> None:
+    assert judge(in_turn("write #{1 2}; read #{2 1}"), "register")[0] == 0
+
+
+def test_fields_that_only_comment_are_accepted(judge: Judge) -> None:
+    short = (
+        ONE
+        + ':nemesis info kill nil :targets #{1}; 1 invoke read nil :node "n1" :time 5; 1 ok read 1 :final? true'
+    )
+    assert judge(as_edn(short), "register")[0] == 0
+
+
+def test_invocations_without_a_completion_are_counted(judge: Judge) -> None:
+    code, text = judge(in_turn("write 1; read 1") + as_edn("1 invoke write 2"), "register")
+    assert (code, text.splitlines()[-1]) == (
+        0,
+        "operations without a completion, whose outcome is unknown: 1",
+    )
+
+
+@pytest.mark.parametrize("kept", ["nil", "[0]"], ids=["nothing", "the first element"])
+def test_a_store_that_forgets_its_appends_does_not_pass(judge: Judge, kept: str) -> None:
+    steps = "0 invoke txn [[:append :x {0}]]; 0 ok txn [[:append :x {0}]]; "
+    steps += "0 invoke txn [[:r :x nil]]; 0 ok txn [[:r :x {1}]]"
+    history = as_edn(";".join(steps.format(n, kept) for n in range(50)))
+    code, text = judge(history, "append")
+    assert (code, "so the store may have lost the rest" in text) == (2, True), text
+    assert judge(history, "append", "--isolation", "strict-serializable")[0] == 1
+
+
 def test_all_transactions_are_counted_beside_several_anomalies(judge: Judge) -> None:
     text = as_edn(SKEW.format("ok", "[1]") + "; 3 invoke txn [[:r 9 nil]]; 3 ok txn [[:r 9 [5]]]")
     assert judge(text, "append")[1].startswith("illegal: 4 operations")
@@ -257,6 +287,23 @@ def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
         (as_edn("0 invoke cas 1"), ("cas",), "a swap has [old, new]"),
         (as_edn("0 invoke read nil; 0 ok read 1"), ("set",), "values is a list"),
         (as_edn(KEYED + "0 ok read 1"), ("cas",), "every value must be [key value]"),
+        (as_edn('0 invoke write 1 :key "a"'), ("register",), "field :key is not understood; write each"),
+        (as_edn("0 invoke write 1; 0 ok write 1 :applied? false"), ("cas",), "line 2: the field :applied?"),
+        (as_edn("0 invoke write 1 :value 2"), ("cas",), "a map has a key twice"),
+        (as_edn("0 invoke write 1 :index 5; 0 ok write 1 :index 2"), ("cas",), ":index 2 follows 5"),
+        (as_edn("0 invoke cas [1 2]; 0 ok cas false"), ("cas",), ":ok must repeat the value"),
+        (as_edn("0 invoke add nil; 0 ok add 1"), ("set",), ":ok must repeat the value"),
+        (as_edn(ONE + "0 invoke read :x; 0 ok read 1"), ("cas",), "a :read is invoked with nil or"),
+        (as_edn(KEYED + "0 ok read [8 2]"), ("cas",), "on the key 7 completes with the key 8"),
+        (as_edn(KEYED + '1 invoke write ["7" 3]'), ("cas",), "the keys 7 and '7' have the same name"),
+        (as_edn(SKEW.format("ok", "#{1}")), ("append",), "reads lists, whose order counts"),
+        (
+            as_log(ONE + "0 invoke write x 2"),
+            ("cas",),
+            "line 4: an event of type :invoke has one value, not 2",
+        ),
+        (as_log(ONE + "0 invoke read nil") + "0 :ok :read", ("cas",), "has one value, not 0"),
+        (as_log(ONE + "0 invoke write 2; 0 okay write 2"), ("cas",), "line 5: a :type is"),
         ("{:a 1}", ("cas",), "an event is a map with :type and :process"),
         (ours("cas-two-winners"), ("register",), "has cas, which this model has not"),
         (ours("damaged-last-line-is-half-a-line"), ("register",), "it is no JSON"),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +19,7 @@ from laila.cli.main import main
 from laila.errors import BadConfig
 from laila.lab.checkers import verdict as verdicts
 from laila.lab.history import History
+from laila.lab.history_files.judge import judge_file
 from laila.lab.recheck import recheck
 from laila.lab.report import from_folder
 from laila.lab.result import RunResult, RunVerdict, StepResult
@@ -158,6 +161,44 @@ def test_an_interrupted_run_is_unknown_and_accuses_nobody(bad: Made) -> None:
     assert "operations under way when the run ended are missing; without them: a value older" in found.text
     recheck(bad.path, write=True)
     assert "<h1>UNKNOWN</h1>" in (bad.path / "report.html").read_text()
+
+
+@pytest.mark.parametrize("run", ["good", "bad"])
+def test_a_history_that_was_cut_between_two_lines_is_unknown(
+    run: str, request: pytest.FixtureRequest
+) -> None:
+    folder = request.getfixturevalue(run).path
+    history = folder / "history.jsonl"
+    history.write_text("".join(history.read_text().splitlines(keepends=True)[:-20]))
+    judged, again = judge_file(history, "register"), recheck(folder)
+    assert (judged.verdict.value, again.verdict.value) == ("unknown", "unknown")
+    assert "the history is incomplete" in judged.text
+    assert "the history is incomplete" in again.text
+
+
+KILLED = """
+import os, signal, sys
+from pathlib import Path
+from laila.lab.checkers.operations import Op
+from laila.lab.history import History
+
+history = History(Path(sys.argv[1]))
+history.workload("register", {})
+history.invoke("register", Op("a/0", "a", "write", "x", 1, None, 0, 1))
+history.invoke("register", Op("a/0", "a", "read", "x", None, 2, 2, 3))  # the write of 2 is still under way
+history.event("note", "an event flushes the file")
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.mark.real
+def test_the_history_of_a_killed_process_accuses_nobody(tmp_path: Path) -> None:
+    history = tmp_path / "history.jsonl"
+    subprocess.run([sys.executable, "-c", KILLED, history], timeout=120, check=False)
+    found = judge_file(history, "register")
+    assert found.text.startswith("unknown: the history is incomplete")
+    assert "without them: a value that no client wrote" in found.text
+    assert {one.verdict.value for one in recheck(tmp_path).judgements} == {"unknown"}
 
 
 def test_a_damaged_history_is_never_ok(good: Made) -> None:

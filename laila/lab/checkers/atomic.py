@@ -25,7 +25,7 @@ import operator
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
-from laila.lab.checkers.missed_writes import later_loss, lost_or_stale
+from laila.lab.checkers.missed_writes import late_writes, later_loss, lost_or_stale
 from laila.lab.checkers.operations import FAIL, OK, Op, plain, said, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
@@ -53,7 +53,8 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         return conclude(CHECK, key, len(zones.ops), reason=reason)
     wrong = zones.wrong_reads()
     if (first := next(wrong, None)) is None:
-        return conclude(CHECK, key, len(zones.ops), reason=_vacuous(made, seen))
+        reason, excuses = late_writes(ops)
+        return conclude(CHECK, key, len(zones.ops), reason=_vacuous(made, seen) or reason, excuses=excuses)
     number, newer = first
     if newer is None:
         value = zones.values[number]

@@ -52,6 +52,11 @@ def judge(ops: Iterable[Op], within: float) -> Judgement:
             f"after {within:g} s, the time limit for equality, the nodes still differed: {_said(final, late)}"
         )
         return illegal(LATE, text, final, late)
+    in_time = {op.node for op in answers if op.result == final.result and op.start - began <= within}
+    if unseen := sorted({op.node for op in asked if not op.ok and op.start - began > within} - in_time):
+        return unknown(
+            f"{', '.join(unseen)} gave no answer after {within:g} s, and may have become equal too late"
+        )
     return conclude(CHECK, name, len(answers))
 
 

@@ -44,7 +44,16 @@ def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) 
     more = [*_overtaken(ops, tokens), *(() if leased else _replaced_twice(ops))]
     faults = more if why is None else [why, *more]
     count = found.faults + len(more)
-    return conclude(CHECK, key, found.operations, faults, found.reason, count=count, loss=found.loss)
+    return conclude(
+        CHECK,
+        key,
+        found.operations,
+        faults,
+        found.reason,
+        count=count,
+        loss=found.loss,
+        excuses=found.excuses,
+    )
 
 
 def _overtaken(ops: Sequence[Op], tokens: Mapping[int, Any]) -> list[Explanation]:

@@ -3,11 +3,14 @@
 The graph and the names of its cycles are those of Adya (Weak Consistency, 1999). Snapshot isolation allows exactly the
 cycles with two anti-dependencies in a row (Cerone and Gotsman, Analysing Snapshot Isolation, 2016). Whether a forbidden
 cycle exists is decided in linear time; only the choice of a short one has a limit.
+
+Snapshot isolation also needs an order of the appends to a list that no read has. That takes a search with a limit.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import combinations
 from typing import Any
 
 from laila.lab.checkers import cycles
@@ -19,6 +22,7 @@ G1C = "G1c (circular information flow)"
 G_SINGLE = "G-single (a cycle with one missed append)"
 G_NONADJACENT = "G-nonadjacent (a cycle with missed appends, no two in a row)"
 G2 = "G2 (a cycle with two missed appends in a row)"
+WRITE_CONFLICT = "write conflict (appends to one list that fit in no order)"
 REAL_TIME = "real-time cycle (stale read or reordered write)"
 
 WW, WR, RW, RT = range(4)
@@ -44,6 +48,8 @@ LEVELS: Mapping[str, int] = {
 """The isolation levels, and how many of the searches each needs."""
 TOLD = 6
 """The most dependencies of a cycle that an explanation has."""
+VISITS = 200_000
+"""The transactions and pairs of them that the search for an order of unread appends may visit, for each component."""
 
 Dependency = tuple[int, Any, Any]
 """The kind, and the key and the element that show it."""
@@ -57,6 +63,8 @@ class Dependencies:
         self.snapshots = self.searches > _SNAPSHOTS
         """Whether the level forbids some cycles with anti-dependencies."""
         self.edges: dict[int, dict[int, Dependency]] = {number: {} for number in range(len(ops))}
+        self.undecided = ""
+        """Why `conflicts` gave up."""
 
     def add(self, first: int, second: int, kind: int, key: Any = None, element: Any = None) -> None:
         """Record that `first` must come before `second`."""
@@ -78,6 +86,70 @@ class Dependencies:
                 kind = _named([edge[0] for _, _, edge in steps])
                 if kind in _FORBIDDEN[search]:  # else an earlier search has reported this group
                     yield self._explained(kind, steps)
+
+    def conflicts(self, unread: Iterable[tuple[Any, Sequence[int]]]) -> Iterator[Explanation]:
+        """Yield the groups of transactions whose unread appends fit in no order under snapshot isolation.
+
+        `unread` has keys, each with the transactions whose appends no read has. Only pairs within a component matter:
+        all others can follow the order of the components. The graph must have no forbidden cycle.
+        """
+        if self.searches != _SNAPSHOTS + 1:  # a serial order is such an order, and weaker levels need none
+            return
+        components = list(cycles.components(self.edges))
+        places = {number: place for place, component in enumerate(components) for number in component}
+        pairs: dict[int, dict[tuple[int, int], Any]] = {}
+        for key, writers in unread:
+            for a, b in combinations(sorted(number for number in writers if number in places), 2):
+                if places[a] == places[b]:
+                    pairs.setdefault(places[a], {})[a, b] = key
+        for place, keys in pairs.items():
+            if conflict := self._conflict(set(components[place]), keys):
+                ops = [self.ops[number] for number in conflict]
+                who = " and ".join(f"the transaction by {op.client} {times(op)}" for op in ops)
+                text = (
+                    f"{who} both appended to {keys[conflict]}, so one must have seen the other's commit. No read shows "
+                    "which, but each order of the unread appends contradicts what the transactions read"
+                )
+                yield Explanation.of(WRITE_CONFLICT, text, ops, ops[1] if ops[1].ok else ops[0])
+
+    def _conflict(self, component: set[int], pairs: Collection[tuple[int, int]]) -> tuple[int, int] | None:
+        """Search for an order of each pair. Returns a pair of the conflict if there is certainly none.
+
+        The graph has the snapshot of a transaction as 2n, and its commit as 2n + 1. The pairs begin in the order of
+        their ends, which is nearly always right. Only those on a cycle are turned round, each in a branch of its own.
+        """
+        known = {2 * a: {2 * a + 1} for a in component} | {2 * a + 1: set() for a in component}
+        for a in component:
+            for b in self.edges[a].keys() & component:
+                missed = self.edges[a][b][0] == RW
+                known[2 * a + (not missed)].add(2 * b + missed)
+        branches: list[dict[tuple[int, int], bool]] = [
+            {}
+        ]  # the decided pairs, and whether each is turned round
+        conflict = None
+        for _ in range(1 + VISITS // (len(component) + len(pairs))):
+            decided = branches.pop()
+            graph = {node: set(successors) for node, successors in known.items()}
+            for pair in pairs:
+                a, b = pair[::-1] if decided.get(pair) else pair
+                graph[2 * a + 1].add(2 * b)
+            if (cyclic := next(cycles.components(graph), None)) is None:
+                return None
+            cycle = cycles.short_cycle(graph, cyclic)
+            for first, second in zip(cycle, [*cycle[1:], cycle[0]], strict=True):
+                if (
+                    second not in known[first]
+                    and (pair := (first // 2, second // 2)) in pairs
+                    and pair not in decided
+                ):
+                    branches.append(decided | {pair: True})
+                    decided, conflict = decided | {pair: False}, conflict or pair
+            if not branches:
+                return conflict
+        self.undecided = (
+            f"no order was found for the unread appends of {len(component):,} transactions: read them"
+        )
+        return None
 
     def _edge(self, first: int, second: int) -> Dependency:
         return self.edges[first].get(second, (RT, None, None))

@@ -5,17 +5,23 @@
 
 If another write replaced it before every node was asked, the history cannot tell. That counts as a stale read, which is
 the weaker claim, and the explanation says so. This only names a contradiction; it never changes a verdict.
+
+A write with unknown outcome can hide a lost write altogether: `late_writes` counts these cases.
 """
 
 from __future__ import annotations
 
+import bisect
 import math
-from collections.abc import Callable, Hashable, Sequence
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import replace
+from itertools import accumulate
+from operator import attrgetter
 from typing import Any
 
-from laila.lab.checkers.operations import FAIL, OK, Op, plain, said
-from laila.lab.checkers.verdict import LOST_WRITE, STALE_READ, Explanation
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, plain, said
+from laila.lab.checkers.verdict import LOST_WRITE, STALE_READ, Explanation, excused
 
 _NOTHING = object()
 """The value that an operation found or stored, if it did neither. None is the value of an empty register."""
@@ -83,6 +89,51 @@ def later_loss(
         if len(tried) == _SUSPECTS:
             break
     return None
+
+
+def late_writes(ops: Sequence[Op]) -> tuple[str, str]:
+    """Return the reason and the excuses for `conclude`, for a register whose operations are linearizable.
+
+    A read may find the value of an unanswered write after a later write was acknowledged. Either the first write took
+    effect late, or the second was lost. The reason is empty if any other operation shows an acknowledged write.
+    """
+    unanswered = {plain(op.value): op for op in ops if op.outcome == UNKNOWN and op.op == "write"}
+    if not unanswered:
+        return "", ""
+    reads = [op for op in ops if op.op == "read" and op.outcome == OK and plain(op.result) in unanswered]
+    if not reads:
+        return "", ""
+    changes = [op for op in ops if op.op != "read" and _stored(op) is not _NOTHING]
+    sources = Counter(value for op in changes if (value := _stored(op)) in unanswered)
+    replaced = Overwrites(op for op in changes if op.outcome == OK)
+    late = {
+        id(op)
+        for op in reads
+        if sources[value := plain(op.result)] == 1 and unanswered[value].start < replaced.before(op.start)
+    }
+    tested = any(
+        op.outcome == OK and op.op != "write" and id(op) not in late and replaced.before(op.start) > -math.inf
+        for op in ops
+    )
+    reason = (
+        "every read after an acknowledged write found an earlier, unanswered one"
+        if late and not tested
+        else ""
+    )
+    return reason, excused("reads that are right only if an unanswered write took effect late", len(late))
+
+
+class Overwrites:
+    """The acknowledged changes of a register, by the times of their answers."""
+
+    def __init__(self, changes: Iterable[Op]) -> None:
+        ordered = sorted(changes, key=attrgetter("end"))
+        self._ends = [op.end for op in ordered]
+        self._starts = [-math.inf, *accumulate((op.start for op in ordered), max)]
+
+    def before(self, time: float) -> float:
+        """Return the latest start of a change that ended before this time: all older values were gone by then."""
+        return self._starts[bisect.bisect_left(self._ends, time)]
 
 
 def _found_later(

@@ -221,6 +221,21 @@ def by_client(ops: Iterable[Op]) -> Iterable[list[Op]]:
     return [sorted(own, key=attrgetter("start", "end")) for own in found.values()]
 
 
+def by_value(ops: Iterable[Op]) -> dict[Hashable, Op] | None:
+    """Return the operations by their `plain` values; None if two of them may have stored the same value.
+
+    A refused operation may be repeated. Then the result has the attempt that was not refused.
+    """
+    found: dict[Hashable, Op] = {}
+    for op in ops:
+        other = found.setdefault(value := plain(op.value), op)
+        if other is not op and op.outcome != FAIL:
+            if other.outcome != FAIL:
+                return None
+            found[value] = op
+    return found
+
+
 def by_key(ops: Iterable[Op], known: Sequence[str]) -> dict[str, list[Op]]:
     """Group the operations of the `known` kinds by key, in their order."""
     found: dict[str, list[Op]] = defaultdict(list)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from laila.lab.checkers.operations import OK, Op
-from laila.lab.checkers.verdict import Explanation, Judgement, conclude
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused
 
 CHECK = "symmetric peering"
 CHECK_END = "all links up"
@@ -44,20 +44,28 @@ def _during(asked: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgemen
         reason = f"{len(nodes)} nodes were asked for their peers, and a link has two ends"
         return conclude(CHECK, "links", count, reason=reason)
     by_node = {node: [op for op in asked if op.node == node] for node in nodes}
+    answers = {node: [op for op in by_node[node] if op.outcome == OK] for node in nodes}
     found: list[Explanation] = []
     shared = dict.fromkeys(itertools.combinations(nodes, 2), 0.0)
+    hidden, unproven = 0, []
     for one, other in shared:
         ends = [*_runs(by_node[one], other, grace)], [*_runs(by_node[other], one, grace)]
         for here, there, since, until in _together(*ends):
             shared[one, other] += until - since
             if here.up != there.up and until - since > grace:
                 found.append(_one_sided(here, there, since, until, grace))
+        spans = [*_together(*([*_runs(answers[a], b, grace)] for a, b in ((one, other), (other, one))))]
+        if gaps := sum(here.up != there.up and until - since > grace for here, there, since, until in spans):
+            hidden += gaps
+            if sum(until - since for here, there, since, until in spans if here.up == there.up) <= grace:
+                unproven.append(f"{one} and {other} disagreed nearly whenever both answered")
     few = [
         f"the two ends of {one} and {other} were seen together for {seconds:.1f} s, and may differ for {grace:g} s"
         for (one, other), seconds in shared.items()
         if seconds <= grace
     ]
-    return conclude(CHECK, "links", count, found, few[0] if few else "")
+    excuses = excused(f"one-sided links of over {grace:g} s that failed requests interrupted", hidden)
+    return conclude(CHECK, "links", count, found, next(iter(few + unproven), ""), excuses=excuses)
 
 
 def _in_the_end(asked: Sequence[Op], nodes: Sequence[str]) -> Judgement:

@@ -3,16 +3,23 @@
 `enqueue` has the message in `value`. `dequeue` has it in `result`, or null when the queue was empty. Every message is
 enqueued once. A dequeue with unknown outcome may have taken one message, unless the queue delivers at least once: then
 it must deliver that message again. A message may come late, so it is lost only if the clients have waited for it.
+
+Unanswered dequeues are frequent while a queue is down, which is just when it loses messages. So they always prevent the
+verdict illegal, but give the verdict ok only if the history supports them: see `_doubt`.
 """
 
 from __future__ import annotations
 
+import bisect
+import math
+from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from operator import attrgetter
 
-from laila.lab.checkers.operations import FAIL, UNKNOWN, Op, backwards, plain, said
-from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
+from laila.lab.checkers.operations import FAIL, UNKNOWN, Op, backwards, by_value, plain, said
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, judge_each
 
 CHECK = "queue"
 LOST = "an acknowledged message is lost"
@@ -20,6 +27,8 @@ TWICE = "a message is delivered twice"
 PHANTOM = "a message that no client enqueued"
 REFUSED = "a message whose enqueue was refused"
 EARLY = "a message before its enqueue was begun"
+IMMEDIATE = 0.5
+"""Seconds. If a client's next operation began sooner than this after a dequeue began, that dequeue did not time out."""
 
 
 def judge_all(ops: Iterable[Op], redelivery: bool = False, within: float = 0.0) -> list[Judgement]:
@@ -35,8 +44,7 @@ def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float =
     """Judge one queue, which is empty at the beginning."""
     ops = sorted(ops, key=attrgetter("end", "start"))
     enqueues, dequeues = ([op for op in ops if op.op == kind] for kind in ("enqueue", "dequeue"))
-    sent = {plain(op.value): op for op in enqueues}
-    if len(sent) < len(enqueues):
+    if (sent := by_value(enqueues)) is None:
         return conclude(
             CHECK, key, len(ops), reason="a message was enqueued twice, so it may be delivered twice"
         )
@@ -51,18 +59,66 @@ def judge(ops: Sequence[Op], key: str, redelivery: bool = False, within: float =
     arrivals = [*enqueues, *(op for op in dequeues if redelivery and op.outcome == UNKNOWN)]
     waited = max((op.start for op in arrivals), default=0.0) + within
     due = [op for op in missing if last and last.result is None and max(op.end, waited) < last.start]
-    excused = 0 if redelivery else sum(op.outcome == UNKNOWN for op in dequeues)
+    unanswered = [op for op in dequeues if op.outcome == UNKNOWN and last and op.start <= last.end]
+    takers = 0 if redelivery else len(unanswered)
     loss = None
-    if last is not None and len(due) > excused:
-        faults.append(loss := _lost(due, last, excused))
-        count += len(due) - excused
+    if last is not None and len(due) > takers:
+        faults.append(loss := _lost(due, last, takers))
+        count += len(due) - takers
     if len(due) < len(missing):
         reason = (
             f"the queue was not emptied at the end: {len(missing)} acknowledged messages may still be in it"
         )
     elif not deliveries:
         reason = "no message was delivered"
-    return conclude(CHECK, key, len(ops), faults, reason, count=count, loss=loss)
+    elif due and not faults:
+        reason = _doubt(ops, due, unanswered, [(sent[plain(op.result)], op) for op in deliveries])
+    excuses = excused("missing messages that unanswered dequeues may have taken", len(due))
+    return conclude(CHECK, key, len(ops), faults, reason, count=count, loss=loss, excuses=excuses)
+
+
+def _doubt(
+    ops: Sequence[Op], missing: Sequence[Op], unanswered: Sequence[Op], delivered: Sequence[tuple[Op, Op]]
+) -> str:
+    """Return why the unanswered dequeues are too weak an excuse for the missing messages; empty if they are not.
+
+    `delivered` has the enqueue and the dequeue of each delivery.
+    """
+    advice = "let the client report `fail` when it has sent nothing"
+    if (error := _outage_without_survivor(ops, missing, delivered)) is not None:
+        return f"the queue may have forgotten all it held at {error.start:.4f} s, when an operation failed; {advice}"
+    plausible = len({id(op) for op in unanswered} - {id(op) for op in _repeated_errors(ops)})
+    if plausible < len(missing):
+        return (
+            f"of {len(unanswered):,} unanswered dequeues, all but {plausible:,} failed at once after another error, "
+            f"and probably took nothing; {advice}"
+        )
+    return ""
+
+
+def _outage_without_survivor(
+    ops: Sequence[Op], missing: Sequence[Op], delivered: Sequence[tuple[Op, Op]]
+) -> Op | None:
+    """Return an operation that failed while a missing message may have been in the queue, and no delivered one was."""
+    stays = sorted((enqueue.end, dequeue.start) for enqueue, dequeue in delivered)
+    latest = [-math.inf, *accumulate((until for _, until in stays), max)]
+    since = min(op.start for op in missing)
+    errors = sorted((op for op in ops if not op.ok and op.start >= since), key=attrgetter("start"))
+    # after the last enqueue the clients empty the queue on purpose, so further errors there show nothing
+    until = max(op.start for op in ops if op.op == "enqueue")
+    errors[1:] = [op for op in errors[1:] if op.start <= until]
+    return next((op for op in errors if latest[bisect.bisect_left(stays, (op.start,))] <= op.start), None)
+
+
+def _repeated_errors(ops: Sequence[Op]) -> Iterator[Op]:
+    """Yield the operations that followed an error of their client and ended at once, as when a server is down."""
+    clients: dict[str, list[Op]] = defaultdict(list)
+    for op in sorted(ops, key=attrgetter("start")):
+        clients[op.client.partition("#")[0]].append(op)  # after an unknown outcome, NAME goes on as NAME#1
+    for own in clients.values():
+        for before, op, after in zip(own, own[1:], own[2:], strict=False):
+            if not before.ok and after.start - op.start < IMMEDIATE:
+                yield op
 
 
 def _wrong(deliveries: Sequence[Op], sent: Mapping[Hashable, Op], redelivery: bool) -> Iterator[Explanation]:
@@ -83,10 +139,10 @@ def _wrong(deliveries: Sequence[Op], sent: Mapping[Hashable, Op], redelivery: bo
             yield Explanation.of(TWICE, f"{said(op)} repeats {said(earlier)}", (enqueue, earlier, op), op)
 
 
-def _lost(due: Sequence[Op], last: Op, excused: int) -> Explanation:
+def _lost(due: Sequence[Op], last: Op, takers: int) -> Explanation:
     text = f"{said(due[0])} was acknowledged, no dequeue gave its message, and the last one is {said(last)}"
     if len(due) > 1:
         text += f"; {len(due)} messages are missing"
-    if excused:
-        text += f", and dequeues without an answer can have taken only {excused} of them"
+    if takers:
+        text += f", and dequeues without an answer can have taken only {takers} of them"
     return Explanation.of(LOST, text, (due[0], last), last)

@@ -1,25 +1,33 @@
 """Session guarantees: a client never reads an older value than before, and it reads its own writes.
 
 Each key has one writer, which writes increasing whole numbers. A write with unknown outcome may take effect at any
-later time and overwrite greater numbers: reading its number is no fault.
+later time and overwrite greater numbers. But it takes effect once, and before the first read of its number ends: all
+clients must see the writes in one order.
 """
 
 from __future__ import annotations
 
+import bisect
+import math
 import operator
 from collections.abc import Iterable, Sequence
 
+from laila.lab.checkers import cycles
 from laila.lab.checkers.atomic import impossible
 from laila.lab.checkers.missed_writes import later_loss, lost_or_stale
-from laila.lab.checkers.operations import OK, Op, by_client, said
-from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
+from laila.lab.checkers.operations import FAIL, OK, Op, backwards, by_client, said
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, judge_each
 
 CHECK = "session guarantees"
 BACKWARDS = "a client read an older value than before"
 OWN = "a client did not read what it had written"
 NO_NUMBER = "a value that is no number of the writer"
+NO_ORDER = "reads that no order of the writes allows"
 NOTHING = 0
 """The number of a read that found nothing."""
+
+Step = tuple[Op, Op]
+"""A read or a write, and a later read by the same client, which must not find an older value."""
 
 
 def judge_all(ops: Iterable[Op]) -> list[Judgement]:
@@ -36,13 +44,18 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     if not all(map(_is_number, numbers)) or any(map(operator.ge, numbers, numbers[1:])):
         reason = "the writer did not write greater and greater numbers, so their order is not known"
         return conclude(CHECK, key, count, reason=reason)
+    if reason := backwards([*written, *reads]):
+        return conclude(CHECK, key, count, reason=reason)
     writes: dict[object, Op] = {op.value: op for op in written}
     found: list[Explanation] = []
-    compared = 0
+    steps: list[Step] = []
     for own in by_client(op for op in ops if op.outcome == OK):
-        faults, times = _of_client(own, writes)
+        faults, allowed = _of_client(own, writes)
         found += faults
-        compared += times
+        steps += allowed
+    late = {id(read) for before, read in steps if _number(read) < _number(before)}
+    if late:  # else the order of the numbers is a valid one
+        found += _WriteOrder(written, reads, steps).faults()
     if found:
         first, *rest = sorted(found, key=lambda why: why.offender.end)
         first = lost_or_stale(first, ops) if first.kind in (BACKWARDS, OWN) else first
@@ -50,33 +63,86 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         missed = [(why.offender, _number(why.operations[0])) for why in old]
         loss = later_loss(first, missed, old.__getitem__, ops)
         return conclude(CHECK, key, count, [first], count=len(found), loss=loss)
-    reason = (
-        "" if compared else "no client read it twice, or after it wrote it, so there was nothing to compare"
-    )
-    return conclude(CHECK, key, count, reason=reason)
+    if not steps:
+        reason = "no client read it twice, or after it wrote it, so there was nothing to compare"
+    elif all(id(read) in late for _, read in steps):
+        reason = "every read that could be compared went back to an unanswered write"
+    elif any(op.outcome != FAIL for op in written) and all(op.result is None for op in reads):
+        reason = "no read found a value, so the store may keep nothing"
+    excuses = excused("reads that are right only if an unanswered write took effect late", len(late))
+    return conclude(CHECK, key, count, reason=reason, excuses=excuses)
 
 
-def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explanation], int]:
-    """Return the faults in the reads of one client, and the number of comparisons."""
+def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explanation], list[Step]]:
+    """Return the faults in the reads of one client, and the steps that are no fault by themselves."""
     found: list[Explanation] = []
     before: dict[str, Op] = {}
     """The last read and the last write."""
-    compared = 0
+    steps: list[Step] = []
     for op in own:
         if op.op == "read":
             if (why := _nobodys(op, writes)) is not None:
                 found.append(why)
                 continue
-            value, compared = _number(op), compared + len(before)
-            excused = value != NOTHING and not writes[value].ok
+            value = _number(op)
+            unanswered = value != NOTHING and not writes[value].ok
             for last in before.values():
-                if value < _number(last) and not excused:
+                if value < _number(last) and not unanswered:
                     mine = (OWN, ", by the same client, was acknowledged")
                     kind, how = mine if last.op == "write" else (BACKWARDS, " by the same client")
                     text = f"{said(op)} began after {said(last)}{how}"
                     found.append(Explanation(kind, text, (last, op), op))
+                else:
+                    steps.append((last, op))
         before[op.op] = op
-    return found, compared
+    return found, steps
+
+
+class _WriteOrder:
+    """The graph of which write took effect before which. A cycle means that no order fits.
+
+    Write n is node 2n + 1. Node 2n stands for the start of that write, and so comes before it and all later ones.
+    """
+
+    def __init__(self, written: Sequence[Op], reads: Sequence[Op], steps: Sequence[Step]) -> None:
+        self.writes = [op for op in written if op.outcome != FAIL]
+        self.nodes = {op.value: 2 * n + 1 for n, op in enumerate(self.writes)}
+        self.reads = [op for op in reads if _is_number(op.result) and op.result in self.nodes]
+        self.steps = [(a, b) for a, b in steps if NOTHING != _number(a) != _number(b)]
+
+    def faults(self) -> list[Explanation]:
+        """Explain the first read with which no order fits any more."""
+        if not self._cycle(math.inf):
+            return []
+        ends = sorted(op.end for op in self.reads)
+        until = ends[bisect.bisect_left(ends, True, key=lambda end: bool(self._cycle(end)))]
+        cycle = self._cycle(until)
+        edges = set(zip(cycle, [*cycle[1:], cycle[0]], strict=True))
+        steps = {self._edge(step): step for step in self.steps if step[1].end <= until}
+        told = sorted((steps[edge] for edge in edges & steps.keys()), key=lambda step: step[1].end)[-2:]
+        offender = told[-1][1]
+        text = "; ".join(f"{said(read)} followed {said(before)}" for before, read in told)
+        text += ". A write without an answer takes effect only once, before it is first read"
+        return [Explanation.of(NO_ORDER, text, (op for step in told for op in step), offender)]
+
+    def _edge(self, step: Step) -> tuple[int, int]:
+        return self.nodes[_number(step[0])], self.nodes[_number(step[1])]
+
+    def _cycle(self, until: float) -> list[int]:
+        """Return a cycle among the reads that ended by then; empty if there is none."""
+        starts, after_all = [op.start for op in self.writes], 2 * len(self.writes)
+        graph: dict[int, set[int]] = {node: set() for node in range(after_all + 1)}
+        for n, write in enumerate(self.writes):
+            graph[2 * n] = {2 * n + 1, 2 * n + 2}
+            if write.ok:
+                graph[2 * n + 1].add(2 * n + 2)
+        for read in self.reads:
+            if starts[(node := self.nodes[read.result]) // 2] <= read.end <= until:
+                graph[node].add(2 * bisect.bisect_right(starts, read.end))
+        for first, second in (self._edge(step) for step in self.steps if step[1].end <= until):
+            graph[first].add(second)
+        component = next(cycles.components(graph), None)
+        return [] if component is None else cycles.short_cycle(graph, component)
 
 
 def _nobodys(read: Op, writes: dict[object, Op]) -> Explanation | None:

@@ -2,7 +2,8 @@
 
 `add` and `remove` have the element in `value`, `list` has all elements in `result`. Every element is added once, and
 may be removed at any time. An addition with unknown outcome may take effect at any later time, or never, but an
-element that was listed once must stay, until a client begins to remove it.
+element that was listed once must stay, until a client begins to remove it. Once it is gone, it must not come back.
+So each element by itself is linearizable.
 
 A missing element is a *lost write* if the last list through every node lacks it; else the list is a *stale read*. Each
 wrong element counts once, however many lists show it.
@@ -10,13 +11,22 @@ wrong element counts once, however many lists show it.
 
 from __future__ import annotations
 
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from laila.lab.checkers.operations import FAIL, OK, Op, backwards, plain, said, short
-from laila.lab.checkers.verdict import LOST_WRITE, STALE_READ, Explanation, Judgement, conclude, judge_each
+from laila.lab.checkers.operations import FAIL, OK, Op, backwards, by_value, plain, said, short
+from laila.lab.checkers.verdict import (
+    LOST_WRITE,
+    STALE_READ,
+    Explanation,
+    Judgement,
+    conclude,
+    excused,
+    judge_each,
+)
 
 CHECK = "set"
 LOST = "an acknowledged element is not there"
@@ -26,6 +36,7 @@ EARLY = "an element before its addition was begun"
 REFUSED = "an element whose addition was refused"
 DOUBLE = "an element that is listed twice"
 RISEN = "an element whose removal was acknowledged"
+RETURNED = "an element that was gone is back"
 
 
 def judge_all(ops: Iterable[Op], noun: str = "element") -> list[Judgement]:
@@ -38,20 +49,21 @@ def judge(ops: Sequence[Op], key: str, noun: str = "element") -> Judgement:
     adds = [op for op in ops if op.op == "add"]
     lists = sorted((op for op in ops if op.op == "list" and op.outcome == OK), key=lambda op: op.start)
     count = len(adds) + len(lists)
-    if reason := backwards([*adds, *lists]):
+    removals = [op for op in ops if op.op == "remove" and op.outcome != FAIL]
+    if reason := backwards([*adds, *removals, *lists]):
         return conclude(CHECK, key, count, reason=reason)
-    added = {plain(op.value): op for op in adds}
-    if len(added) < len(adds):
-        twice = Counter(plain(op.value) for op in adds).most_common(1)[0][0]
+    if (added := by_value(adds)) is None:
+        twice = Counter(plain(op.value) for op in adds if op.outcome != FAIL).most_common(1)[0][0]
         reason = f"{twice} was added more than once, so it cannot be known which addition is seen"
         return conclude(CHECK, key, count, reason=reason)
-    removals = [op for op in ops if op.op == "remove" and op.outcome != FAIL]
     listings = _Listings(added, removals, lists, noun)
     faults = listings.faults()
     loss = next((why for why in faults if why.anomaly == LOST_WRITE), None)
-    return conclude(
-        CHECK, key, count, faults, _vacuous(adds, lists, noun), count=len(listings.wrong), loss=loss
-    )
+    reason = _vacuous(adds, lists, noun)
+    if (absent := listings.excused()) and not reason and not listings.shown[-1]:
+        reason = f"the last list is empty, so the set may have lost every {noun}"
+    excuses = excused(f"missing {noun}s that unanswered removals may have taken", absent)
+    return conclude(CHECK, key, count, faults, reason, count=len(listings.wrong), loss=loss, excuses=excuses)
 
 
 class _Listings:
@@ -68,20 +80,29 @@ class _Listings:
         """For each element, the list with it that ended first."""
         for op, shown in sorted(zip(lists, self.shown, strict=True), key=lambda pair: pair[0].end):
             self.first |= dict.fromkeys(shown.keys() - self.first.keys(), op)
-        self.removed: dict[Hashable, Op] = {}
-        """For each element, the first removal that may have come after its addition."""
+        self.removed: dict[Hashable, list[Op]] = defaultdict(list)
+        """For each element, the removals that may have come after its addition, in the order of their starts."""
         self.gone: dict[Hashable, Op] = {}
-        """The first acknowledged one that certainly did."""
+        """Of the removals and lists which show that an element was there and is gone, the one that ended first."""
         for op in sorted(removals, key=lambda op: op.start):
             if (add := added.get(element := plain(op.value))) and add.start <= op.end:
-                self.removed.setdefault(element, op)
+                self.removed[element].append(op)
                 if op.ok and min(add.end, self.first.get(element, add).end) < op.start:
-                    self.gone.setdefault(element, op)
+                    _keep_first(self.gone, element, op)
+        self.last_seen: dict[Hashable, float] = {}
+        """For each element with a removal, the latest start of a list with it."""
+        for op, shown in zip(lists, self.shown, strict=True):
+            self.last_seen |= dict.fromkeys(shown.keys() & self.removed.keys(), op.start)
+
+    def excused(self) -> int:
+        """Return the number of elements that are gone, although none of their removals was acknowledged."""
+        return sum(not any(op.ok for op in self.removed[element]) for element in self.gone)
 
     def faults(self) -> list[Explanation]:
         """Return the first fault of each list with an element too many, and of the first lists that lack one."""
+        missing = self._missing()  # first, because it completes `gone`
         strange = [self._strange(op, shown) for op, shown in zip(self.lists, self.shown, strict=True)]
-        return [why for why in (*strange, *self._missing()) if why is not None]
+        return [why for why in (*strange, *missing) if why is not None]
 
     def _strange(self, op: Op, shown: dict[Hashable, None]) -> Explanation | None:
         """Explain the first element that the list must not have."""
@@ -102,7 +123,11 @@ class _Listings:
             elif add.start > op.end:
                 tell(EARLY, element, f"and was over before {said(add)} was begun", add)
             elif (gone := self.gone.get(element)) and gone.end < op.start:
-                tell(RISEN, element, f"and began after {said(gone)} was acknowledged", gone)
+                if gone.op == "remove":
+                    tell(RISEN, element, f"and began after {said(gone)} was acknowledged", gone)
+                else:
+                    but = f"and began after {said(gone)} had shown the effect of its removal"
+                    tell(RETURNED, element, but, gone, self.removed[element][0])
         if len(shown) < len(op.result):
             for element, times in Counter(plain(one) for one in op.result).items():
                 if times > 1:
@@ -125,8 +150,15 @@ class _Listings:
                 there.add(due[turn][1])
                 turn += 1
             for one in there - shown.keys():
-                if one not in self.removed or self.removed[one].start >= op.end:
-                    missed[one] = op if one not in missed or op.end < missed[one].end else missed[one]
+                if one not in self.removed or self.removed[one][0].start > op.end:
+                    _keep_first(missed, one, op)
+                elif one not in self.gone or op.end < self.gone[one].end:
+                    self.gone[one] = op
+        for one, op in self.gone.items():
+            # a removal that ended before a list with the element began has not removed it
+            seen = self.last_seen.get(one, -math.inf)
+            if seen <= op.end and not any(seen <= by.end and by.start <= op.end for by in self.removed[one]):
+                _keep_first(missed, one, op)
         self.wrong.update(missed)
         if not missed:
             return []
@@ -161,6 +193,12 @@ class _Listings:
         if len(missed) > 1:
             evidence += f"; of {len(missed):,} {self.noun}s that lists lacked, {len(lost):,} are lost"
         return replace(why, anomaly=anomaly, evidence=evidence), lost
+
+
+def _keep_first(ops: dict[Hashable, Op], element: Hashable, op: Op) -> None:
+    """Record the operation for the element, unless the recorded one ended earlier."""
+    if element not in ops or op.end < ops[element].end:
+        ops[element] = op
 
 
 def _vacuous(adds: Sequence[Op], lists: Sequence[Op], noun: str) -> str:

@@ -7,14 +7,16 @@ refused one never does.
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Any, Final
 
 from laila.lab.checkers.atomic import impossible
-from laila.lab.checkers.missed_writes import lost_or_stale
+from laila.lab.checkers.missed_writes import Overwrites, late_writes, lost_or_stale
 from laila.lab.checkers.operations import FAIL, OK, Op, backwards, plain, said, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 from laila.lab.checkers.wing_gong import (
@@ -61,13 +63,38 @@ def judge(ops: Sequence[Op], key: str, bounds: Bounds = USUAL, *, needs_swap: bo
     found = decide(calls, bounds)
     if found.blocked is not None:
         return conclude(CHECK, key, count, [lost_or_stale(explained(calls, found.blocked, ops), ops)])
-    if (
-        needs_swap
-        and not found.reason
-        and not any(op.op == "cas" and op.ok and op.result is True for op in ops)
-    ):
+    if found.reason:
+        return conclude(CHECK, key, count, _without_source(calls, ops), found.reason)
+    if needs_swap and not any(op.op == "cas" and op.ok and op.result is True for op in ops):
         return conclude(CHECK, key, count, reason="no swap succeeded, so there is nothing to judge")
-    return conclude(CHECK, key, count, reason=found.reason or ("" if tested(ops) else UNTESTED))
+    reason, excuses = late_writes(ops)
+    return conclude(CHECK, key, count, reason=reason if tested(ops) else UNTESTED, excuses=excuses)
+
+
+def _without_source(calls: Sequence[ModelCall], ops: Sequence[Op]) -> list[Explanation]:
+    """Explain the first call that found a value which nobody had written, or which had certainly been replaced.
+
+    This needs no search, so it also works where many open calls make the search give up.
+    """
+    changes = sorted((call for call in calls if not call.looks), key=lambda call: call.start)
+    starts: dict[Hashable, list[float]] = defaultdict(list, {None: [-math.inf]})
+    ends: dict[Hashable, list[float]] = defaultdict(list, {None: [-math.inf]})
+    for call in changes:
+        starts[call.what[-1]].append(call.start)
+        ends[call.what[-1]].append(call.end)
+    latest = {value: list(accumulate(own, max)) for value, own in ends.items()}
+    replaced = Overwrites(call.op for call in changes if not call.open)
+
+    finders = (call for call in calls if call.what[0] in (READ, SWAP) and not call.open)
+    for call in sorted(finders, key=lambda call: call.end):
+        if not (begun := bisect.bisect_right(starts.get(value := call.what[1], ()), call.end)):
+            return [_alone(call, calls, ops)]
+        if (written := latest[value][begun - 1]) < replaced.before(call.start):
+            newer = next(one.op for one in changes if written < one.start and one.end < call.start)
+            text = f"{said(call.op)} began after {said(newer)} had replaced that value"
+            kind = READ_WRONG if call.what[0] == READ else SWAP_WRONG
+            return [lost_or_stale(Explanation.of(kind, text, (newer, call.op), call.op), ops)]
+    return []
 
 
 def tested(ops: Sequence[Op]) -> bool:

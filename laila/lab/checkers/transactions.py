@@ -4,13 +4,17 @@
 lists that were read; null is an empty list. Each element is appended to its list once. So a read shows the order of all
 appends in it, and an append that no read has comes after the longest read. A transaction with unknown outcome has
 committed if a read has one of its elements; else it does not count.
+
+Most levels allow stale reads, so a store that keeps nothing violates none of them. Only the lab's final reads prove a
+loss. Without them, appends that later reads lack are excused and counted.
 """
 
 from __future__ import annotations
 
 import json
+import math
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from operator import attrgetter
@@ -19,6 +23,7 @@ from typing import Any
 from laila.lab.checkers.dependencies import RW, WR, WW, Dependencies
 from laila.lab.checkers.operations import (
     FAIL,
+    UNKNOWN,
     Op,
     backwards,
     concurrent,
@@ -28,7 +33,7 @@ from laila.lab.checkers.operations import (
     tail,
     without_collector,
 )
-from laila.lab.checkers.verdict import Explanation, Judgement, conclude, nothing
+from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, nothing
 
 DURING, CLOSING = "lists", "final"
 """The `key` of a transaction's operation. Final reads have CLOSING: they wait for all acknowledged appends."""
@@ -57,7 +62,12 @@ def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
     lists = _lists(txns)
     if reason := backwards(txns) or next((one.ambiguous for one in lists if one.ambiguous), ""):
         return [conclude(check, DURING, len(txns), reason=reason)]
-    faults = [[why for why in (one.first_fault(), one.lost()) if why is not None] for one in lists]
+    wrong_reads = [one.first_fault() for one in lists]
+    commits = _commits(txns, lists)
+    faults = [
+        [why for why in (wrong, one.lost(commits)) if why is not None]
+        for one, wrong in zip(lists, wrong_reads, strict=True)
+    ]
     found = [why for whys in faults for why in whys]
     committed = {number for number, op in enumerate(txns) if op.ok}
     committed.update(one.writers[element] for one in lists for element in one.places)
@@ -66,9 +76,35 @@ def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
         if not whys:  # a list with a fault has no order, and would give cycles that never happened
             found += one.connect(graph, committed)
     found += graph.anomalies(committed)
-    return _by_kind(check, found, len(txns)) or [
-        conclude(check, DURING, len(txns), reason=_vacuous(txns, lists))
-    ]
+    found = found or list(graph.conflicts((one.key, one.unread(committed)[:UNREAD]) for one in lists))
+    if found:
+        return _by_kind(check, found, len(txns))
+    reason = _vacuous(txns, lists) or graph.undecided
+    seen, missed = map(sum, zip(*(one.visibility() for one in lists), (0, 0), strict=True))
+    if missed > seen and not reason:
+        reason = (
+            f"other transactions read only {seen:,} acknowledged appends, so the store may have lost the rest; "
+            "strict-serializable forbids stale reads"
+        )
+    excuses = excused("acknowledged appends that all later reads lack, which may be stale", missed)
+    return [conclude(check, DURING, len(txns), reason=reason, excuses=excuses)]
+
+
+def _commits(ops: Sequence[Op], lists: Sequence[_List]) -> dict[int, float]:
+    """Return when each transaction was known to have committed: by its answer, or by a read of one of its elements.
+
+    Final reads do not count, because the other final reads have not waited for what they found.
+    """
+    commits = {number: op.end for number, op in enumerate(ops) if op.ok}
+    for one in lists:
+        for element, place in one.places.items():
+            if ops[writer := one.writers[element]].outcome == UNKNOWN:
+                readers = (
+                    ops[reader] for reader, seen, _ in one.reads if seen[place : place + 1] == [element]
+                )
+                end = next((op.end for op in readers if op.key != CLOSING), math.inf)
+                commits[writer] = min(end, commits.get(writer, math.inf))
+    return commits
 
 
 def _by_kind(check: str, found: Iterable[Explanation], operations: int) -> list[Judgement]:
@@ -152,26 +188,42 @@ class _List:
         text = f"{said(op)} found {what} in {self.key}, {but}"
         return Explanation.of(kind, text, (op, None if other is None else self.ops[other]), op)
 
-    def lost(self) -> Explanation | None:
-        """Return the first acknowledged append that no final read has; None if there is no final read."""
+    def lost(self, commits: Mapping[int, float]) -> Explanation | None:
+        """Return the first committed append that no final read has; None if there is no final read."""
         final = [(reader, seen) for reader, seen, _ in self.reads if self.ops[reader].key == CLOSING]
         if not final:
             return None
         there, (reader, seen) = {element for _, seen in final for element in seen}, final[-1]
         for element, writer in self.writers.items():
             op = self.ops[writer]
-            if op.ok and element not in there and op.end < self.ops[reader].start:
-                return self._fault(LOST, reader, seen, f"without the {_shown(element)} of {said(op)}", writer)
+            if element not in there and commits.get(writer, math.inf) < self.ops[reader].start:
+                but = f"without the {_shown(element)} of {said(op)}" + (
+                    "" if op.ok else ", whose commit was seen"
+                )
+                return self._fault(LOST, reader, seen, but, writer)
         return None
+
+    def unread(self, committed: Collection[int]) -> list[int]:
+        """Return the committed transactions whose last append no read has."""
+        return [n for n, own in self.appends.items() if n in committed and own[-1] not in self.places]
+
+    def visibility(self) -> tuple[int, int]:
+        """Count the acknowledged appends that another transaction read, and those that only later reads lack."""
+        length = max((len(seen) - own for _, seen, own in self.reads), default=0)
+        latest = max((self.ops[reader].start for reader, _, _ in self.reads), default=-math.inf)
+        seen = missed = 0
+        for element, writer in self.writers.items():
+            if (op := self.ops[writer]).ok:
+                if self.places.get(element, length) < length:
+                    seen += 1
+                elif op.end < latest:
+                    missed += 1
+        return seen, missed
 
     def connect(self, graph: Dependencies, committed: Collection[int]) -> Iterator[Explanation]:
         """Add the list's dependencies to the graph. Yields intermediate reads and lost updates, which need no cycle."""
         order = [(self.writers[element], _raw(element)) for element in self.places]
-        unread = [
-            (writer, _raw(elements[-1]))
-            for writer, elements in self.appends.items()
-            if writer in committed and elements[-1] not in self.places
-        ]
+        unread = [(writer, _raw(self.appends[writer][-1])) for writer in self.unread(committed)]
         for (first, _), (second, element) in pairwise(order):
             graph.add(first, second, WW, self.key, element)
         for second, element in unread if order else ():

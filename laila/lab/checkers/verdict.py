@@ -75,10 +75,12 @@ class Judgement:
     """The workload that did the operations."""
     loss: Explanation | None = None
     """A lost write after `why`, if that is a contradiction of another kind."""
+    excuses: str = ""
+    """What an ok verdict had to excuse, with the number of cases; empty if it needed no excuse."""
 
     def __str__(self) -> str:
         said = (
-            self.reason
+            self.reason or self.excuses
             if self.why is None
             else "; later, ".join(map(str, filter(None, (self.why, self.loss))))
         )
@@ -102,17 +104,32 @@ def conclude(
     *,
     count: int = 0,
     loss: Explanation | None = None,
+    excuses: str = "",
 ) -> Judgement:
     """Judge by the faults, else by the reason why nothing could be decided; without both it is ok.
 
     The explanation is the fault whose offender ended first; of several, the one that is given first. `count`: how many
     faults there are, if not all are given. `loss`: the first lost write, which an earlier fault must not hide.
+    `excuses`: see `Judgement`; an unknown verdict has them in its reason.
     """
     if faults:
         first = min(faults, key=lambda why: why.offender.end)
         loss = None if loss is first else loss
         return Judgement(check, name, Verdict.ILLEGAL, operations, first, count or len(faults), loss=loss)
-    return Judgement(check, name, Verdict.UNKNOWN if reason else Verdict.OK, operations, reason=reason)
+    if reason:
+        reason += f" ({excuses})" if excuses else ""
+        return Judgement(check, name, Verdict.UNKNOWN, operations, reason=reason)
+    return Judgement(check, name, Verdict.OK, operations, excuses=excuses)
+
+
+def excused(what: str, count: int) -> str:
+    """Return the text for `Judgement.excuses`; empty if nothing was excused."""
+    return f"{what}: {count:,}" if count else ""
+
+
+def all_excuses(judgements: Iterable[Judgement]) -> str:
+    """Return the excuses of these judgements as the end of a summary; empty if there are none."""
+    return "".join(f"; {one.name}: {one.excuses}" for one in judgements if one.excuses)
 
 
 def judge_each(

@@ -14,7 +14,7 @@ from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import causes, faults, idle_links, workloads
-from laila.lab.checkers.verdict import Verdict
+from laila.lab.checkers.verdict import Verdict, all_excuses
 from laila.lab.checks.base import CheckContext, CheckFailed, Step, Unsupported
 from laila.lab.checks.links import all_up
 from laila.lab.drivers.base import Driver
@@ -267,7 +267,7 @@ def _told(context: CheckContext, trial: Trial) -> str:
     counts = Counter(op.outcome for ops in trial.ops.values() for op in ops)
     return (
         f"{counts.total()} operations of {len(trial.plan.workloads)} workloads through {len(context.names)} nodes, "
-        f"{counts['unknown']} of them without an answer; {done}"
+        f"{counts['unknown']} of them without an answer{all_excuses(trial.judgements)}; {done}"
     )
 
 
@@ -396,7 +396,7 @@ def verdict_of(workload: str, context: CheckContext) -> str:
     if undecided := [str(one) for one in found if one.verdict is Verdict.UNKNOWN]:
         raise LabError("; ".join(undecided)[:500])
     names = ", ".join(dict.fromkeys(one.check for one in found))
-    return f"{sum(one.operations for one in found)} operations judged: {names}"
+    return f"{sum(one.operations for one in found)} operations judged: {names}{all_excuses(found)}"
 
 
 def _skipped(context: CheckContext) -> str:

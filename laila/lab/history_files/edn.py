@@ -40,6 +40,10 @@ class EdnError(ValueError):
         self.position = position
 
 
+class EdnSet(list[Any]):
+    """The elements of a set in a fixed order, so that equal sets are equal however they were printed."""
+
+
 def values(text: str, *, unwrap: bool = False) -> Iterator[tuple[int, Any]]:
     """Yield each value of the text with the position of its end. Raises EdnError.
 
@@ -62,7 +66,10 @@ def values(text: str, *, unwrap: bool = False) -> Iterator[tuple[int, Any]]:
                 opened, items, discards = token, [], 0
                 continue
             elif kind == _CLOSE and token == _CLOSES.get(opened):
-                value, wrapper = _map(items) if opened == "{" else items, opened in "[("
+                wrapper = opened in "[("
+                value = (
+                    items if wrapper else _map(items) if opened == "{" else EdnSet(sorted(items, key=repr))
+                )
                 opened, items, discards = outer.pop()
                 if unwrap and wrapper and not outer and not discards:
                     continue
@@ -98,7 +105,10 @@ def _map(items: list[Any]) -> dict[str, Any]:
         raise ValueError("a map has a key without a value")
     # not JSON: it would escape the quotes of inner keys, and double their length at each level of maps as keys
     keys = [key if type(key) is str else f"<{_flat(key)}>" for key in items[::2]]
-    return dict(zip(keys, items[1::2], strict=True))
+    found = dict(zip(keys, items[1::2], strict=True))
+    if len(found) < len(keys):
+        raise ValueError("a map has a key twice")
+    return found
 
 
 def _flat(value: Any) -> str:

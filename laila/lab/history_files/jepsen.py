@@ -3,6 +3,8 @@
 A history is a sequence of events (https://github.com/jepsen-io/history). A process invokes an operation, and its next
 event completes it: `ok`, `fail` (it had no effect) or `info` (unknown). An operation without a completion is unknown.
 Only the order of the events counts, so the time of an event is its index.
+
+Anything that could change the meaning of an operation and is not understood is an error, never ignored.
 """
 
 from __future__ import annotations
@@ -13,15 +15,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, short, shortened
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, plain, short, shortened
 from laila.lab.history_files import edn
 from laila.lab.workloads.protocol import misfit
 
 Event = tuple[int, Any]
 """The position of an event in the text, in characters, and its map."""
 _OUTCOMES = {"ok": OK, "fail": FAIL, "info": UNKNOWN}
+_FIELDS = frozenset({"process", "type", "f", "value", "index", "error"})
+_COMMENTS = frozenset({"time", "node", "exception", "debug", "final?"})
+"""Fields that Jepsen and its tests add, and that do not change what an operation did."""
+_KNOWN = _FIELDS | _COMMENTS
 _LOGGED = re.compile(
-    r"(?<!\S)(\d++|:nemesis)[ \t]++:(invoke|ok|fail|info)[ \t]++:(\S++)([^\n]*+)",
+    r"(?<!\S)(\d++|:nemesis)[ \t]++:(\w++)[ \t]++:(\S++)([^\n]*+)",
 )
 """An event in a log: `INFO  jepsen.util - 3 :ok :cas [1 2]`; process, type, function, then value and error."""
 
@@ -36,6 +42,8 @@ class JepsenHistory:
 
     ops: list[Op] = field(default_factory=list)
     nemesis: list[tuple[int, str]] = field(default_factory=list)
+    pending: int = 0
+    """The number of invocations without a completion."""
 
 
 def is_edn(text: str) -> bool:
@@ -50,10 +58,10 @@ def read(text: str, functions: Mapping[str, str]) -> JepsenHistory:
     """
     history = JepsenHistory()
     pairs = list(_pairs(edn.values(text, unwrap=True) if is_edn(text) else _logged(text), history))
-    keyed = _has_keys(pairs)
+    keys: dict[str, Any] | None = {} if _has_keys(pairs) else None
     for pair in pairs:
         try:
-            history.ops.append(_operation(pair, functions, keyed))
+            history.ops.append(_operation(pair, functions, keys))
         except ValueError as error:
             raise BadEvent(str(error), pair.position) from None
     return history
@@ -63,11 +71,19 @@ def _logged(text: str) -> Iterator[Event]:
     """Yield the events of a log. Its other lines are messages for people."""
     for match in _LOGGED.finditer(text):
         process, kind, function, rest = match.groups()
-        try:  # an error follows the value, and need not be EDN
-            value = None if process == ":nemesis" else next(edn.values(rest), (0, None))[1]
+        try:
+            value = None if process == ":nemesis" else _logged_value(kind, rest)
         except edn.EdnError as error:
             raise BadEvent(str(error), match.end()) from None
         yield match.end(), {"process": process.lstrip(":"), "type": kind, "f": function, "value": value}
+
+
+def _logged_value(kind: str, text: str) -> Any:
+    if kind not in ("invoke", "ok"):  # an error may follow the value, and need not be EDN
+        return next(edn.values(text), (0, None))[1]
+    if len(values := list(edn.values(text))) != 1:
+        raise edn.EdnError(f"an event of type :{shortened(kind)} has one value, not {len(values)}", 0)
+    return values[0][1]
 
 
 @dataclass(slots=True)
@@ -93,11 +109,15 @@ def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
         if not isinstance(event, dict) or "type" not in event or "process" not in event:
             raise BadEvent(f"an event is a map with :type and :process, not {short(event)}", position)
         given = event.get("index")
+        if type(given) is int and 0 <= given <= index:
+            raise BadEvent(f":index {given} follows {index}; sort the events by their :index", position)
         index = given if type(given) is int and index < given < 2**53 else index + 1
         # Elle's histories may leave out the function
         process, kind, function = str(event["process"]), str(event["type"]), str(event.get("f", "txn"))
         if process == "nemesis":
             history.nemesis.append((index, function))
+        elif not _KNOWN.issuperset(event):
+            raise BadEvent(_unknown_field(min(event.keys() - _KNOWN)), position)
         elif kind == "invoke":
             if process in running:
                 raise BadEvent(
@@ -115,6 +135,16 @@ def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
             pair.position, pair.outcome, pair.result = position, _OUTCOMES[kind], event.get("value")
             pair.end = math.inf if kind == "info" else index
             pair.error = "" if event.get("error") is None else short(event["error"])
+    history.pending = len(running)
+
+
+def _unknown_field(name: str) -> str:
+    advice = (
+        "write each :value as [key value]"
+        if name == "key"
+        else "remove it if it does not change the operation"
+    )
+    return f"the field :{shortened(name)} is not understood; {advice}"
 
 
 def _has_keys(pairs: Sequence[_Pair]) -> bool:
@@ -125,16 +155,16 @@ def _has_keys(pairs: Sequence[_Pair]) -> bool:
     return bool(swaps) and all(_is_pair(one) and list(map(_is_pair, one)) == [False, True] for one in swaps)
 
 
-def _operation(pair: _Pair, functions: Mapping[str, str], keyed: bool) -> Op:
-    """Convert a pair of events. Raises ValueError."""
+def _operation(pair: _Pair, functions: Mapping[str, str], keys: dict[str, Any] | None) -> Op:
+    """Convert a pair of events. `keys` collects the keys by their names, if values have keys. Raises ValueError."""
     if (name := functions.get(pair.function)) is None:
         known = ", ".join(f":{one}" for one in functions)
         raise ValueError(f"this model has {known}, and no :{short(pair.function)}; choose another with --as")
     key, value, result = "", pair.value, pair.result if pair.outcome == OK else None
-    if keyed:
-        if not _is_pair(value) or (pair.outcome == OK and not _is_pair(result)):
-            raise ValueError("the reads or swaps have keys, so every value must be [key value]")
-        key, value, result = str(value[0]), value[1], result and result[1]
+    if keys is not None:
+        key, value, result = _key(pair, keys), value[1], result and result[1]
+    if pair.outcome == OK:
+        _check_completion(pair.function, value, result)
     if pair.function == "read":
         value, result = None, [] if name == "list" and result is None else result
     elif name == "cas":
@@ -158,5 +188,35 @@ def _operation(pair: _Pair, functions: Mapping[str, str], keyed: bool) -> Op:
     return op
 
 
+def _key(pair: _Pair, keys: dict[str, Any]) -> str:
+    """Return the name of an operation's key. Raises ValueError."""
+    values = [pair.value, pair.result] if pair.outcome == OK else [pair.value]
+    if not all(map(_is_pair, values)):
+        raise ValueError("the reads or swaps have keys, so every value must be [key value]")
+    key = pair.value[0]
+    if plain(values[-1][0]) != plain(key):
+        raise ValueError(
+            f"an operation on the key {short(key)} completes with the key {short(values[-1][0])}"
+        )
+    if plain(other := keys.setdefault(str(key), key)) != plain(key):
+        raise ValueError(f"the keys {short(other)} and {short(key)} have the same name; rename one")
+    return str(key)
+
+
+def _check_completion(function: str, value: Any, result: Any) -> None:
+    """Raise ValueError if the values of a successful operation have a form whose meaning is not known."""
+    if function == "txn":
+        steps = result if isinstance(result, list) else ()
+        if any(isinstance(step, list) and step and isinstance(step[-1], edn.EdnSet) for step in steps):
+            raise ValueError("a transaction reads lists, whose order counts, and not sets")
+    elif function == "read":
+        if value is not None and value != result:  # Knossos copies the result into the invocation
+            raise ValueError(f"a :read is invoked with nil or [key nil], not with {short(value)}")
+    elif value != result:
+        raise ValueError(
+            f"a :{function} of {short(value)} completes with {short(result)}; :ok must repeat the value"
+        )
+
+
 def _is_pair(value: Any) -> bool:
-    return isinstance(value, list) and len(value) == 2
+    return type(value) is list and len(value) == 2

@@ -98,6 +98,7 @@ def judge_file(path: str | Path, model: str, options: JudgeOptions | None = None
 
     The verdict is the worst of all keys. Registers on which nothing was tested do not count beside tested ones: Jepsen
     begins new keys until its time is over. Raises BadConfig for a file that cannot be read completely, with the line.
+    The verdict on the history of a killed run of laila is unknown.
     """
     if model not in MODELS:
         raise BadConfig(f"--as takes {', '.join(MODELS)}, not {model!r}")
@@ -107,28 +108,43 @@ def judge_file(path: str | Path, model: str, options: JudgeOptions | None = None
     if options.isolation and model != "append":
         raise BadConfig("--isolation goes with --as append")
     with without_collector():
-        ops, nemesis, isolation = _read(Path(path), MODELS[model])
-        found = MODELS[model].judge(ops, replace(options, isolation=options.isolation or isolation))
+        file = _read(Path(path), MODELS[model])
+        found = MODELS[model].judge(file.ops, replace(options, isolation=options.isolation or file.isolation))
     found.sort(key=lambda one: one.why.offender.end if one.why else 0.0)
     counted = worst_first([one for one in found if one.reason != swaps.UNTESTED] or found)
     untested = len(found) - len(counted)
-    text = _text(counted, untested, nemesis or (), by_key=model != "append")
-    if nemesis is not None:
+    if file.incomplete:
+        found = saved_history.as_incomplete(found)
+        reasons = [one.reason for one in found if one.reason and one.reason != swaps.UNTESTED]
+        return JudgedFile(
+            Verdict.UNKNOWN, tuple(worst_first(found)), "unknown: " + "\n".join(reasons[:LISTED])
+        )
+    text = _text(counted, untested, file.nemesis or (), by_key=model != "append")
+    if file.pending:
+        text += f"\noperations without a completion, whose outcome is unknown: {file.pending:,}"
+    if file.nemesis is not None:
         text = _TIMES.sub(lambda at: f"index {at[3] or f'{at[1]} to {at[2]}'}", text)
     return JudgedFile(worst(counted), tuple(worst_first(found)), text)
 
 
-def _read(path: Path, model: HistoryModel) -> tuple[list[Op], list[tuple[int, str]] | None, str]:
-    """Return the operations, the events of the nemesis if Jepsen wrote the file, and the isolation that it names."""
+@dataclass(frozen=True, slots=True)
+class _File:
+    ops: list[Op]
+    nemesis: list[tuple[int, str]] | None = None
+    """The events of the nemesis, if Jepsen wrote the file."""
+    pending: int = 0
+    """Jepsen's invocations without a completion."""
+    isolation: str = ""
+    incomplete: bool = False
+
+
+def _read(path: Path, model: HistoryModel) -> _File:
     try:
         with path.open("rb") as file:
             if _OURS.match(file.peek(100)):
                 saved = saved_history.read(file)
-                return (
-                    _ours(path, saved, model),
-                    None,
-                    saved.options.get(model.workload, {}).get("isolation", ""),
-                )
+                isolation = saved.options.get(model.workload, {}).get("isolation", "")
+                return _File(_ours(path, saved, model), isolation=isolation, incomplete=saved.incomplete)
             text = file.read().decode("utf-8-sig", "surrogateescape")
     except OSError as error:
         hint = "; `laila lab recheck` takes the folder of a run" if path.is_dir() else ""
@@ -140,13 +156,14 @@ def _read(path: Path, model: HistoryModel) -> tuple[list[Op], list[tuple[int, st
         raise BadConfig(f"{path}, line {line}: {error}") from error
     if not history.ops and not history.nemesis:
         raise _no_operations(path)
-    return history.ops, history.nemesis, ""
+    return _File(history.ops, history.nemesis, history.pending)
 
 
 def _ours(path: Path, saved: saved_history.SavedHistory, model: HistoryModel) -> list[Op]:
     """Return the operations of the model's workload, or of the only one."""
     if saved.damaged:
-        raise BadConfig(f"{path}, line {saved.damaged[0][0]}: {saved.damaged[0][1]}")
+        cut = "; the history is incomplete: its run was killed, or the file was cut" * saved.incomplete
+        raise BadConfig(f"{path}, line {saved.damaged[0][0]}: {saved.damaged[0][1]}{cut}")
     if not saved.ops:
         raise _no_operations(path)
     if len(saved.ops) > 1 and model.workload not in saved.ops:
@@ -171,10 +188,11 @@ def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int
     lines = [f"{worst(found).value}: {count:,} operations{keys}, {found[0].check}"]
     if untested:
         lines[0] += f"; {untested:,} more keys have nothing to judge"
-    bad = [one for one in found if one.verdict is not Verdict.OK]
+    bad = [one for one in found if one.verdict is not Verdict.OK or one.excuses]
     for one in bad[:LISTED]:
+        said = one.why or one.reason or one.excuses
         first = f" (the first of {one.faults:,} contradictions)" if one.faults > 1 else ""
-        lines.append(f"{f'key {one.name}: ' if by_key and one.name else ''}{one.why or one.reason}{first}")
+        lines.append(f"{f'key {one.name}: ' if by_key and one.name else ''}{said}{first}")
         if before := [event for event in nemesis if one.why and event[0] < one.why.offender.end]:
             lines.append(
                 f"  the last event of the nemesis before it: :{short(before[-1][1])} (index {before[-1][0]})"

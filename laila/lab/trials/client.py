@@ -11,16 +11,19 @@ import abc
 import math
 import queue
 import random
+import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import Future, wait
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from laila.errors import LailaError
+from laila.errors import LabError, LailaError
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.client_connection import BAD_ANSWER, DEAD, MARGIN, Outcome, RemoteClient
 from laila.lab.client_errors import in_code
@@ -62,6 +65,36 @@ Requests = Generator[tuple[Invocation, float], ClientResult, T]
 """Yields operations with their timeouts, is sent their outcomes, and returns a result."""
 _LOOK = 0.25
 """Seconds between two checks whether a client in Python hangs."""
+
+
+@dataclass(slots=True)
+class _Lookups:
+    """The addresses that a client in Python asked for during one call."""
+
+    may_have_sent: bool
+    count: int = 0
+    error: LabError | None = None
+    """The error of the last lookup that failed."""
+
+
+_lookups: ContextVar[_Lookups | None] = ContextVar("lookups", default=None)
+
+
+@contextmanager
+def address_lookup() -> Iterator[None]:
+    """Mark a block that finds the address of a node, so that `ObjectClient` can tell when a call has sent nothing."""
+    if (lookups := _lookups.get()) is None:
+        yield
+        return
+    lookups.count += 1
+    if sys.exception() not in (None, lookups.error):  # the client is recovering from an attempt of its own
+        lookups.may_have_sent = True
+    try:
+        yield
+    except LabError as error:
+        lookups.error = error
+        raise
+    lookups.may_have_sent = True
 
 
 class Client(abc.ABC):
@@ -120,6 +153,9 @@ class ProgramClient(Client):
 class ObjectClient(Client):
     """A Python object: `invoke(Invocation)` returns `ok(…)`, `fail(…)` or `unknown(…)`; an exception counts as unknown.
 
+    The error of `node.address` counts as a failure if the call cannot have sent anything before it: the call has got no
+    other address, and the client has shown no open connection by working without an address or by holding a lock.
+
     It works in a thread of its own, so that a call that never returns does not block the trial. That thread also plays
     the script: two switches of threads for each operation would cost more than all other work of the controller.
     """
@@ -131,6 +167,7 @@ class ObjectClient(Client):
         """The operation that runs now, its time limit, and when it began."""
         self._lock = threading.Lock()
         self._hangs = self._closed = False
+        self._connected = self._holds_lock = False
         self._thread = threading.Thread(target=self._work, name="a client in Python", daemon=True)
         self._thread.start()
 
@@ -181,16 +218,21 @@ class ObjectClient(Client):
     def _invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         """Call the object. Raises GeneratorExit when the lab has given it up: this thread must leave the requests."""
         self._call = (invocation.op, timeout + MARGIN, time.monotonic())
+        _lookups.set(lookups := _Lookups(may_have_sent=self._connected or self._holds_lock))
         try:
             said = self._client.invoke(invocation)
-        except BaseException as error:  # a user's client may raise anything: the outcome is unknown
-            said = unknown(raised(error))
+            self._connected = not lookups.count
+        except BaseException as error:  # a user's client may raise anything
+            unsent = error is lookups.error and not lookups.may_have_sent
+            said, self._connected = (fail if unsent else unknown)(raised(error)), False
         with self._lock:
             self._call = None
             if self._hangs or self._closed:
                 raise GeneratorExit
         if not isinstance(said, ClientResult):
             return _invalid(f"invoke({invocation.op}) gave {said!r} instead of ok(…), fail(…) or unknown(…)")
+        if invocation.op in ("acquire", "release") or said.outcome == UNKNOWN:
+            self._holds_lock = invocation.op == "acquire" and said.outcome == OK
         if said.outcome != OK:
             return ClientResult(said.outcome, error=str(said.error))
         return _succeeded(invocation, protocol.given, said.value)

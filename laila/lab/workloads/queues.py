@@ -15,6 +15,8 @@ from laila.lab.workloads.builtin import Limited, unique
 
 _AGAIN = 0.1
 """Seconds before an empty queue is asked again at the end."""
+BACKLOG = 32
+"""Messages that are enqueued first. A queue that is empty when a fault begins cannot show that it keeps messages."""
 
 
 @dataclass
@@ -40,6 +42,12 @@ class MessageQueue(Limited, Keyed):
         super().__post_init__()
         self._acknowledged: set[Hashable] = set()
         self._delivered: set[Hashable] = set()
+
+    def opening(self, who: Who) -> Script:
+        for turn in range(BACKLOG):
+            message = f"{unique(who, turn)}-opening"
+            yield Invocation("enqueue", self.prefix + self.name, message)
+            self._acknowledged.add(message)  # an opening goes on only after a success
 
     def script(self, who: Who, chance: random.Random) -> Script:
         key, turn = self.prefix + self.name, 0

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig
 from laila.lab.checkers import bank, transactions
 from laila.lab.checkers.dependencies import LEVELS
-from laila.lab.checkers.operations import Op, plain
+from laila.lab.checkers.operations import UNKNOWN, Op, plain
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.workloads.base import Invocation, Keyed, Script, Who
 from laila.lab.workloads.builtin import Limited
@@ -59,16 +59,28 @@ class Transactions(Limited, Keyed):
         self._lock = threading.Lock()
         self._appends: dict[int, int] = {}
         """The number of appends that were asked for, for each of the `keys` places of a list."""
-        self._due: dict[str, set[int]] = {}
-        """For every list, the acknowledged elements that no final read has had."""
+        self._due: dict[str, set[Hashable]] = {}
+        """For every list, the committed elements that no final read has had."""
+        self._unanswered: dict[tuple[str, Hashable], list[tuple[str, Hashable]]] = {}
+        """For the key and element of each append without an answer, all appends of its transaction."""
 
     def script(self, who: Who, chance: random.Random) -> Script:
         while True:
             steps = [self._step(chance) for _ in range(chance.randint(1, self.steps))]
+            appends = [(key, element) for what, key, element in steps if what == "append"]
+            self._unanswered.update(dict.fromkeys(appends, appends))
             done = yield Invocation("txn", transactions.DURING, steps, pause=chance.uniform(0, self.pause))
-            for what, key, element in steps if done.ok else ():
-                if what == "append":
+            for append in appends if done.outcome != UNKNOWN else ():
+                del self._unanswered[append]
+            if done.ok:
+                for key, element in [*appends, *self._seen_committed(done.result)]:
                     self._due[key].add(element)
+
+    def _seen_committed(self, steps: list[list[Any]] | None) -> Iterator[tuple[str, Hashable]]:
+        """Yield the appends of unanswered transactions that have committed, as the reads of these steps show."""
+        for what, key, elements in steps or ():
+            for element in elements if what == "r" and elements else ():
+                yield from self._unanswered.get((key, plain(element)), ())
 
     def _step(self, chance: random.Random) -> list[Any]:
         place, appends = chance.randrange(self.keys), chance.random() < self.ratio
