@@ -26,12 +26,29 @@ def status_lines(found: Mapping[str, Any]) -> list[str]:
         for one in found["replicas"]
     ]
     head = ["REPLICA", "STATE", "NAMES", "BEHIND", "SUSPECT", "QUARANTINED", "MEMBERSHIP"]
-    lines = [quorum_words(found), "", table(head, rows)]
+    lines = [quorum_words(found), *_reachability_lines(found["replicas"]), "", table(head, rows)]
     wrong = [_said_of(one["where"], one["error"]) for one in found["replicas"] if one.get("error")]
     wrong += [f"{plain(name)}: {plain(accept_advice(name))}" for name in found["lost"]["names"][:_MOST]]
     if found["lost"]["count"] > _MOST:
         wrong.append(f"and {found['lost']['count'] - _MOST:,} more names that are lost; --json lists them")
     return [*lines, *(["", *wrong] if wrong else [])]
+
+
+def _reachability_lines(replicas: Sequence[Mapping[str, Any]]) -> list[str]:
+    """The nodes that cannot reach members which answer this command, and what to do."""
+    lines = [
+        f"  {plain(one['where'])} cannot reach {_said_of(where, reason)}"
+        for one in replicas
+        for where, reason in one["cannot_reach"].items()
+    ]
+    if not lines:
+        return []
+    return [
+        "but not all nodes reach each other, so they cannot repair each other:",
+        *lines,
+        "check the network; if an address is wrong, set `advertise` on that node, restart it, and run "
+        "`laila replicas members update`",
+    ]
 
 
 def quorum_words(found: Mapping[str, Any]) -> str:

@@ -84,15 +84,18 @@ def _action(
 
 @_action(
     "the state of each replica, and whether a quorum answers",
-    "Show each replica's state, how many names it has and is behind with, and whether a quorum answers.",
-    ("all replicas are ok", "a quorum answers, but a replica is not ok"),
+    "Show each replica's state, how many names it has and is behind with, and whether a quorum answers.\n"
+    "Each node is also asked whether it reaches the others.",
+    ("all replicas are ok", "a quorum answers, but a replica is not ok, or a node cannot reach another"),
     "examples:\n  laila replicas status --replica /data/primary,/data/backup1,/data/backup2\n"
     "  laila replicas status --replica laila://node1:7400/store --secret-file secret --json",
 )
 def status(arguments: argparse.Namespace) -> int:
     with _opened(arguments) as store:
         found = store.status()
-    found["ok"] = found["quorum"] and all(one["state"] == "ok" for one in found["replicas"])
+    found["ok"] = found["quorum"] and all(
+        one["state"] == "ok" and not one["error"] and not one["cannot_reach"] for one in found["replicas"]
+    )
     tell(arguments, found, status_lines)
     return 2 if not found["quorum"] else 0 if found["ok"] else 1
 
@@ -266,13 +269,14 @@ def history(arguments: argparse.Namespace) -> None:
     "examples:\n  laila replicas members\n  laila replicas members add /mnt/disk4\n"
     "  laila replicas members remove laila://node3:7400/store\n"
     "  laila replicas members replace laila://node3:7400/store laila://node4:7400/store --lost\n"
+    "  laila replicas members update        record the addresses that the nodes advertise now\n"
     "  laila replicas members resume        finish a change after its process died\n"
     "  laila replicas members cancel        or undo it\n"
     "  laila replicas members renew         let rebuilt members vote on changes again",
     option(
         "[CHANGE...]",
         "without one: show the members",
-        metavar="add WHERE | remove WHERE | replace OLD NEW | resume | cancel | renew",
+        metavar="add WHERE | remove WHERE | replace OLD NEW | update | resume | cancel | renew",
     ),
     option("--lost", "the removed replica is lost, and is not notified"),
 )
@@ -302,6 +306,8 @@ def _change(words: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | 
             return lambda store: store.remove_replica(where, lost=lost, progress=_progress)
         case "replace", [old, new]:
             return lambda store: store.replace_replica(old, new, lost=lost, progress=_progress)
+        case "update", []:
+            return lambda store: store.update_addresses(progress=_progress)
         case "resume", []:
             return lambda store: store.resume_change(lost=lost, progress=_progress)
         case "renew", []:
@@ -309,8 +315,8 @@ def _change(words: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | 
         case "cancel", []:
             return lambda store: store.cancel_change(progress=_progress)
     raise BadConfig(
-        f"members {' '.join(words)!r} is no change; write add WHERE, remove WHERE, replace OLD NEW, resume, cancel or "
-        "renew"
+        f"members {' '.join(words)!r} is no change; write add WHERE, remove WHERE, replace OLD NEW, update, resume, "
+        "cancel or renew"
     )
 
 

@@ -161,7 +161,7 @@ class NodeConfig:
         None,
         settings.address("node1:7400", any_port=False),
         "HOST:PORT",
-        "address under which peers reach this node, sent to every peer (default: the listening address)",
+        "address under which peers reach this node; replicated stores record it (default: the listening address)",
     )
     status: ListenAddress = _key(
         ListenAddress("127.0.0.1", 7480),

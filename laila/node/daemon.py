@@ -143,14 +143,20 @@ class Daemon:
     def _serve_replicas(self, policy: DefaultPolicy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
         if not self.config.replicas:
             return
-        from laila.stores.replicated.replica_service import ReplicaService  # few nodes need it
+        from laila.stores.replicated.reachability import probe_members  # few nodes need these
+        from laila.stores.replicated.replica_addresses import ReplicaAddresses
+        from laila.stores.replicated.replica_service import ReplicaService
 
         trust = trust_of(policy.identity, self._secrets)
+        addresses = partial(ReplicaAddresses, trust, policy, self._secrets[0])
         cache = None if self.config.state_dir is None else self.config.state_dir / "cache"
         for replica in self.config.replicas:
             with _blamed(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
                 opened = open_replica(replica, trust, policy, cache)
-                service = ReplicaService(opened, trust, alive=policy.communication.is_connected)
+                probe = partial(probe_members, opened, addresses)
+                service = ReplicaService(
+                    opened, trust, alive=policy.communication.is_connected, probe_members=probe
+                )
                 served = ServedReplica(replica.name, service)
                 undo.callback(served.close)
                 opened.stamp()  # an unusable replica must fail here, not at the first request of a peer

@@ -358,7 +358,7 @@ class ServedReplica:
             except LailaError as error:  # the comparison must run also when this fails
                 log.warning("could not certify signers", extra={"replica": self.name, "reason": str(error)})
             self._renew_at = started + max(RENEWED, self._renewals.pause(time.monotonic() - started))
-        found = store.status(timeout=PATIENCE)
+        found = store.status(timeout=PATIENCE, between_nodes=False)
         own = next((one for one in found["replicas"] if one["id"] == self._own), None)
         if (own is None or own["state"] == FOREIGN) and self.replica.stamp().replica not in ("", self._own):
             # The store was opened with another member id: a new replica gets its stamp after the membership, and an

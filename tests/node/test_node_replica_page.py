@@ -259,7 +259,7 @@ def test_waiting_does_not_stop_the_comparisons_for_long(monkeypatch: pytest.Monk
     served = ServedReplica("store", Mock(**{"replica.stamp.return_value": ReplicaIdentity()}))
 
     def pause_after(seconds: float, state: str = OK) -> float:
-        def status(timeout: float) -> dict[str, Any]:
+        def status(timeout: float, between_nodes: bool) -> dict[str, Any]:
             clock.advance(seconds)
             return found({}, {"state": state})
 

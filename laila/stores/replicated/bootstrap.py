@@ -7,6 +7,7 @@
 - If a replica knows a membership, the newest one counts, whatever the list contains. A list with other places, or
   fewer, gives a `MembershipDiffers` warning. A replica that is no member, or belongs to another store, is refused.
 - A replica that does not answer now is still a member, and is enrolled when it answers (`enrol`).
+- The membership records the address that a node advertises. It may be listed by any other address that leads to it.
 - A member may have moved: it is listed at another place than the membership says. A copy of a member that is still at
   its old place is refused (clones.py): it would get the writes and count in the quorums instead of the member. If the
   old place does not answer, the stamp tells a copy from the member itself.
@@ -39,7 +40,7 @@ from .member_connections import GRACE, MemberConnections, ask_all, share_voucher
 from .paxos import Acceptor, decide
 from .quorum_call import ReplicaGroup, Responses, listed, no_quorum
 from .replica import Replica, ReplicaIdentity
-from .replica_addresses import SCHEME, ReplicaPlace, close_quietly
+from .replica_addresses import SCHEME, ReplicaPlace, advertised_place, close_quietly, places_to_record
 
 FOUNDING = 5.0
 """Seconds to wait for the program that creates the store to mark a replica that it lists under another path."""
@@ -143,8 +144,10 @@ class Bootstrap:
             members.crowd.close(grace=0.0)
             close_quietly([replica for replica in used if replica not in self.replicas])
             raise
-        used = members.crowd.replicas.values()
-        close_quietly([replica for replica in self.replicas if replica not in used])
+        kept = [*members.crowd.replicas.values(), *members.alternates]
+        unused = [replica for replica in self.replicas if replica not in kept]
+        members.alternates += [replica for replica in unused if replica.where.startswith(SCHEME)]
+        close_quietly([replica for replica in unused if replica not in members.alternates])
         return members
 
     # -- asking --
@@ -227,7 +230,7 @@ class Bootstrap:
         view = Configuration(
             uuid.uuid4().hex,
             1,
-            tuple(Member(uuid.uuid4().hex, replica.where) for replica in self.listed.values()),
+            tuple(Member(uuid.uuid4().hex, where) for where in places_to_record(self.replicas)),
             quorums=self.quorums,
         )
         needed = count // 2 + 1
@@ -295,16 +298,20 @@ class Bootstrap:
                 )
             else:
                 known[member.id] = replica
-                if place(member.where) != place(replica.where):
-                    differences.append(f"{replica.where} is listed, which is the member {member.where}")
-        for key, replica in self.listed.items():
+                if place(member.where) not in (place(replica.where), advertised_place(replica)):
+                    differences.append(_moved(replica, member))
+        for (key, replica), where in zip(self.listed.items(), places_to_record(self.replicas), strict=True):
             if replica in known.values() or key in strangers:
                 continue
-            member = places.get(place(replica.where))
+            member = places.get(place(where)) or places.get(place(replica.where))
             if member is not None and member.id not in known:
                 known[member.id] = replica
             elif key in answers.got:
                 strangers.append(key)
+            elif replica.where.startswith(SCHEME):
+                differences.append(
+                    f"{replica.where} is listed, does not answer, and is not the address of a member"
+                )
             else:
                 differences.append(f"{replica.where} is listed, is no member, and does not answer")
         missing = [member for member in document.view if member.id not in known]
@@ -326,6 +333,8 @@ class Bootstrap:
             original, why = member.where, ""
             if stamp.original:  # a nickname may mean another pool than before
                 original, why = stamp.original, "which is there and belongs to"
+            elif stamp.at_home and advertised_place(replica) == member.where:
+                continue  # the member itself, by another address; the one that it advertises may be out of reach
             elif place(member.where) != place(replica.where):
                 why = self._is_clone(replica, stamp, member, view.number)
             if why:
@@ -413,6 +422,14 @@ class Bootstrap:
 
     def _left(self) -> float:
         return max(0.0, self._deadline - time.monotonic())
+
+
+def _moved(replica: Replica, member: Member) -> str:
+    """Describe a member that is listed at another place than the membership says."""
+    text = f"{replica.where} is listed, which is the member {member.where}"
+    if advertised := advertised_place(replica):
+        return f"{text} and advertises {advertised} (`laila replicas members update` records that)"
+    return text
 
 
 def _advice(copy: str, original: str) -> str:

@@ -5,6 +5,10 @@ or another store's disk mounted in its place. A blank replica is a member that l
 store was created. It gets its identity (`enrol`) and takes versions, but its answers may count only after a rebuild. A
 replica that was away during a change of the membership gets the new one.
 
+A member is known by its identity, not by the address at which this program reaches it. The program may know further
+addresses of nodes: those in its list that did not answer at first, and those that members had before. When a member
+cannot be reached, it is looked for there.
+
 When a blank replica counts at once. A blank replica was never used, or lost all its data. It was never used if its
 vote on the first membership still exists and has no owner yet, because a loss of data would have removed the vote
 too. The same holds for a replica that got its vote in order to be added, before it was a member. Any other blank
@@ -30,13 +34,13 @@ from typing import TypeVar
 
 from ...artifacts import Artifact, TrustSet
 from ...artifacts.signing import certify
-from ...errors import ArtifactError, LailaError, MembershipStale, MixedReplicas, StorageError
+from ...errors import ArtifactError, LailaError, LinkError, MembershipStale, MixedReplicas, StorageError
 from .configuration import Configuration, SignedMembership, verify_identity
 from .merkle_tree import every_name
 from .paxos import Acceptor, because, claim, majority, read_vote, reset
 from .quorum_call import ReplicaGroup, Responses, no_quorum
 from .replica import RESTORED, Replica, ReplicaIdentity
-from .replica_addresses import ReplicaPlace, close_quietly
+from .replica_addresses import SCHEME, ReplicaPlace, advertised_place, close_quietly
 from .versions import VersionInfo
 
 T = TypeVar("T")
@@ -69,6 +73,8 @@ class MemberConnections:
         self._shared: dict[str, tuple[str, int]] = {}
         """By member id: the store in its stamp and the number of key certificates at the last exchange."""
         self._lives: dict[str, str] = {}
+        self.alternates: list[Replica] = []
+        """Nodes that are not in use as a member now, and may turn out to be one. They are closed with the members."""
         self.on_restored: Callable[[], None] = lambda: None
         """Called when older versions were put back on purpose."""
         self.on_rebuilding: Callable[[str], None] = lambda id: None
@@ -80,7 +86,7 @@ class MemberConnections:
 
     def take(self, document: SignedMembership, known: Mapping[str, Replica] | None = None) -> bool:
         """Adopt a membership if it is newer; return whether it was. Open new members, or use those in `known`, and
-        close the replicas that are no longer members.
+        close the replicas that are no longer members. A node whose address has changed is opened at the new one.
 
         Raises: MixedReplicas for the membership of another store, what `open` raises.
         """
@@ -98,17 +104,39 @@ class MemberConnections:
             wanted = self.view.where
             left = [self.crowd.dismiss(id) for id in present if id not in wanted]
             for id, where in wanted.items():
-                if id not in present:
-                    try:
+                try:
+                    if id not in present:
                         self.crowd.admit(id, (known or {}).get(id) or self.open(where))
-                    except LailaError as error:  # the others are opened all the same
-                        failure = error
+                    elif where != mine.where.get(id, where) and _is_elsewhere(present[id], where):
+                        self._switch(id, present[id], self.open(where))
+                except LailaError as error:  # the others are opened all the same
+                    failure = error
             for id in [id for id in self._vetted if id not in wanted]:
                 del self._vetted[id]
         close_quietly(left)
         if failure is not None:
             raise failure
         return other.number > mine.number
+
+    def _switch(self, id: str, old: Replica, new: Replica) -> None:
+        """Reach a member at another address, and keep the old one as an alternate. The caller holds the lock."""
+        self.crowd.admit(id, new)
+        self._vetted.pop(id, None)
+        self.alternates = [old, *(one for one in self.alternates if one is not new)]
+
+    def _look_for(self, view: Configuration, id: str, failed: Replica) -> None:
+        """Use an alternate address for further calls to this member, if the member answers there."""
+        for other in self.alternates:
+            try:
+                stamp = verify_identity(view, id, other, blank=True)
+            except LailaError:  # it does not answer either, or is another replica
+                continue
+            # A copy of the member's directory has its identity, but is not at home.
+            if stamp.at_home is not False if stamp.store else advertised_place(other) == view.where[id]:
+                with self._lock:
+                    if other in self.alternates and self.crowd.replicas.get(id) is failed:
+                        self._switch(id, failed, other)
+                return
 
     def stale(self, error: MembershipStale) -> None:
         """Adopt the newer membership that a replica knows."""
@@ -173,7 +201,12 @@ class MemberConnections:
         if self.vetted(id):
             return
         now = time.monotonic()
-        stamp = verify_identity(view, id, replica, blank=True)
+        try:
+            stamp = verify_identity(view, id, replica, blank=True)
+        except (LinkError, MixedReplicas):
+            if replica.where.startswith(SCHEME):
+                self._look_for(view, id, replica)
+            raise
         if stamp.incarnation.startswith(RESTORED) and self._lives.get(id) != stamp.incarnation:
             self._lives[id] = stamp.incarnation
             self.on_restored()
@@ -209,7 +242,12 @@ class MemberConnections:
     def close(self) -> None:
         """Wait for running calls, then close all replicas. Idempotent."""
         self.crowd.close()
-        close_quietly(list(self.crowd.replicas.values()))
+        close_quietly([*self.crowd.replicas.values(), *self.alternates])
+
+
+def _is_elsewhere(replica: Replica, where: str) -> bool:
+    """Return whether this is a node, and not known to be the one at `where`."""
+    return replica.where.startswith(SCHEME) and where not in (replica.where, advertised_place(replica))
 
 
 def enrol(

@@ -163,6 +163,19 @@ class PeerReplica(Replica):
     ballot = _question("ballot")
     cast = _question("cast")
 
+    def advertised_address(self) -> str:
+        peer = self._peer
+        if isinstance(peer, OwnNode):
+            return next((listener.advertise for listener in peer.communication.connections), "")
+        hello = peer and peer.last_link and peer.last_link.peer
+        return hello.listen if hello else ""
+
+    def unreachable_members(self, timeout: float) -> dict[str, str]:
+        try:
+            return dict(self._ask("reach", round(timeout * 1000)))
+        except BadValue:  # a node of a version without this question
+            return {}
+
     # -- key certificates --
 
     def vouchers(self) -> list[Pair]:

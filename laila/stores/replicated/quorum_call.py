@@ -129,11 +129,13 @@ class ReplicaGroup(Closable):
             return {id: queue.replica for id, queue in self._queues.items()}
 
     def admit(self, id: str, replica: Replica) -> None:
-        """Add a replica."""
+        """Add a replica, or put it in the place of another one, whose running calls continue."""
         with self._lock:
             if self._closed:
                 raise Closed("this store was closed; open it again")
-            self._queues[id] = _ReplicaQueue(id, replica)
+            before, self._queues[id] = self._queues.get(id), _ReplicaQueue(id, replica)
+        if before is not None:
+            before.close()
 
     def dismiss(self, id: str) -> Replica:
         """Remove a replica and return it. Running calls continue. The caller closes it."""

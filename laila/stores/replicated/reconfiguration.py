@@ -51,13 +51,15 @@ from .member_connections import MemberConnections, ask_all
 from .paxos import Acceptor, decide, majority, read_vote, reset
 from .quorum_call import ReplicaGroup, Responses, no_quorum
 from .replica import Replica, ReplicaIdentity
-from .replica_addresses import ReplicaPlace, close_quietly, where_of
+from .replica_addresses import SCHEME, ReplicaPlace, advertised_place, close_quietly, where_of
 
 Ids = Collection[str]
 Opened = dict[str, Replica] | None
 """The new member of a change, which is open already, by its id."""
 _SHORTEST = 8
 """Minimum digits of an id that name a member."""
+_LONGEST_CHANGE = 1000
+"""Maximum characters that describe a change of addresses."""
 
 
 @dataclass(eq=False, repr=False)
@@ -86,7 +88,7 @@ class Reconfiguration:
 
     def remove(self, where: ReplicaPlace, *, lost: bool = False) -> Configuration:
         view = self._stable()
-        old = _find(view, where)
+        old = self._find(view, where)
         left = tuple(member for member in view.members if member != old)
         if not left:
             raise BadConfig(
@@ -97,10 +99,35 @@ class Reconfiguration:
     def replace(self, where: ReplicaPlace, place: ReplicaPlace, *, lost: bool = False) -> Configuration:
         text = where_of(place)
         view = self._stable()
-        gone = _find(view, where)
+        gone = self._find(view, where)
         with self._newcomer(view, place) as (member, opened):
             following = tuple(member if one == gone else one for one in view.members)
             return self._change(view, following, f"replace {gone.where} by {text}", opened, lost)
+
+    def update_addresses(self) -> Configuration:
+        view = self._stable()
+
+        def advertised(id: str, replica: Replica) -> str:
+            verify_identity(view, id, replica)
+            return advertised_place(replica)
+
+        found = ask_all(self.members.crowd, view.where, advertised, self.members.timeout).got
+        updated = tuple(replace(one, where=found.get(one.id) or one.where) for one in view.members)
+        moves = [f"{old.where} to {new.where}" for old, new in zip(view, updated, strict=True) if old != new]
+        if not moves:
+            return view
+        if len({place(one.where) for one in updated}) < len(updated):
+            raise BadConfig(
+                f"two members would have the same address ({names(updated)}): give each node its own `advertise`, "
+                "and list all of them"
+            )
+        # The members stay the same, and so do their quorums: no joint membership is needed.
+        words = f"move {', '.join(moves)}"[:_LONGEST_CHANGE]
+        document, mine = self._decide(replace(view, number=view.number + 1, members=updated), words)
+        self._tell_all(document)
+        if not mine:
+            raise self._overtaken(document, words)
+        return self.members.view
 
     def resume(self, *, lost: bool = False) -> Configuration:
         document = self._begun()
@@ -138,6 +165,15 @@ class Reconfiguration:
         self._restore_votes(view, answers, silent)
 
     # -- how --
+
+    def _find(self, view: Configuration, given: ReplicaPlace) -> Member:
+        """Return the member that this program reaches at this address, else the one with this location or id."""
+        replicas = self.members.crowd.replicas
+        if isinstance(given, str) and given.startswith(SCHEME):
+            for member in view:
+                if member.id in replicas and place(replicas[member.id].where) == place(given):
+                    return member
+        return _find(view, given)
 
     def _votes(self, view: Configuration) -> Responses[Acceptor | None]:
         """Return the votes of the members that answer within GRACE seconds."""
@@ -214,8 +250,7 @@ class Reconfiguration:
     @contextlib.contextmanager
     def _newcomer(self, view: Configuration, place: ReplicaPlace) -> Iterator[tuple[Member, Opened]]:
         """Open a replica that can become a member, with its own vote. It is closed again unless it became a member."""
-        if known := _at(view, where_of(place)):
-            raise BadConfig(f"{where_of(place)} is a member already (replica {known.id[:8]}…)")
+        _refuse_member(view, where_of(place))
         new = self.members.open(place)
         id = ""
         try:
@@ -230,7 +265,7 @@ class Reconfiguration:
                     reasons=answers.reasons({"new": new.where}),
                 )
             id = answers.got["new"]
-            yield Member(id, new.where), {id: new}
+            yield Member(id, advertised_place(new) or new.where), {id: new}
         finally:
             if new is not place and self.members.crowd.replicas.get(id) is not new:
                 close_quietly([new])
@@ -354,6 +389,7 @@ def _admit(view: Configuration, replica: Replica) -> str:
             f"{replica.where} is replica {stamp.replica[:8]}…, which is a member already: another name of its place, "
             "or a copy; run `laila replicas detach` on a copy, or empty it, before it can be a replica of its own"
         )
+    _refuse_member(view, advertised_place(replica) or replica.where)
     raw, state = read_vote(replica)
     if not stamp.store and state is not None and not state.replica:
         raise MixedReplicas(
@@ -366,6 +402,15 @@ def _admit(view: Configuration, replica: Replica) -> str:
     if not stamp.store:
         replica.mark(ReplicaIdentity(view.store, id))
     return id
+
+
+def _refuse_member(view: Configuration, where: str) -> None:
+    """Raise BadConfig if a member has this location."""
+    if known := _at(view, where):
+        raise BadConfig(
+            f"{where} is a member already (replica {known.id[:8]}…). If it has a new, empty disk, it needs no change "
+            "of the members: `laila replicas repair` rebuilds it"
+        )
 
 
 def _old_quorums_ended(view: Configuration, lost: bool, told: Ids) -> bool:

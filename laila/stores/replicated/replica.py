@@ -179,6 +179,16 @@ class Replica(ABC):
     def cast(self, before: bytes | None, after: bytes) -> bool:
         """Replace the acceptor's state, durably, if it still is `before`. Return whether it was."""
 
+    def advertised_address(self) -> str:
+        """Return the HOST:PORT that its node advertised when it was last called; "" if there is none. Does not wait."""
+        return ""
+
+    def unreachable_members(self, timeout: float) -> dict[str, str]:
+        """Let its node call the other nodes of the store. Return why those that it cannot reach within `timeout`
+        seconds failed, by member id. Empty for a replica that no node serves.
+        """
+        return {}
+
     # -- key certificates --
 
     @abstractmethod

@@ -6,20 +6,24 @@
 
 Nodes given as HOST:PORT are dialed with the cluster's secret. A program with a policy dials through it, so that one
 link serves everything. A program without one gets an endpoint for its replicas only, which ends with the store.
+
+The membership records the address that a node advertises, because the other nodes dial that. A program may know the
+node by another one, such as a forwarded port.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import os
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from ...artifacts import TrustSet
 from ...artifacts.trust import further_secrets, known_secret
@@ -66,6 +70,44 @@ def where_of(place: ReplicaPlace) -> str:
             "that this program has (Redis, PostgreSQL and S3 are pools)"
         )
     return str(expanded(text).absolute())
+
+
+def advertised_place(replica: Replica) -> str:
+    """Return `laila://HOST:PORT/STORE` with the address that the replica's node advertises, after it has answered.
+
+    Returns "" for a replica that was not given by HOST:PORT, and for an address that leads nobody to this node: a
+    wildcard, or a loopback address of a node that is reached on another machine.
+    """
+    if not replica.where.startswith(SCHEME):
+        return ""
+    node, _, store = replica.where.removeprefix(SCHEME).partition("/")
+    advertised = replica.advertised_address()
+    try:
+        dialed, (host, _) = address_of(unquote(node)), split_address(advertised)
+    except BadConfig:
+        return ""
+    ip = _ip_address(host)
+    if dialed is None or (ip and ip.is_unspecified) or (_is_loopback(host) and not _is_loopback(dialed[0])):
+        return ""
+    return f"{SCHEME}{quote(advertised, safe=':[]')}/{store or STORE}"
+
+
+def places_to_record(replicas: Sequence[Replica]) -> list[str]:
+    """Return the location of each replica for a new membership: the advertised one, unless others have it too."""
+    wanted = [advertised_place(replica) or replica.where for replica in replicas]
+    return wanted if len(set(wanted)) == len(wanted) else [replica.where for replica in replicas]
+
+
+def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:
+        return None
+
+
+def _is_loopback(host: str) -> bool:
+    ip = _ip_address(host)
+    return host == "localhost" if ip is None else ip.is_loopback
 
 
 @dataclass(eq=False, repr=False)

@@ -15,6 +15,7 @@ from ...artifacts.trust import packed, unpacked
 from ...codec import Buffer
 from ...common.name_rules import check_name
 from ...errors import LailaError, LimitExceeded
+from .configuration import MOST_MEMBERS
 from .field_types import FLAG, HASH, NUMBER, FieldType, exact, list_of, perhaps, row, text
 from .replica import TOGETHER, Health, MerkleNode, ReplicaIdentity
 from .versions import VERSION, Found, Suspect, Tag, VersionInfo
@@ -103,6 +104,11 @@ OPERATIONS = {
     "learn": Operation("learn", {"document": DATA}, {}),
     "ballot": Operation("ballot", {}, {"state": perhaps(DATA)}),
     "cast": Operation("cast", {"before": perhaps(DATA), "after": DATA}, {"cast": FLAG}),
+    "reach": Operation(
+        "_reach",
+        {"milliseconds": NUMBER},
+        {"unreachable": list_of(row(lambda *pair: pair, TEXT, REASON, parts=tuple), 2 * MOST_MEMBERS)},
+    ),
     "vouchers": Operation("_vouchers", {"at": NUMBER}, {"vouchers": CERTIFICATES, "more": FLAG}),
     "vouch": Operation("vouch", {"vouchers": CERTIFICATES}, {}),
     # versions

@@ -55,6 +55,8 @@ MAY_HANG = 12
 """Maximum hanging calls; further ones are refused at once, so that the node keeps threads for its other services."""
 LOOKS = 2
 """Maximum checks of bytes at rest that run at the same time."""
+PROBES = 4
+"""Maximum probes of the other members that run at the same time; each keeps a thread while one of them hangs."""
 IDLE = 60.0
 """Seconds without a call after which an open transfer or scrub is dropped."""
 FOR_EACH = 8
@@ -75,13 +77,14 @@ class ReplicaService:
     """The handler of the service `replica/NAME`. Close it before the replica, which its owner closes.
 
     `trust`: the trusted signers. `alive`: whether a peer is connected, so that the transfers of a lost peer are
-    dropped early.
+    dropped early. `probe_members(seconds)`: see the function of this name in reachability.py.
     """
 
     replica: Replica
     trust: TrustSet
     idle: float = IDLE
     alive: Callable[[str], bool] = lambda peer: True
+    probe_members: Callable[[float], Mapping[str, str]] = lambda seconds: {}
 
     def __post_init__(self) -> None:
         self.counts = Counter[str]()
@@ -90,6 +93,7 @@ class ReplicaService:
         self._counting = threading.Lock()
         self._inside: dict[int, float] = {}
         self._looks = threading.BoundedSemaphore(LOOKS)
+        self._probing = threading.BoundedSemaphore(PROBES)
         self.under_way = UnderWay(self.idle, self.alive)
         self.taken: Callable[[str], None] = lambda name: None
         """Called with the name of each version that was stored."""
@@ -135,6 +139,14 @@ class ReplicaService:
         if found is not self._book[0]:  # while they are unchanged, the replica returns the same list
             self._book = found, digest(found)
         return {"stamp": stamp, "vouchers": self._book[1], "home": stamp.at_home}
+
+    def _reach(self, who: Who, milliseconds: int) -> list[tuple[str, str]]:
+        if not self._probing.acquire(blocking=False):
+            raise Busy(f"{PROBES} probes of the other members are under way here; ask again in a moment")
+        try:
+            return list(self.probe_members(milliseconds / 1000).items())
+        finally:
+            self._probing.release()
 
     def _vouchers(self, who: Who, at: int) -> dict[str, Any]:
         found = self.replica.vouchers()

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...errors import MixedReplicas
+from ...errors import LailaError, MixedReplicas
 from .clones import is_probe
 from .configuration import READ, WRITE, Configuration, Member, SignedMembership
 from .merkle_tree import TreeWalk
 from .quorum_call import Responses
+from .reachability import ask_nodes
 from .replica import Health, Replica
 from .versions import Found, Suspect, VersionInfo, suspect_marks
 
@@ -199,14 +201,7 @@ def describe(
     names of those that are suspect on so many replicas that only `accept` helps. JSON-ready. Compares digests and reads
     no content.
     """
-
-    def call(id: str, replica: Replica) -> tuple[bool, int, int]:
-        document = replica.membership()
-        number = 0 if document is None else SignedMembership.read(document, members.trust).view.number
-        return members.rebuilding(id), len(replica.quarantined()), number
-
-    view = members.view
-    answers = members.ask(call, timeout)
+    view, answers = _survey(members, timeout)
     walk = TreeWalk(members.crowd, answers.got, timeout=timeout or members.timeout)
     behind, suspect = Counter[str](), Counter[str]()
     rebuilding_ids = {id for id, (rebuilding, _, _) in answers.got.items() if rebuilding}
@@ -244,6 +239,47 @@ def describe(
         "lost": {"count": len(lost), "names": sorted(lost)[:LISTED]},
         "replicas": rows,
     }
+
+
+def _survey(
+    members: MemberConnections, timeout: float | None
+) -> tuple[Configuration, Responses[tuple[bool, int, int]]]:
+    """Return the newest membership that a member knows, and the answer of each of its members: whether it is being
+    rebuilt, the number of names in its quarantine, and the number of its membership.
+    """
+    documents: dict[int, SignedMembership] = {}
+
+    def call(id: str, replica: Replica) -> tuple[bool, int, int]:
+        raw, number = replica.membership(), 0
+        if raw is not None:
+            document = SignedMembership.read(raw, members.trust)
+            number = document.view.number
+            documents[number] = document
+        return members.rebuilding(id), len(replica.quarantined()), number
+
+    while True:
+        view = members.view
+        answers = members.ask(call, timeout)
+        newest = max((number for _, _, number in answers.got.values()), default=0)
+        if newest > view.number:  # an idle node learns of new members and addresses only in this way
+            with contextlib.suppress(LailaError):  # a member that cannot be opened is reported as unreachable
+                members.take(documents[newest])
+        if members.view is view:
+            return view, answers
+
+
+def add_reachability(members: MemberConnections, rows: list[dict[str, Any]], timeout: float) -> None:
+    """Add `cannot_reach` to the rows of `describe`: the members that answer this program but not the node of this
+    replica, by their address in the membership, with the reason.
+    """
+    where = members.view.where
+    answers = ask_nodes(members, [row["id"] for row in rows if not row["error"]], timeout)
+    errors = answers.reasons({})
+    for row in rows:
+        failed = answers.got.get(row["id"], {})
+        row["cannot_reach"] = {where.get(id, id): reason for id, reason in failed.items()}
+        if row["id"] in errors:
+            row["error"] = f"it did not tell whether it reaches the other nodes: {errors[row['id']]}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,8 +48,17 @@ from .reconfiguration import Reconfiguration
 from .recovery import recover
 from .repair import Repair
 from .replica import RESTORED, Replica
-from .replica_addresses import ReplicaAddresses, ReplicaPlace, close_quietly, where_of
-from .reports import Comparison, Progress, RepairReport, ScrubReport, compare, compare_all, describe
+from .replica_addresses import SCHEME, ReplicaAddresses, ReplicaPlace, close_quietly, where_of
+from .reports import (
+    Comparison,
+    Progress,
+    RepairReport,
+    ScrubReport,
+    add_reachability,
+    compare,
+    compare_all,
+    describe,
+)
 from .upload_order import UploadOrder
 from .version_file import SMALL, VersionFile
 from .versions import Suspect, follow, tombstone
@@ -97,7 +106,8 @@ class ReplicatedStore(Closable):
     for example a node's own; empty: all. `create`: whether a store may be created when all listed replicas are new; if
     not, that raises QuorumLost.
 
-    The replicas in the list at the first use of the store are its members from then on; see `add_replica`. Raises:
+    The replicas in the list at the first use of the store are its members from then on; see `add_replica`. A node is
+    recorded with the address that it advertises, and may be listed by any address that leads to it. Raises:
     QuorumLost, MixedReplicas, BadConfig, StorageError.
     """
 
@@ -383,14 +393,18 @@ class ReplicatedStore(Closable):
         self._verify_identity()
         return scrub(self._repair, rate=RateLimit(rate), progress=progress, cancel=cancel)
 
-    def status(self, *, timeout: float | None = None) -> dict[str, Any]:
+    def status(self, *, timeout: float | None = None, between_nodes: bool = True) -> dict[str, Any]:
         """Return whether there is a quorum, and the state of each replica (reports.py). JSON-ready.
 
         Reads no content. Replicas that do not answer within `timeout` seconds (default: the store's) are reported as
-        unreachable.
+        unreachable. With `between_nodes`, each node also calls the others, and its row has `cannot_reach`: the reason
+        for each member that answers this program but not that node.
         """
         self._check()
-        return describe(self._members, self._label, timeout)
+        found = describe(self._members, self._label, timeout)
+        if between_nodes:
+            add_reachability(self._members, found["replicas"], timeout or self._timeout)
+        return found
 
     @property
     def anti_entropy(self) -> AntiEntropyWorker:
@@ -456,6 +470,17 @@ class ReplicatedStore(Closable):
         `lost`: as for `remove_replica`.
         """
         return self._changes(progress).replace(where, place, lost=lost)
+
+    def update_addresses(self, *, progress: Steps = None) -> Configuration:
+        """Record the addresses that the nodes advertise now, after they have moved. No data is copied.
+
+            with ReplicatedStore(["laila://new1:7400/store", "laila://new2:7400/store"]) as store:
+                store.update_addresses()
+
+        A majority must answer. A member that does not answer, or advertises no usable address, keeps its address.
+        Raises as `add_replica`, and BadConfig when two members would have the same address.
+        """
+        return self._changes(progress).update_addresses()
 
     def resume_change(self, *, lost: bool = False, progress: Steps = None) -> Configuration:
         """Finish a change that another program started, also one whose vote did not end. Does nothing when there is
@@ -527,6 +552,10 @@ class ReplicatedStore(Closable):
         self._members.ask(lambda id, replica: None)
 
     def _label(self, member: Member) -> str:
+        """Return the text by which the caller listed this member, else its location in the membership."""
+        replica = self._members.crowd.replicas.get(member.id)
+        if replica is not None and replica.where.startswith(SCHEME) and replica.where in self._given:
+            return self._given[replica.where]
         return self._given.get(member.where, member.where)
 
     @contextlib.contextmanager

@@ -1,0 +1,168 @@
+"""Members are known by their identity and the address that they advertise; programs may reach them by another."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from typing import Any
+
+import pytest
+from running import Nodes, Running, laila, until
+
+from laila.artifacts import create_maif
+from laila.errors import BadConfig
+from laila.stores.replicated.bootstrap import MembershipDiffers
+from laila.stores.replicated.store import ReplicatedStore
+from tests.ports import free_port
+
+pytestmark = pytest.mark.real
+
+
+class Cluster:
+    """Three nodes with a replica each. `places` are the addresses on which they listen."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self.nodes = nodes
+        self.all = [self.node(name) for name in ("n1", "n2", "n3")]
+
+    def node(self, name: str) -> Running:
+        return self.nodes.node(name, "--replicas", f"store={self.nodes.folder / name}")
+
+    @property
+    def places(self) -> list[str]:
+        return [f"laila://{node.address}/store" for node in self.all]
+
+    def start(self, advertise: list[str] | None = None) -> None:
+        for number, node in enumerate(self.all):
+            node.kill()
+            node.start(*(("--advertise", advertise[number]) if advertise else ()))
+        for node in self.all:
+            listening(node)
+
+    def open(self, places: list[str] | None = None) -> ReplicatedStore:
+        return ReplicatedStore(places or self.places, secret=self.nodes.secret, background=False)
+
+    def command(self, *words: str) -> tuple[int, str]:
+        env = {"LAILA_SECRET_FILE": str(self.nodes.secret_file), "LAILA_REPLICATED": ",".join(self.places)}
+        done = laila("replicas", *words, env=env)
+        return done.returncode, (done.stdout + done.stderr).decode()
+
+
+@pytest.fixture
+def cluster(nodes: Nodes) -> Cluster:
+    return Cluster(nodes)
+
+
+def listening(node: Running) -> None:
+    until(lambda: status_of(node).get("listen"), f"{node.name} listens")
+
+
+def status_of(node: Running) -> dict[str, Any]:
+    try:
+        return node.status()
+    except OSError:
+        return {}
+
+
+def save(store: ReplicatedStore, name: str) -> None:
+    artifact = create_maif("writer")
+    artifact.add_text(name)
+    store.save(name, artifact)
+
+
+def internal_addresses() -> list[str]:
+    """Addresses that cannot be reached from here, as those inside a Kubernetes cluster."""
+    return [f"127.0.0.1:{free_port()}" for _ in range(3)]
+
+
+def recorded(store: ReplicatedStore) -> list[str]:
+    return [member.where.split("/")[2] for member in store.members]
+
+
+def test_the_membership_has_the_advertised_addresses_and_a_program_uses_its_own(cluster: Cluster) -> None:
+    inside = internal_addresses()
+    cluster.start(inside)
+    first, second, third = cluster.all
+    with cluster.open() as store:  # a warning would fail the test
+        save(store, "plan")
+        assert recorded(store) == inside
+        assert list(store.verify_replicas("plan")) == cluster.places
+        assert store.repair().ok
+
+    third.kill()  # nothing tells which member is behind its address
+    with pytest.warns(MembershipDiffers, match="does not answer"):
+        store = cluster.open()
+    with store:
+        listening(third.start("--advertise", inside[2]))
+        first.kill()
+        save(store, "report")
+
+    listening(first.start("--advertise", inside[0]))
+    second.kill()
+    shutil.rmtree(cluster.nodes.folder / second.name)
+    listening(second.start("--advertise", inside[1]))
+    with cluster.open() as store:  # a blank one is known by what it advertises
+        assert store.repair().rebuilt == [f"laila://{inside[1]}/store"]
+
+        fourth, address = cluster.node("n4"), internal_addresses()[0]
+        listening(fourth.start("--advertise", address))
+        store.replace_replica(cluster.places[0], f"laila://{fourth.address}/store")
+        assert recorded(store) == [address, *inside[1:]]
+        assert store.names() == ["plan", "report"]
+
+
+def test_status_tells_when_nodes_cannot_reach_each_other_and_an_update_ends_that(cluster: Cluster) -> None:
+    """The membership is as earlier versions wrote it after a first save through forwarded ports."""
+    wrong = internal_addresses()
+    cluster.start(wrong)
+    with cluster.open() as running:
+        save(running, "plan")
+        assert running.repair().ok
+        cluster.start()
+
+        code, said = cluster.command("status")
+        assert code == 1
+        assert f"{cluster.places[0]} cannot reach laila://{wrong[1]}/store" in said
+        assert "laila replicas members update" in said
+        with pytest.warns(MembershipDiffers, match="members update"):
+            cluster.open().close()
+
+        code, said = cluster.command("members", "update", "--json")
+        assert (code, [one["where"] for one in json.loads(said)["members"]]) == (0, cluster.places)
+        assert cluster.command("status")[0] == 0
+        assert json.loads(cluster.command("members", "update", "--json")[1])["number"] == 2
+        for node in cluster.all:
+            until(lambda node=node: node.status()["replicas"][0]["quorum"], f"{node.name} has a quorum")
+        save(running, "report")
+        assert [member.where for member in running.members] == cluster.places
+
+
+def test_nodes_may_swap_their_addresses(cluster: Cluster) -> None:
+    cluster.start()
+    with cluster.open() as running:
+        save(running, "plan")
+        assert running.repair().ok
+        first, second, _ = cluster.all
+        first.kill()
+        second.kill()
+        first.port, second.port = second.port, first.port
+        cluster.start()
+        assert cluster.command("status")[0] == 1
+        assert cluster.command("members", "update")[0] == 0
+        assert cluster.command("status")[0] == 0
+        save(running, "report")
+        assert running.names() == ["plan", "report"]
+        assert [member.where for member in running.members] == cluster.places
+
+
+@pytest.mark.parametrize("address", ["0.0.0.0:7400", "127.0.0.1:7400"])
+def test_an_address_that_names_no_single_node_is_not_recorded(cluster: Cluster, address: str) -> None:
+    cluster.start([address] * 3)
+    with cluster.open() as store:
+        save(store, "plan")
+        assert [member.where for member in store.members] == cluster.places
+        if address.startswith("0."):
+            assert store.update_addresses().number == 1
+        else:
+            with pytest.raises(BadConfig, match="give each node its own `advertise`"):
+                store.update_addresses()
