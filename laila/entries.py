@@ -19,15 +19,18 @@ from .codec import Encoded
 from .common import buffers
 from .common.display import Wrapper
 from .common.ids import (
+    COPY,
+    DIGEST,
     EVOLUTION,
     INDEX,
+    is_random_id,
     nickname_id,
     random_id,
     resolve_global_id,
     split_reference,
     without_scope,
 )
-from .errors import BadValue, Corrupt, Immutable, UnsupportedType
+from .errors import BadValue, Corrupt, EntryNotFound, Immutable, UnsupportedType
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
 _MISSING: Final = object()
@@ -88,7 +91,7 @@ class Entry(_Fields, Wrapper):
 
     __slots__ = ()
     _instead = "its `.data` is the value"
-    _unlisted = "from_record record"
+    _unlisted = "content_reference from_record record"
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         raise TypeError("entries are made by laila.constant(data), laila.variable(data) and remember")
@@ -148,7 +151,7 @@ class Entry(_Fields, Wrapper):
     def from_record(reference: str, record: Encoded) -> Entry:
         """The entry in a record that was found under this id or nickname. Its payload is not decoded yet.
 
-        Raises Corrupt. The buffers must not be written to afterwards.
+        Raises Corrupt, and as `require_content`. The buffers must not be written to afterwards.
         """
         header = record_header(record)
         name, selector = split_reference(reference)
@@ -156,6 +159,8 @@ class Entry(_Fields, Wrapper):
             raise BadValue(
                 f"{reference} lists versions and is no entry; name those: pool.index.candidates(id)"
             )
+        if selector:
+            require_content(reference, record)
         name = resolve_global_id(name) if without_scope(name) == header.nickname else _bare(name)
         return Entry._build(name, *header, buffers.readonly(record), _MISSING)
 
@@ -200,6 +205,15 @@ class Entry(_Fields, Wrapper):
     def reference(self) -> str:
         """The text for `remember` that names exactly this version: `ID@evolution=N` with a history, else the id."""
         return f"{self.global_id}{EVOLUTION}{self.evolution}" if type(self._made) is str else self.global_id
+
+    def content_reference(self) -> str:
+        """Return the text for `remember` by which a manifest names this entry: its id and the digest of its record.
+
+        The id of a constant without a nickname is not used again, so the digest only verifies it. Other ids may get
+        other content, so a pool keeps a copy of the entry under this text.
+        """
+        unique = self.kind is Kind.CONSTANT and self.nickname is None and is_random_id(self.global_id)
+        return f"{self.global_id}{DIGEST if unique else COPY}{record_digest(self.record)}"
 
     def evolve(self, data: Any) -> Entry:
         """The next version of a variable: the same id, `evolution` one higher. Raises Immutable for a constant."""
@@ -329,6 +343,27 @@ def record_header(record: Encoded) -> RecordHeader:
         case ["variable", None | str() as nickname, int(evolution), str(stamp)] if evolution >= 0:
             return RecordHeader(Kind.VARIABLE, nickname, evolution, stamp)
     raise Corrupt(_NO_RECORD)
+
+
+def record_digest(record: Encoded) -> str:
+    """Return the first 128 bits of the SHA-256 of a record, as hex digits."""
+    import hashlib  # only manifests need it
+
+    digest = hashlib.sha256()
+    for part in (record.head, *record.buffers):
+        digest.update(memoryview(part).nbytes.to_bytes(8))
+        digest.update(part)
+    return digest.hexdigest()[:32]
+
+
+def require_content(reference: str, record: Encoded) -> None:
+    """Raise EntryNotFound if the reference has a digest, and the record that was found for it has another one."""
+    name, selector = split_reference(reference)
+    if selector.startswith((DIGEST, COPY)) and selector.partition("=")[2] != record_digest(record):
+        raise EntryNotFound(
+            f"the entry {name} has other content than the manifest names; look for the manifest in another pool",
+            missing=(reference,),
+        )
 
 
 def payload(record: Encoded) -> Any:

@@ -6,12 +6,13 @@ from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, Va
 from typing import Any, Unpack
 
 from .codec import Encoded
-from .common import buffers
+from .common.ids import MEMBERS, split_reference
 from .entries import Entry, constant
 from .errors import BadValue
 from .peering import policy
 from .peering.call_future import CallFuture
 from .peering.memory_api import Target
+from .pools.manifest_index import list_record
 
 
 class Manifest(Entry):
@@ -21,14 +22,21 @@ class Manifest(Entry):
     manifest has only its id. Of a variable with a history it holds only the present version, and never changes which
     one is the latest. `memorize`, `remember` and `forget` work on all entries in one call, and take `pool=` and
     `policy=` like the verbs. Iteration gives the ids of the leaves; `len`, `keys` and `[]` are those of the blueprint.
+
+    An entry is named by its id and a digest. So the manifest gives exactly this content or raises EntryNotFound, also
+    after the id was memorized with other content or forgotten. Manifests that have the same entry share its storage.
+    A leaf that is given as a plain id or nickname has no digest, and stands for whatever the pool has under it.
+
     Raises BadValue for another kind of leaf, and for different entries with one id.
     """
 
-    __slots__ = ("_fetched", "_given", "_leaves", "_tree")
+    __slots__ = ("_by_id", "_fetched", "_given", "_leaves", "_tree")
 
     _tree: dict[Any, Any] | None
     _leaves: list[str]
     _given: dict[str, Encoded]
+    _by_id: dict[str, str]
+    """The content reference of each given entry, by its `reference`."""
     _fetched: CallFuture | None
 
     def __init__(
@@ -42,20 +50,21 @@ class Manifest(Entry):
             raise BadValue(f"a manifest is made of a dict of entries or ids, not of a {type(data).__name__}")
         leaves: list[str] = []
         given: dict[str, Encoded] = {}
+        by_id: dict[str, str] = {}
 
         def name(leaf: object) -> str:
             if isinstance(leaf, Entry):
-                reference = leaf.reference
-                items = (
-                    leaf._to_store()
-                )  # this also fixes a variable's version: an assignment makes the next one
-                for key, record in items if isinstance(leaf, Manifest) else [(reference, leaf.record)]:
-                    if key in given and not buffers.same(given[key], record):
+                # This also fixes a variable's version: an assignment makes the next one.
+                items = leaf._to_store()
+                reference = leaf.content_reference()
+                given.update(items if isinstance(leaf, Manifest) else (), **{reference: leaf.record})
+                inner = leaf._by_id.items() if isinstance(leaf, Manifest) else ()
+                for key, content in (*inner, (leaf.reference, reference)):
+                    if by_id.setdefault(key, content) != content:
                         raise BadValue(
                             f"a manifest cannot hold two different entries with the id {key} (see {leaf!r}), because "
-                            "a pool keeps only one of them; give each its own nickname, or none"
+                            "`remember` of that id gives only one of them; give each its own nickname, or none"
                         )
-                    given[key] = record
             elif isinstance(leaf, str) and leaf:
                 reference = leaf
             else:
@@ -67,11 +76,12 @@ class Manifest(Entry):
 
         tree = None if data is None else _mapped(data, name)
         self._assign(constant(tree, nickname=nickname, global_id=global_id))
-        if self.global_id in given or self.global_id in leaves:
+        if self.global_id in by_id or self.global_id in (split_reference(leaf)[0] for leaf in leaves):
             raise BadValue(
                 "a manifest would replace its entry with the same nickname or id; rename one of them"
             )
-        for field, value in (("_tree", tree), ("_leaves", leaves), ("_given", given), ("_fetched", None)):
+        fields = {"_tree": tree, "_leaves": leaves, "_given": given, "_by_id": by_id, "_fetched": None}
+        for field, value in fields.items():
             object.__setattr__(self, field, value)
 
     @property
@@ -91,7 +101,11 @@ class Manifest(Entry):
         else:
             missing = [leaf for leaf in self._leaves if leaf not in self._given]
             fetched = policy.remember(missing).result if missing else []
-            entries = {key: Entry.from_record(key, record) for key, record in self._given.items()}
+            entries = {
+                leaf: Entry.from_record(split_reference(leaf)[0], self._given[leaf])
+                for leaf in self._leaves
+                if leaf in self._given
+            }
             entries.update(zip(missing, fetched, strict=True))
         realized: dict[Any, Any] = _mapped(tree, entries.__getitem__)
         return realized
@@ -105,7 +119,7 @@ class Manifest(Entry):
         return policy.remember(self, persist=persist, **target)
 
     def forget(self, *, missing_ok: bool = False, **target: Unpack[Target]) -> CallFuture:
-        """Remove all entries and the blueprint."""
+        """Remove the blueprint, and the entries that no other manifest in the pool has."""
         return policy.forget(self, missing_ok=missing_ok, **target)
 
     def keys(self) -> KeysView[Any]:
@@ -135,7 +149,11 @@ class Manifest(Entry):
 
     def _to_store(self) -> list[tuple[str, Encoded]]:
         self._required()
-        return [*self._given.items(), *super()._to_store()]
+        return [
+            *self._given.items(),
+            *super()._to_store(),
+            (self.global_id + MEMBERS, list_record(self._leaves)),
+        ]
 
     def _members(self) -> list[str]:
         self._required()

@@ -47,10 +47,17 @@ def node_id(public_key: bytes) -> str:
 # ---- references: the texts by which a caller names an entry ----
 
 EVOLUTION, TIMESTAMP, INDEX = "@evolution=", "@creation_timestamp=", "@index"
+DIGEST, COPY = "@manifest_digest=", "@manifest_copy="
+"""Select an entry by the digest of its record: see `Entry.content_reference`."""
+MEMBERS, NAMED_VERSION, LOCK = "@manifest_members", "@manifest_version=", "@manifest_lock"
+"""The records of pools/manifest_index.py."""
 MAX_NICKNAMES = 10_000
 """In a larger call every text is an id: the I/O thread resolves nicknames, each in some microseconds."""
 _UUID = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
-_SELECTOR = r"@(?:evolution=-?[0-9]{1,18}|creation_timestamp=[0-9T:.+-]{1,40}|index)\Z"
+_OF_MANIFESTS = (
+    rf"manifest_(?:(?:digest|copy)=[0-9a-f]{{32}}|members(?:={_UUID})?|version=[0-9]{{1,18}}|lock)"
+)
+_SELECTOR = rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|index|{_OF_MANIFESTS})\Z"
 
 
 def split_reference(reference: str) -> tuple[str, str]:
@@ -79,6 +86,11 @@ def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
 def is_node_id(text: str) -> bool:
     """Whether a text has the form of a node's id."""
     return bool(re.fullmatch(_UUID, text)) and text[14] == "8"
+
+
+def is_random_id(text: str) -> bool:
+    """Whether a text has the form of a `random_id`."""
+    return bool(re.fullmatch(_UUID, text)) and text[14] == "4"
 
 
 def ids_meant(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:

@@ -14,7 +14,7 @@ from typing import Any
 from ..codec import Buffer, Encoded
 from ..common import buffers
 from ..common.ids import split_reference
-from ..entries import Entry, payload
+from ..entries import Entry, payload, require_content
 from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
 from ..futures import Future
 from .wire.messages import (
@@ -181,6 +181,10 @@ class CallFuture(Future):
 
     def _to_data(self, value: Any) -> Any:
         if self.op is REMEMBER:
+            if (self.plural or "@" in self.ids[0]) and not self.entries:
+                for reference, record in zip(self.ids, value, strict=True):
+                    if "@" in reference:
+                        require_content(reference, record)
             if any(record.buffers for record in value) if self.plural else value[0].buffers:
                 # The caller may change the memory of a payload, but an entry must not change.
                 if self.entries is not None:

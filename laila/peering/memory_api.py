@@ -12,10 +12,11 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from ..common.display import Shown
-from ..common.ids import EVOLUTION, nickname_id, split_reference
+from ..common.ids import EVOLUTION, MEMBERS, nickname_id, split_reference
 from ..entries import Entry, Kind
 from ..errors import BadValue, LailaError, UnsupportedType
 from ..futures import Future, collect
+from ..pools.manifest_index import list_record
 from .call_future import CallFuture, CopyFuture
 from .pool_operations import copies
 from .wire.messages import (
@@ -154,8 +155,9 @@ class MemoryApi(Shown, ABC):
         missing_ok: bool = False,
         **target: Unpack[Target],
     ) -> CallFuture:
-        """Remove entries: a variable with its history, a manifest with its entries. `evolution` removes only that
-        version from the history. `.data` is how many there were. Raises EntryNotFound unless `missing_ok`.
+        """Remove entries: a variable with its history, a manifest with the entries that no other manifest has.
+        `evolution` removes only that version from the history. `.data` is how many were removed. Raises EntryNotFound
+        unless `missing_ok`.
         """
         node, store = self._target(target)
         future = _future(FORGET, args, entry_ids, nickname, evolution)
@@ -239,11 +241,15 @@ Place = tuple[MemoryApi, Any]
 
 
 def _copy(ids: list[str], plural: bool, source: Place, goal: Place, persist: bool = False) -> CallFuture:
+    manifests = dict.fromkeys(one.removesuffix(MEMBERS) for one in ids if one.endswith(MEMBERS))
+    ids = [one for one in ids if not one.endswith(MEMBERS)]
     future = CopyFuture(MEMORIZE, ids, plural)
     collect(future)
     try:
         entries = source[0].remember(ids, pool=source[1], persist=persist).result
         items = copies(ids, entries)
+        blueprints = dict(zip(ids, entries, strict=True))
+        items |= {one + MEMBERS: list_record(_leaves(blueprints[one].data)) for one in manifests}
         stored = CallFuture(MEMORIZE, list(items), True)
         goal[0]._start(stored, goal[1], (stored.ids, list(items.values()))).wait()
         future.named = [entry.global_id for entry in entries]
@@ -252,6 +258,15 @@ def _copy(ids: list[str], plural: bool, source: Place, goal: Place, persist: boo
     else:
         future.resolve(len(ids))
     return future
+
+
+def _leaves(tree: Any) -> list[str]:
+    """The ids in a blueprint."""
+    if isinstance(tree, Mapping | list):
+        return [
+            leaf for part in (tree.values() if isinstance(tree, Mapping) else tree) for leaf in _leaves(part)
+        ]
+    return [tree] if isinstance(tree, str) else []
 
 
 def _one(name: str, *spellings: Any) -> Any:
@@ -301,7 +316,7 @@ def _ids(
 ) -> tuple[list[str], bool]:
     """The references that the arguments of a verb name, and whether its answer is a list.
 
-    With `whole`, each manifest stands for its entries and its blueprint.
+    With `whole`, each manifest stands for its entries, its blueprint, and `ID@manifest_members`.
     """
     usage = f"{verb} takes an id, entry_ids=… or nickname=…"
     if nickname is not None and (args or entry_ids is not None):
@@ -318,7 +333,7 @@ def _ids(
             elif evolution is not None:
                 raise BadValue("a manifest has no versions; leave out evolution=")
             else:
-                ids += [*members, one.global_id] if whole else members
+                ids += [*members, one.global_id, one.global_id + MEMBERS] if whole else members
                 plural = True
         elif isinstance(one, str) and one:
             ids.append(str(one) if nickname is None else nickname_id(one))

@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ..codec import Encoded
-from ..common.ids import MAX_NICKNAMES, split_reference
+from ..common.ids import COPY, DIGEST, MEMBERS, split_reference
 from ..entries import Entry
 from ..errors import EntryNotFound
+from ..pools import manifest_index
 from .wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
 
 if TYPE_CHECKING:
@@ -32,9 +33,12 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
     missing entries; then `forget` has removed nothing.
     """
     if op is REMEMBER:
-        found = [pool.get(arguments[0])] if len(arguments) == 1 else pool.get_many(arguments)
+        if len(arguments) == 1:
+            found = [pool.get(arguments[0])]
+        else:  # a miss for each entry of a data set would triple the requests to a server
+            found = pool.get_many([_without_digest(one) if DIGEST in one else one for one in arguments])
         if None in found:
-            keys = _keys(pool, arguments, [record is not None for record in found])
+            keys = pool.index.find(arguments, [record is not None for record in found])
             others = [key for key, record in zip(keys, found, strict=True) if key and record is None]
             records = dict(zip(others, pool.get_many(others), strict=True))
             found = [record or records.get(key or "") for key, record in zip(keys, found, strict=True)]
@@ -45,21 +49,18 @@ def perform(op: Opcode, pool: Pool, nickname: str | None, arguments: Any) -> Any
         if len(ids) == 1 and "@" not in ids[0]:
             pool.put(ids[0], records[0])
         else:
-            pool.index.add(ids)
-            pool.put_many(list(zip(ids, records, strict=True)))
+            manifest_index.store(pool, ids, records)
         return len(ids)
     if op is FORGET:
         ids, missing_ok = arguments
-        keys = _keys(pool, ids, pool.contains_many(ids), histories=True)
+        manifests = {one.removesuffix(MEMBERS) for one in ids if one.endswith(MEMBERS)}
+        ids = [one for one in ids if not one.endswith(MEMBERS)]
+        keys = pool.index.find(ids, pool.contains_many(ids), forgetting=True)
         if not missing_ok:
             _require(ids, keys, nickname)
-        present = [key for key in keys if key is not None]
-        pool.index.remove(present)
-        count = pool.delete_many(present)
-        pool.index.discard(present)
-        return count
+        return manifest_index.remove(pool, [key for key in keys if key is not None], manifests)
     if op is EXISTS:
-        return [key is not None for key in _keys(pool, arguments, pool.contains_many(arguments))]
+        return [key is not None for key in pool.index.find(arguments, pool.contains_many(arguments))]
     return sorted(pool.keys())
 
 
@@ -67,17 +68,18 @@ def persist(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -
     """Store remembered records under their own keys."""
     entries = [Entry.from_record(one, record) for one, record in zip(references, records, strict=True)]
     items = copies(references, entries)
-    pool.index.add(list(items))
-    pool.put_many(list(items.items()))
+    manifest_index.store(pool, list(items), list(items.values()))
 
 
 def copies(references: Sequence[str], entries: Sequence[Entry]) -> dict[str, Encoded]:
     """Keys and records for a copy of remembered entries. A selected version does not replace the latest one."""
     items: dict[str, Encoded] = {}
     for reference, entry in zip(references, entries, strict=True):
-        items.update(
-            [(entry.reference, entry.record)] if split_reference(reference)[1] else entry._to_store()
-        )
+        selector = split_reference(reference)[1]
+        if selector.startswith((DIGEST, COPY)):
+            items[entry.global_id + selector] = entry.record
+        else:
+            items.update([(entry.reference, entry.record)] if selector else entry._to_store())
     return items
 
 
@@ -91,14 +93,9 @@ def may_block(pool: Pool) -> bool:
     return True
 
 
-def _keys(
-    pool: Pool, references: Sequence[str], there: Sequence[bool], histories: bool = False
-) -> list[str | None]:
-    """The key for each reference, or None. `there` says which of them are keys themselves."""
-    pairs = list(zip(references, there, strict=True))
-    missing = [one for one, is_key in pairs if not is_key]
-    others = iter(pool.index.resolve(missing, nicknames=len(pairs) <= MAX_NICKNAMES, histories=histories))
-    return [one if is_key else next(others) for one, is_key in pairs]
+def _without_digest(reference: str) -> str:
+    name, selector = split_reference(reference)
+    return name if selector.startswith(DIGEST) else reference
 
 
 def _require(references: Sequence[str], found: Sequence[object], nickname: str | None) -> None:

@@ -16,7 +16,16 @@ import msgpack
 
 from laila.codec import Encoded, encode
 from laila.common.buffers import counted
-from laila.common.ids import EVOLUTION, INDEX, TIMESTAMP, resolve_global_id, split_reference
+from laila.common.ids import (
+    COPY,
+    DIGEST,
+    EVOLUTION,
+    INDEX,
+    MAX_NICKNAMES,
+    TIMESTAMP,
+    resolve_global_id,
+    split_reference,
+)
 from laila.entries import record_header
 from laila.errors import BadValue, Busy, Corrupt, LimitExceeded
 
@@ -63,22 +72,32 @@ class VariableIndex:
         self._left = _PER_CALL
         return next(self._versions(global_id), None)
 
-    def resolve(
-        self, references: Sequence[str], *, nicknames: bool, histories: bool = False
+    def find(
+        self, references: Sequence[str], there: Sequence[bool], *, forgetting: bool = False
     ) -> list[str | None]:
-        """For references that are no keys themselves, the keys that they stand for; None where no record exists.
+        """The key for each reference, or None. `there` says which of them are keys themselves.
 
-        `nicknames`: a name may be a nickname. `histories`: an id counts that has only a history here.
+        For `forgetting`, an id counts that has only a history here, and nothing stands in for a manifest's copy.
         """
-        choices = [self._choices(reference, nicknames) for reference in references]
+        pairs = list(zip(references, there, strict=True))
+        missing = [one for one, is_key in pairs if not is_key]
+        others = iter(self._resolve(missing, len(pairs) <= MAX_NICKNAMES, forgetting))
+        return [one if is_key else next(others) for one, is_key in pairs]
+
+    def _resolve(self, references: Sequence[str], nicknames: bool, forgetting: bool) -> list[str | None]:
+        """For references that are no keys themselves, the keys that they stand for; None where no record exists."""
+        choices = [self._choices(reference, nicknames, forgetting) for reference in references]
         asked = [key for one, keys in zip(references, choices, strict=True) for key in keys if key != one]
-        if histories:
+        if forgetting:
             asked += [key + INDEX for keys in choices for key in keys if len(key) <= MAX_ID]
         there = set(compress(asked, self._pool.contains_many(asked))) if asked else set()
         return [next((key for key in keys if key in there or key + INDEX in there), None) for keys in choices]
 
-    def _choices(self, reference: str, nicknames: bool) -> list[str]:
+    def _choices(self, reference: str, nicknames: bool, forgetting: bool) -> list[str]:
         name, selector = split_reference(reference)
+        if selector.startswith((DIGEST, COPY)):
+            # A pool that was copied key by key has no copies. The reader verifies the digest.
+            return [] if forgetting and selector.startswith(COPY) else [name]
         names = list(dict.fromkeys((name, resolve_global_id(name)))) if nicknames else [name]
         if not selector.startswith((TIMESTAMP, f"{EVOLUTION}-")):
             return [name + selector for name in names]

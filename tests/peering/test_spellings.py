@@ -354,6 +354,7 @@ def test_a_manifest_stores_fetches_and_removes_a_tree(place: tuple[MemoryApi, Po
     made = laila.manifest(
         {"layers": [laila.constant(np.zeros(100_000))], "step": step}, nickname="checkpoint"
     )
+    first = step.content_reference()
     step.data = 2
     assert made.realized["step"].data == 1
     assert made.memorize(policy=called).data == made.global_id
@@ -363,11 +364,7 @@ def test_a_manifest_stores_fetches_and_removes_a_tree(place: tuple[MemoryApi, Po
         called.remember(laila.manifest(nickname="checkpoint").global_id).data, nickname="checkpoint"
     )
     assert (loaded, list(loaded), len(loaded), loaded.scopes) == (made, list(made), 2, ["MANIFEST"])
-    assert (
-        dict(loaded.items())
-        == loaded.blueprint
-        == {"layers": [next(iter(made))], "step": f"{step.uuid}@evolution=0"}
-    )
+    assert dict(loaded.items()) == loaded.blueprint == {"layers": [next(iter(made))], "step": first}
     loaded.remember(policy=called).data[0][0] = 7
     assert (loaded.realized["layers"][0].data[0], loaded.realized["step"].data) == (0, 1)
     loaded.forget(policy=called).wait()

@@ -16,6 +16,8 @@ from writer import count_up
 from laila import errors
 from laila.codec import Encoded
 from laila.entries import constant
+from laila.manifests import Manifest
+from laila.peering.policy import DefaultPolicy
 from laila.pools import MemoryPool, Pool
 from tests.effort import amount
 
@@ -48,6 +50,20 @@ class PoolConformance:
     def pool(self, tmp_path: Path) -> Iterator[Pool]:
         with self.make(tmp_path) as pool:
             yield pool
+
+    def test_manifests_that_share_entries_and_ids_are_independent(self, pool: Pool) -> None:
+        shared = constant("shared")
+        first, second = (
+            Manifest({"shared": shared, "own": constant(name, nickname="own")}, nickname=name)
+            for name in "ab"
+        )
+        with DefaultPolicy() as policy:
+            for manifest in (first, second):
+                policy.memorize(manifest, pool=pool).wait()
+            policy.forget(second, pool=pool).wait()
+            assert policy.remember(first, pool=pool).data == ["shared", "a"]
+            policy.forget(first, pool=pool).wait()
+        assert pool.keys(include_index=True) == []
 
     # -- records --------------------------------------------------------------------------------------------
 

@@ -1,0 +1,308 @@
+"""A manifest gives what was memorized in it, whatever happens to other manifests and to the ids of its entries."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import laila
+from laila import errors
+from laila.peering.memory_api import MemoryApi
+from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, manifest_index
+from tests.peering.support import SECRET, node, until
+
+ENTRIES: dict[str, Callable[[Any], laila.Entry]] = {
+    "constant": laila.constant,
+    "named constant": lambda data: laila.constant(data, nickname="w"),
+    "constant with an id": lambda data: laila.constant(data, global_id="w"),
+    "variable": lambda data: laila.variable(data, nickname="w"),
+    "variable without history": lambda data: laila.variable(data, nickname="w", history=False),
+}
+each_kind = pytest.mark.parametrize("make", ENTRIES.values(), ids=ENTRIES)
+
+
+@pytest.fixture(scope="module")
+def nodes() -> Iterator[dict[str, tuple[MemoryApi, Pool]]]:
+    with node("here") as (here, _), node("there") as (there, listener):
+        with laila.using(here):
+            peer = here.peers[laila.add_peer(f"tcp://127.0.0.1:{listener.bound_port}", SECRET)]
+        yield {"local": (here, here.alpha_pool), "link": (peer, there.alpha_pool)}
+
+
+@pytest.fixture(params=["local", "link"])
+def pool(request: pytest.FixtureRequest, nodes: dict[str, tuple[MemoryApi, Pool]]) -> Iterator[Pool]:
+    """The empty default pool of the active policy or peer."""
+    active, pool = nodes[request.param]
+    pool.empty()
+    with laila.using(active):
+        yield pool
+
+
+@pytest.fixture
+def local(nodes: dict[str, tuple[MemoryApi, Pool]]) -> Iterator[None]:
+    with laila.using(nodes["local"][0]):
+        yield
+
+
+def save(name: str | None, pool: Pool | None = None, **leaves: Any) -> laila.Manifest:
+    manifest = laila.manifest(leaves, nickname=name)
+    manifest.memorize(pool=pool).wait()
+    return manifest
+
+
+def reopened(name: str, pool: Pool | None = None) -> laila.Manifest:
+    return laila.manifest(laila.remember(name, pool=pool).data, nickname=name)
+
+
+def load(name: str, pool: Pool | None = None) -> dict[str, Any]:
+    manifest = reopened(name, pool)
+    manifest.remember(pool=pool).wait()
+    return {key: entry.data for key, entry in manifest.realized.items()}
+
+
+def leftovers(pool: Pool) -> list[str]:
+    return [key for key in pool.keys(include_index=True) if not key.endswith("@index")]
+
+
+@each_kind
+def test_a_shared_entry_is_stored_once_and_goes_with_the_last_manifest(pool: Pool, make: Any) -> None:
+    shared = make(np.arange(100_000))
+    save("first", shared=shared, own=laila.constant(1))
+    size = pool.nbytes()
+    save("second", shared=shared, own=laila.constant(2))
+    assert pool.nbytes() < size + 10_000
+    reopened("first").forget().wait()
+    assert not laila.exists("first").data
+    assert (load("second")["shared"][-1], load("second")["own"]) == (99_999, 2)
+    assert laila.remember(shared.reference).data[-1] == 99_999
+    reopened("second").forget().wait()
+    assert leftovers(pool) == []
+
+
+@each_kind
+def test_other_content_under_the_same_id_changes_no_manifest(pool: Pool, make: Any) -> None:
+    save("first", w=make(1))
+    save("second", w=make(2))
+    laila.memorize(latest := make(3)).wait()
+    assert (load("first"), load("second"), laila.remember(latest).data) == ({"w": 1}, {"w": 2}, 3)
+    laila.forget(latest).wait()
+    reopened("second").forget().wait()
+    assert load("first") == {"w": 1}
+
+
+def test_a_resumed_run_changes_no_earlier_checkpoint(pool: Pool) -> None:
+    weights = laila.variable("start", nickname="w")
+    save("start", w=weights)
+    save("best", w=weights.evolve("best"))
+    start = reopened("start")
+    start.remember().wait()
+    save("retry", w=start.realized["w"].evolve("diverged"))
+    assert [load(name)["w"] for name in ("start", "best", "retry")] == ["start", "best", "diverged"]
+
+
+def test_a_random_id_that_is_used_again_gives_an_error(pool: Pool) -> None:
+    manifest = save("first", w=(entry := laila.constant(1)))
+    laila.memorize(laila.constant(2, global_id=entry.global_id)).wait()
+    for read in (
+        lambda: load("first"),
+        lambda: manifest.remember().data,
+        lambda: laila.remember(manifest["w"]).data,
+    ):
+        with pytest.raises(errors.EntryNotFound, match="other content"):
+            read()
+
+
+@each_kind
+def test_a_manifest_made_of_another_blueprint_keeps_its_entries(pool: Pool, make: Any) -> None:
+    first = save("first", w=make(1), head=laila.constant(1))
+    save("second", w=first["w"], head=laila.constant(2))
+    first.forget().wait()
+    assert load("second") == {"w": 1, "head": 2}
+    with pytest.raises(errors.EntryNotFound, match="this pool does not have"):
+        save("third", head=first["head"])
+    reopened("second").forget().wait()
+    assert leftovers(pool) == []
+
+
+@pytest.mark.parametrize("together", [False, True])
+def test_a_version_that_a_manifest_names_by_its_number_is_not_replaced(pool: Pool, together: bool) -> None:
+    start = laila.variable("start", nickname="w")
+    best = start.evolve("best")
+    manifests = [
+        laila.manifest({"w": leaf}, nickname=name)
+        for name, leaf in (("a", best.reference), ("b", "w@evolution=1"))
+    ]
+    for call in [[best, *manifests]] if together else [best, *manifests]:
+        laila.memorize(call).wait()
+    for manifest in manifests:
+        assert load(manifest.nickname or "") == {"w": "best"}
+        laila.memorize(best).wait()
+        with pytest.raises(errors.Immutable, match="a manifest names the version"):
+            laila.memorize(start.evolve("diverged")).wait()
+        manifest.forget().wait()
+    laila.memorize(start.evolve("diverged")).wait()
+
+
+def test_a_blueprint_of_an_earlier_build_is_read_and_forgotten(pool: Pool) -> None:
+    shared, own = laila.constant("shared"), laila.variable("own", nickname="w")
+    blueprint = laila.constant({"shared": shared.global_id, "own": own.reference}, nickname="old")
+    laila.memorize([shared, own, blueprint]).wait()
+    save("new", shared=shared)
+    assert load("old") == {"shared": "shared", "own": "own"}
+    reopened("old").forget().wait()
+    assert (load("new"), laila.exists(own.reference).data) == ({"shared": "shared"}, False)
+
+
+def test_a_manifest_that_is_replaced_or_forgotten_by_name_leaves_no_hidden_copies(pool: Pool) -> None:
+    save("kept", w=laila.constant(0, nickname="w"))
+    save("latest", w=laila.constant(0, nickname="w"))
+    for number in (1, 2):
+        save("latest", w=laila.constant(number, nickname="w"))
+        assert (load("latest"), load("kept")) == ({"w": number}, {"w": 0})
+        assert sum("@manifest_copy" in key for key in leftovers(pool)) == 2
+    laila.forget(["latest", "kept"]).wait()
+    assert leftovers(pool) == [laila.resolve_global_id("w")]
+
+
+@pytest.mark.parametrize("name", ["inner", None])
+@pytest.mark.parametrize("first", ["inner", "inner by id", "outer", "outer of ids"])
+def test_a_manifest_and_one_inside_it_are_forgotten_separately(
+    pool: Pool, name: str | None, first: str
+) -> None:
+    inner = laila.manifest({"w": laila.constant(1, nickname="w")}, nickname=name)
+    outer = save("outer", inner=inner)
+    if first == "outer of ids":
+        reopened("outer").memorize().wait()
+    laila.forget({"outer": outer, "inner by id": inner.global_id}.get(first, inner)).wait()
+    blueprint = laila.remember(inner.global_id).data if first == "outer" else load("outer")["inner"]
+    assert laila.manifest(blueprint).remember().data == [1]
+    laila.forget([inner, outer], missing_ok=True).wait()
+    assert leftovers(pool) == []
+
+
+def test_forgetting_twice_does_not_touch_the_variable(pool: Pool) -> None:
+    weights = laila.variable(0, nickname="w")
+    manifest = save("first", w=weights)
+    laila.memorize(weights.evolve(1)).wait()
+    assert [manifest.forget(missing_ok=True).data for _ in range(2)] == [2, 0]
+    assert laila.remember("w").data == 1
+
+
+@pytest.mark.usefixtures("local")
+def test_copies_of_manifests_are_independent_too() -> None:
+    source, copy, by_keys = MemoryPool(), MemoryPool(), MemoryPool()
+    shared = laila.constant("shared")
+    both = [save(name, source, shared=shared, w=laila.constant(name, nickname="w")) for name in "ab"]
+    laila.memorize(both, src_pool=source, dst_pool=copy).wait()
+    both[1].forget(pool=copy).wait()
+    assert load("a", copy) == {"shared": "shared", "w": "a"}
+    laila.memorize(source.keys(), src_pool=source, dst_pool=by_keys).wait()
+    assert load("b", by_keys) == {"shared": "shared", "w": "b"}
+    with pytest.raises(errors.EntryNotFound, match="other content"):
+        load("a", by_keys)
+
+
+@pytest.mark.usefixtures("local")
+def test_a_pool_in_front_gives_no_old_content() -> None:
+    back = (front := MemoryPool()) << MemoryPool()
+    for name in "ab":
+        save(name, back, w=laila.constant(name, nickname="w"))
+        assert load(name, front) == {"w": name}
+
+
+@pytest.mark.usefixtures("local")
+def test_a_full_pool_keeps_the_manifest_that_was_to_be_replaced() -> None:
+    pool = MemoryPool(max_bytes=10_000)
+    save("latest", pool, w=laila.constant(1, nickname="w"))
+    before = sorted(leftovers(pool))
+    with pytest.raises(errors.LimitExceeded):
+        save("latest", pool, w=laila.constant(bytes(10_000), nickname="w"))
+    assert (load("latest", pool), sorted(leftovers(pool))) == ({"w": 1}, before)
+
+
+@pytest.mark.usefixtures("local")
+def test_a_pool_that_cannot_take_the_lock_forgets_all_the_same(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*arguments: object) -> bool:
+        raise errors.StorageError("the disk is full", reason="ENOSPC")
+
+    with FilesystemPool(tmp_path) as pool:
+        manifest = save("first", pool, w=laila.constant(1, nickname="w"))
+        monkeypatch.setattr(pool, "swap", full)
+        manifest.forget(pool=pool).wait()
+        assert leftovers(pool) == []
+
+
+@pytest.mark.usefixtures("local")
+def test_a_manifest_that_is_memorized_during_the_forget_of_another_program_is_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared, listed, go_on = laila.constant("shared"), threading.Event(), threading.Event()
+    lists, waiting = manifest_index._lists, threading.Event()
+
+    def paused(pool: Pool) -> dict[str, list[str]]:
+        found = lists(pool)
+        listed.set()
+        assert go_on.wait(60)
+        return found
+
+    with SqlitePool(tmp_path / "pool") as janitor, SqlitePool(tmp_path / "pool") as trainer:
+        old = save("old", janitor, shared=shared)
+        monkeypatch.setattr(manifest_index, "_lists", paused)
+        monkeypatch.setattr(manifest_index, "_POLL", 0.001)
+        forgetting = old.forget(pool=janitor)
+        assert listed.wait(60)
+        get_many = trainer._get_many
+
+        def watched(keys: list[str]) -> Any:
+            if keys == [manifest_index.LOCK_KEY]:
+                waiting.set()
+            return get_many(keys)
+
+        monkeypatch.setattr(trainer, "_get_many", watched)
+        saving = laila.manifest({"shared": shared}, nickname="new").memorize(pool=trainer)
+        until(lambda: waiting.is_set() or saving.done, 60)
+        go_on.set()
+        forgetting.wait()
+        saving.wait()
+        assert load("new", trainer) == {"shared": "shared"}
+
+
+@pytest.mark.usefixtures("local")
+def test_the_lock_of_a_dead_program_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manifest_index, "LEASE", 0.0)
+    with FilesystemPool(tmp_path) as pool:
+        pool[manifest_index.LOCK_KEY] = "dead"
+        manifest = save("first", pool, w=laila.constant(1))
+        pool[manifest_index.LOCK_KEY] = "dead"
+        manifest.forget(pool=pool).wait()
+        assert leftovers(pool) == []
+
+
+@pytest.mark.usefixtures("local")
+def test_a_forget_that_lost_its_lock_removes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    lists = manifest_index._lists
+    monkeypatch.setattr(
+        manifest_index, "_lists", lambda pool: pool.delete(manifest_index.LOCK_KEY) and lists(pool)
+    )
+    with FilesystemPool(tmp_path) as pool:
+        with pytest.raises(errors.Busy, match="forget the manifest again"):
+            save("first", pool, w=laila.constant(1)).forget(pool=pool).wait()
+        assert load("first", pool) == {"w": 1}
+
+
+def test_a_damaged_list_says_how_to_go_on(pool: Pool) -> None:
+    first, second = (save(name, w=laila.constant(name)) for name in "ab")
+    (key,) = [key for key in leftovers(pool) if key.startswith(f"{first.global_id}@manifest_members=")]
+    pool[key] = 7
+    with pytest.raises(errors.Corrupt, match=f"forget '{key}'"):
+        second.forget().wait()
+    laila.forget(key).wait()
+    laila.forget([first, second]).wait()
+    assert leftovers(pool) == []
