@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from ..common import buffers
+from ..common.activity import checkpoint
 from ..common.durable_files import reported
 from ..common.macos import IS_MACOS
 from ..common.mounts import mount_of
@@ -91,6 +92,7 @@ class InputBuffer:
             return
         with reported(f"read {self.path}"):
             for begin in range(at, at + size, len(_scratch)):
+                checkpoint()
                 if not os.preadv(self._descriptor, [_scratch[: at + size - begin]], begin):
                     raise _shortened(self.path)
 
@@ -167,6 +169,7 @@ def _mapped_copy(descriptor: int, size: int, name: str) -> mmap.mmap:
     with tempfile.TemporaryFile() as copy:
         done = 0
         while done < size:
+            checkpoint()
             if IS_MACOS:  # its sendfile writes only to sockets
                 count = os.write(copy.fileno(), os.pread(descriptor, min(size - done, 4 << 20), done))
             else:

@@ -12,6 +12,7 @@ import os
 import threading
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import copy_context
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, TypeVar
@@ -201,7 +202,8 @@ def in_threads(jobs: Sequence[Callable[[], object]], most: int, name: str) -> No
     threads = []
     with contextlib.suppress(RuntimeError):  # the system has no further thread: the others do its work
         for _ in range(count - 1):
-            thread = threading.Thread(target=work, name=name, daemon=True)  # a job may hang on a dead disk
+            # A daemon, because a job may hang on a dead disk. The context has the caller's `Activity`.
+            thread = threading.Thread(target=copy_context().run, args=(work,), name=name, daemon=True)
             thread.start()
             threads.append(thread)
     work()

@@ -46,7 +46,7 @@ class Limits:
     """The limits of one node. Times are seconds, sizes are bytes."""
 
     request_timeout: float = 60.0
-    """A request fails after this time without an answer and without progress of its body."""
+    """A request fails after this time without an answer and without progress of its bytes or of the peer's work."""
     connect_timeout: float = 10.0
     """Time for a new connection, from the first packet to the end of the hello."""
     ping_interval: float = 2.0

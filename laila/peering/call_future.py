@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import math
 import os
 import sys
 import threading
@@ -86,8 +87,11 @@ def left_to_parent() -> Iterator[None]:
 class CallFuture(Future):
     """The future of one call."""
 
-    _unlisted = "answered answered_in_batch entries failed ids keep named op persist plural read stored"
-    __slots__ = ("entries", "ids", "keep", "named", "op", "persist", "plural")
+    _unlisted = (
+        "abandon answered answered_in_batch entries failed ids keep named op persist plural progressed progressed_at "
+        "read stored"
+    )
+    __slots__ = ("_progressed_at", "entries", "ids", "keep", "named", "op", "persist", "plural")
 
     def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
         Future.__init__(self, "", len(ids) if plural else 1)
@@ -164,6 +168,20 @@ class CallFuture(Future):
 
     def failed(self, error: LailaError) -> None:
         self.reject(error)
+
+    def progressed(self, now: float) -> None:
+        self._progressed_at = now
+
+    @property
+    def progressed_at(self) -> float:
+        """The monotonic time at which its link last saw this call make progress; minus infinity if it never did."""
+        return getattr(self, "_progressed_at", -math.inf)
+
+    def abandon(self) -> None:
+        """Give up the call unless it has ended, so that the other node stops working on it. It may still have run."""
+        if (cancel := getattr(self.driver, "cancel", None)) is not None:
+            self._looked = True
+            cancel(self)
 
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
         """The value in the reply, still encoded. Raises ProtocolError."""

@@ -292,6 +292,7 @@ class PendingCall(Protocol):
 
     def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None: ...
     def failed(self, error: LailaError) -> None: ...
+    def progressed(self, now: float) -> None: ...
 
 
 class EntryOrder:
@@ -374,6 +375,9 @@ class _Turn(_Ordered):
     @property
     def done(self) -> bool:
         return getattr(self.answer, "done", False)
+
+    def progressed(self, now: float) -> None:
+        self.answer.progressed(now)
 
     def start(self) -> None:
         self.send(self if self.large else self.answer)

@@ -175,7 +175,11 @@ class RemoteMemory(MemoryApi):
         Raises: UnknownService, AccessDenied, PeerLost, DeadlineExceeded after `timeout` seconds, and the errors of the
         service.
         """
-        answer: ServiceAnswer = self.invoke(service, question).wait(timeout)
+        future = self.invoke(service, question)
+        try:
+            answer: ServiceAnswer = future.wait(timeout)
+        finally:
+            future.abandon()
         return dict(answer.words)
 
     def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
@@ -260,7 +264,7 @@ class Peer(RemoteMemory):
             state="up" if self.connected else "lost",
             since=offset + (link.since if link is not None else time.monotonic()),
             last_contact=offset + (link.last_contact if link is not None else 0.0),
-            rtt=link.rtt if link is not None else None,
+            rtt=link.round_trips.last if link is not None else None,
             bytes_in=link.bytes_in if link is not None else 0,
             bytes_out=link.bytes_out if link is not None else 0,
             requests_in=link.requests_in if link is not None else 0,

@@ -2,6 +2,9 @@
 
 Requests on pools that may wait go to worker threads; the others are answered at once in the thread that read them.
 Requests use this node's own memory, not the active policy of the process.
+
+A read or a call of a service ends when its caller cancels it or its link is lost: before it begins, or at its next
+`checkpoint`. A write to a pool that has arrived is always done.
 """
 
 from __future__ import annotations
@@ -17,11 +20,12 @@ from functools import partial
 from typing import Any
 
 from ..codec import Buffer, Encoded
+from ..common.activity import Abandoned, Activity
 from ..common.buffers import MAP_FROM, counted
 from ..common.ids import ids_meant
 from ..common.limits import Limits
 from ..common.stats import Stats
-from ..errors import Busy, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
+from ..errors import Busy, Closed, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
 from ..pools.base import Pool
 from ..pools.pool_registry import ALPHA, PoolRegistry
 from .keyed_executor import KeyedExecutor, Postponed, may_wait
@@ -114,7 +118,8 @@ class RequestHandler:
     def _relay(self, link: Multiplexer, request: wire.Request, target: str, call: Call) -> None:
         """Send a request on to a peer with its buffers unchanged, and send the answer back."""
         assert link.peer is not None
-        relay = PeerReply(link, request.request_id)
+        activity = link.activities[request.request_id] = Activity()
+        relay = PeerReply(link, request.request_id, activity)
         op, pool, _, arguments = call
         try:
             peer = self.peers.named(target)
@@ -140,6 +145,7 @@ class RequestHandler:
                 envelope, out = self._pools(_caller(link, route))
             elif op is INVOKE:
                 work = self._invocation(_caller(link, route), name, arguments, buffers)
+                work = _while_awaited(link, request_id, work)
                 # An error of any kind is sent to the caller, which would wait for ever without it.
                 self.services.lanes.submit(
                     partial(self._run, link, request_id, op, work, started, BaseException)
@@ -151,6 +157,8 @@ class RequestHandler:
                     self.access.check(_caller(link, route), nickname, write=op in WRITES)
                 if may_block(pool):
                     work = partial(self._answer_within_budget, op, pool, nickname, arguments, buffers)
+                    if op is REMEMBER:
+                        work = _while_awaited(link, request_id, work)
                     keys = [(link.peer_id, pool.global_id, key) for key in _keys_of(op, arguments)]
                     run = partial(self._run, link, request_id, op, started=started, reported=Exception)
                     grouped = pool.commits_groups and op is MEMORIZE and len(keys) == 1
@@ -232,6 +240,21 @@ class RequestHandler:
             for nickname, pool in self.memory.pools.items()
         ]
         return pack(found), ()
+
+
+def _while_awaited(link: Multiplexer, request_id: int, work: Callable[[], Out]) -> Callable[[], Out]:
+    """Return the same work, which reports its progress to the caller, and raises Closed when that has gone."""
+    activity = link.activities[request_id] = Activity()
+
+    def run() -> Out:
+        try:
+            if activity.abandoned:
+                raise Abandoned
+            return activity.run(work)
+        except Abandoned:
+            raise Closed("the request was not finished, because its caller no longer waits") from None
+
+    return run
 
 
 def _invoked(handler: Handler, asker: Caller, question: dict[str, Any], buffers: Sequence[Buffer]) -> Out:
@@ -344,7 +367,11 @@ class PeerReply:
 
     link: Multiplexer
     request_id: int
+    activity: Activity
     what = "a relayed call"
+
+    def progressed(self, now: float) -> None:
+        self.activity.progressed_at = now
 
     def answered(self, envelope: bytes, buffers: Sequence[Buffer]) -> None:
         self.link.reply(self.request_id, envelope, buffers, flush=True)

@@ -24,7 +24,7 @@ from laila.common.limits import MIB, Limits
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.tls import make_context
-from laila.peering.wire.frames import HEADER, FrameKind, frame
+from laila.peering.wire.frames import HEADER, Flag, FrameKind, frame
 from laila.peering.wire.messages import Hello, Opcode, pack_call, pack_hello
 from tests.effort import amount
 
@@ -61,14 +61,14 @@ def read(sock: ssl.SSLSocket, count: int) -> bytes:
 
 
 def received(stream: BinaryIO, kind: FrameKind, count: int = 1) -> bytes:
-    """Read until `count` frames of a kind have come, and return the payload of the last one. The node's own pings come
-    in between when this takes long.
+    """Read until `count` frames of a kind have come, and return the payload of the last one. The node's own pings and
+    reports of progress come in between when this takes long.
     """
     payload = b""
     while count:
-        size, got, *_ = HEADER.unpack(stream.read(HEADER.size))
+        size, got, flags, *_ = HEADER.unpack(stream.read(HEADER.size))
         payload = stream.read(size)
-        count -= got == kind
+        count -= got == kind and flags != Flag.PROGRESS
     return payload
 
 

@@ -32,6 +32,8 @@ from .reactor import Reactor
 from .tls import explain, peer_identity
 
 _LEAST_TICKS = 4
+_IDLE_BYTES = 128
+"""Pings and their answers alone are fewer bytes than this between two ticks."""
 _ENDS = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 
@@ -55,7 +57,7 @@ class Link(Multiplexer):
     """One connection to another node."""
 
     __slots__ = (
-        "_asked_at", "_owner", "_ticks", "error", "reason", "retired_as", "retired_at", "rtt", "since",
+        "_asked_at", "_counted", "_owner", "_ticks", "error", "reason", "retired_as", "retired_at", "since",
     )  # fmt: skip
 
     def __init__(
@@ -76,7 +78,6 @@ class Link(Multiplexer):
         self.reason = ""
         """A short word for the reason of the end, for counters."""
         self.since = time.monotonic()
-        self.rtt: float | None = None
         self.retired_as = ""
         """The code of the goodbye that was sent or received."""
         self.retired_at = 0.0
@@ -84,6 +85,8 @@ class Link(Multiplexer):
         self._asked_at: float | None = None
         """When the silent peer was asked for a sign of life."""
         self._ticks = 0
+        self._counted = 0, 0, 0
+        """At the last tick: the bytes that were received, those of bodies among them, and the bytes that were sent."""
         super().__init__(sock, address, context, dialed, hello, server, reactor, limits, budget)
 
     def __repr__(self) -> str:
@@ -100,7 +103,7 @@ class Link(Multiplexer):
     def controlled(self, event: wire.Event) -> None:
         if type(event) is wire.Pong:
             with contextlib.suppress(ValueError):
-                self.rtt = max(0.0, time.monotonic() - float(event.token))
+                self.round_trips.answered(float(event.token), time.monotonic())
         elif type(event) is wire.Goodbye:
             self._on_goodbye(event)
         elif type(event) is Hello:
@@ -182,7 +185,8 @@ class Link(Multiplexer):
         if self.closed:
             return
         self._check_life(now)
-        self._expire(now)
+        self.check_progress(now)
+        self._confirm_receipt()
         if self.retired_as:
             self.part_when_idle()
 
@@ -197,15 +201,23 @@ class Link(Multiplexer):
             self._asked_at = None
         elif self._asked_at is None or self.last_contact > self._asked_at:
             self._asked_at, self._ticks = now, 0
-            with self.lock:
-                self.session.ping(repr(now).encode())
-                self.flush_locked()
+            self.ping(now)
         else:
             self._ticks += 1
             waited = now - self._asked_at >= limits.dead_after - limits.ping_interval
             if waited and self._ticks >= _LEAST_TICKS:
                 text = f"{self.where()} has been silent for {silence:.1f} s and is taken for dead"
                 self.fail(PeerLost(text), "silent")
+
+    def _confirm_receipt(self) -> None:
+        """Tell the other side that its bytes arrive. Its own pings wait behind them, for minutes on a slow line."""
+        with self.lock:
+            bytes_in, body_bytes_in, bytes_out = self._counted
+            unanswered = self.bytes_in - bytes_in > _IDLE_BYTES and self.bytes_out == bytes_out
+            if unanswered or self.session.body_bytes_in != body_bytes_in:
+                self.session.report_progress()
+                self.flush_locked()
+            self._counted = self.bytes_in, self.session.body_bytes_in, self.bytes_out
 
     # ---- the end ----
 
@@ -260,6 +272,8 @@ class Link(Multiplexer):
             accepted, self._accepted = self._accepted, 0
             self.close_locked()
             self.session.drop_bodies()
+        for activity in reversed(list(self.activities.values())):  # a worker that stops takes the next one
+            activity.abandoned = True
         if accepted:
             self._budget.give(accepted)
         try:

@@ -1,6 +1,9 @@
 """The requests in flight on one link, in both directions: their answers, deadlines, and the memory for their bodies.
 
 Each call is removed from `pending` exactly once, and the code that removes it completes it.
+
+A call fails after `request_timeout` without progress. It makes progress while its body or that of its answer moves,
+while the other side reports that its work advances, and while it may still be on its way (round_trips.py).
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from ...codec import Buffer
+from ...common.activity import Activity
 from ...common.buffers import ReceiveBudget
 from ...common.limits import Limits
 from ...errors import (
@@ -33,6 +37,7 @@ from ..wire.frames import MAX_INLINE, FrameKind, needs_credit
 from ..wire.messages import MEMORIZE, REMEMBER, Hello, Opcode, pack_error, pack_item, unpack_error
 from .channel import Channel
 from .reactor import Reactor
+from .round_trips import RoundTrips
 
 _COALESCE = 700
 """While answers are pending, small requests are collected up to this many bytes (about twelve requests) before they are
@@ -42,8 +47,6 @@ _COALESCE_BATCH = 4096
 """The same for requests in a batch, about ninety gets. The other side needs little time for each."""
 _ITEM_ID, _ITEM_HEAD = 256, 8192
 """The longest id and the longest head of a request that joins a batch."""
-_LOOKS = 4
-"""Number of checks within one request timeout whether bodies make progress."""
 
 
 class LinkState(Enum):
@@ -69,8 +72,9 @@ class Multiplexer(Channel):
     """The layer of a link that matches answers to calls, and passes requests to a server."""
 
     __slots__ = (
-        "_accepted", "_answering", "_batch_room", "_budget", "_burst", "_limits", "_looked", "_moving", "_order",
-        "_served", "_server", "address", "errors", "peer", "peer_id", "pending", "requests_out", "serving", "state",
+        "_accepted", "_answering", "_batch_room", "_budget", "_burst", "_checked_at", "_limits", "_order",
+        "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_served", "_server", "activities", "address",
+        "errors", "peer", "peer_id", "pending", "requests_out", "round_trips", "serving", "state",
     )  # fmt: skip
 
     def __init__(
@@ -101,8 +105,17 @@ class Multiplexer(Channel):
         """The calls without an answer, and their deadlines, by request id."""
         self._answering: tuple[PendingCall, float] | None = None
         self._order = EntryOrder()
-        self._moving: set[int] = set()
-        self._looked = time.monotonic()
+        self.activities: dict[int, Activity] = {}
+        """The requests of the other side that another thread or node works on, by request id."""
+        self.round_trips = RoundTrips(limits.request_timeout)
+        self._checked_at = self._progressed_at = time.monotonic()
+        """When the progress of calls was checked last, and when one of them last made any."""
+        self._renewed: dict[int, float] = {}
+        """When each call that has made progress last did so, by request id."""
+        self._receiving_since = self._checked_at, 0
+        """Since when the session has received the same number of bytes of bodies, and that number."""
+        self._receipts = 0
+        """How often the other side has reported that it receives this side's bytes."""
         self._limits = limits
         self._budget = budget
         self._accepted = 0
@@ -146,16 +159,21 @@ class Multiplexer(Channel):
         """Whether calls wait for an earlier one on the same entry, and are not sent yet."""
         return bool(self._order.last)
 
-    def unfinished(self, newest: dict[Multiplexer, int]) -> tuple[int, int]:
-        """The number of calls without an answer, and the bytes of bodies that are still to be sent. Calls after the
-        first question with the same `newest` do not count, except those that waited for others even then.
+    def unfinished(self, newest: dict[Multiplexer, int]) -> tuple[int, int, int]:
+        """The number of calls without an answer, and two numbers that change while their bytes are sent and arrive.
+        Calls after the first question with the same `newest` do not count, except those that waited for others even
+        then.
         """
         with self.lock:
             parked = self.parked
             if parked:
                 newest.pop(self, None)  # they get their ids later
             last = self.session.newest if parked else newest.setdefault(self, self.session.newest)
-            return parked + sum(one <= last for one in list(self.pending)), self.session.unsent
+            return (
+                parked + sum(one <= last for one in list(self.pending)),
+                self.session.unsent,
+                self._receipts,
+            )
 
     # ---- requests ----
 
@@ -211,7 +229,7 @@ class Multiplexer(Channel):
         """
         assert self.peer is not None
         if len(self.pending) + self._order.waiting >= self.peer.max_requests:
-            self._make_room(self.peer.max_requests, time.monotonic() + timeout)
+            self._make_room(self.peer.max_requests, timeout)
         large = needs_credit(envelope, buffers) if buffers else len(envelope) > MAX_INLINE
         if large or self._order.last:
             self._order.submit(ids, call, partial(self._submit, envelope, buffers, timeout), large=large)
@@ -230,20 +248,36 @@ class Multiplexer(Channel):
             self.requests_out += 1
             self.send_locked(alone or self.session.out_bytes >= _COALESCE)
 
-    def _make_room(self, most: int, deadline: float) -> None:
+    def _make_room(self, most: int, timeout: float) -> None:
         """Wait until fewer than `most` calls have no answer. Calls that wait for others count too: the reading thread
         sends these, and it cannot wait until the peer takes more.
         """
         if self._reactor.inside:
             raise Busy(f"{self.where()} has {most} requests in flight already; try again later")
+        deadline = time.monotonic() + timeout
         while len(self.pending) + self._order.waiting >= most and self.state is LinkState.OPEN:
             oldest = next(iter(list(self.pending.values())), None)
             if oldest is not None and isinstance(oldest[0], Future):
                 self.drive(oldest[0], deadline)
             else:
                 time.sleep(0.001)  # the oldest calls are relayed ones, which the I/O thread completes
+            deadline = max(deadline, self._progressed_at + timeout)
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(f"{self.where()} had {most} requests in flight all the time")
+
+    def cancel(self, future: Future) -> None:
+        """Give up a call that was sent, so that the other side stops its work and its bytes. The call may have run."""
+        for request_id, (call, _) in list(self.pending.items()):
+            if getattr(call, "answer", call) is future:  # `EntryOrder` wraps a large call
+                self._give_up(request_id, "its caller no longer waits")
+
+    def _give_up(self, request_id: int, reason: str) -> None:
+        entry = self.pending.pop(request_id, None)
+        if entry is not None:
+            with self.lock:
+                self.session.cancel(request_id)
+                self.flush_locked()
+            entry[0].failed(DeadlineExceeded(f"{entry[0].what}: {reason}; it may have run"))
 
     def reply(
         self,
@@ -258,6 +292,8 @@ class Multiplexer(Channel):
         """
         if self._served and (size := self._served.pop(request_id, 0)):
             self._budget.give(size)
+        if self.activities:
+            self.activities.pop(request_id, None)
         with self.lock:
             self.serving -= 1
             if self.state is not _OPEN:
@@ -315,6 +351,12 @@ class Multiplexer(Channel):
                 self._served[event.request_id] = event.size
             else:
                 self._budget.give(event.size)
+        elif kind is wire.ProgressReport:
+            self._receipts += not event.request_id
+            self._renew(event.request_id, time.monotonic())
+        elif kind is wire.Cancelled:
+            if activity := self.activities.get(event.request_id):
+                activity.abandoned = True
         else:
             self.controlled(event)
 
@@ -352,6 +394,8 @@ class Multiplexer(Channel):
                 got=event.size,
             )
             self._turn_down(event, error)
+        elif event.kind is FrameKind.REPLY_BODY and event.request_id not in self.pending:
+            self._turn_down(event, DeadlineExceeded("its caller no longer waits"))
         else:
             if event.kind is FrameKind.REPLY_BODY and (entry := self.pending.get(event.request_id)):
                 _follow(entry[0], self.session.receiving.get((event.kind, event.request_id)))
@@ -390,30 +434,56 @@ class Multiplexer(Channel):
             if entry is not None:
                 entry[0].failed(error)
 
-    def _expire(self, now: float) -> None:
-        if now - self._looked >= self._limits.request_timeout / _LOOKS:
-            with self.lock:
-                self._moving, stalled = self.session.progress(_LOOKS)
-            self._looked = now
-            if stalled:  # it occupies receive memory that other bodies wait for
-                seconds = f"{self._limits.request_timeout:g} s"
-                text = f"{self.where()} sent nothing of a body of {stalled} bytes for {seconds}"
-                self.refuse(PeerLost(text))
-                return
-        moving = self._moving
-        for request_id, (call, deadline) in list(self.pending.items())[:256]:
-            if deadline > now:
-                return
-            if request_id in moving:
-                continue  # its body still makes progress
-            if self.pending.pop(request_id, None) is None:
-                continue
-            with self.lock:
-                self.session.cancel(request_id)
+    # ---- progress ----
+
+    def check_progress(self, now: float) -> None:
+        """Report the progress of the other side's requests, and fail the calls of this side that make none."""
+        since, self._checked_at = self._checked_at, now
+        with self.lock:
+            for request_id, activity in list(self.activities.items()):
+                if activity.progressed_at >= since:
+                    self.session.report_progress(request_id)
+            for request_id in self.session.moving():
+                self._renew(request_id, now)
+            awaited = sum(body.size for body in self.session.receiving.values() if body.accepted)
+            if self.session.out_bytes:
                 self.flush_locked()
-            call.failed(
-                DeadlineExceeded(f"{call.what}: {self.where()} gave no answer in time; it may have run")
+        timeout, delay = self._limits.request_timeout, self.round_trips.delay(now, self.last_contact)
+        if not awaited or self.session.body_bytes_in != self._receiving_since[1]:
+            self._receiving_since = now, self.session.body_bytes_in
+        elif now - self._receiving_since[0] > timeout + delay:  # other bodies wait for this memory
+            self.refuse(
+                PeerLost(f"{self.where()} sent nothing of a body of {awaited} bytes for {timeout:g} s")
             )
+            return
+        for request_id in list(self._renewed):
+            if request_id not in self.pending:
+                del self._renewed[request_id]
+        waits = self._receiving_since[0] < now
+        for request_id, (call, deadline) in list(self.pending.items()):
+            age = now - self._renewed.get(request_id, deadline - timeout)
+            if age >= timeout + delay:
+                self._give_up(request_id, f"{self.where()} gave no answer in time")
+            elif age > now - since:
+                waits = True
+                if age < delay:
+                    self._progressed_at = now
+                    call.progressed(now)
+        if waits and self.round_trips.sent_at is None:
+            self.ping(now)
+
+    def ping(self, now: float) -> None:
+        """Ask the other side for a sign of life, and measure the round trip."""
+        with self.lock:
+            self.round_trips.sent(now)
+            self.session.ping(repr(now).encode())
+            self.flush_locked()
+
+    def _renew(self, request_id: int, now: float) -> None:
+        """Record the progress of a call: its time begins again."""
+        if entry := self.pending.get(request_id):
+            self._renewed[request_id] = self._progressed_at = now
+            entry[0].progressed(now)
 
 
 def _follow(call: PendingCall, body: wire.OutgoingBody | wire.IncomingBody | None) -> None:
@@ -429,11 +499,11 @@ def finish_calls(links: Iterable[Multiplexer], seconds: float) -> None:
     count.
     """
     newest: dict[Multiplexer, int] = {}
-    before: list[tuple[int, int]] = []
+    before: list[tuple[int, int, int]] = []
     end = 0.0
     while True:
         now = [link.unfinished(newest) for link in list(links)]
-        if not any(calls for calls, _ in now):
+        if not any(calls for calls, *_ in now):
             return
         if now != before:
             before, end = now, time.monotonic() + seconds

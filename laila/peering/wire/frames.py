@@ -70,6 +70,8 @@ class Flag(IntFlag):
     """The buffers follow in the same frame."""
     TABLE = 4
     """Sizes and envelope are too large for a frame: they are sent as the first buffer of the body."""
+    PROGRESS = 8
+    """Marks a PONG that answers no PING, but reports progress."""
 
 
 def frame(kind: int, request_id: int, payload: bytes = b"", flags: int = 0) -> bytes:
@@ -108,14 +110,14 @@ def parse_table(payload: bytes | memoryview) -> tuple[list[int], bytes, int]:
 class OutgoingBody:
     """Buffers that are being sent in chunks."""
 
-    __slots__ = ("__weakref__", "_views", "kind", "left", "request_id", "seen")
+    __slots__ = ("__weakref__", "_views", "kind", "left", "request_id")
 
     def __init__(self, kind: int, request_id: int, buffers: Sequence[Buffer]) -> None:
         self.kind = kind
         self.request_id = request_id
         self._views = deque(view for buffer in buffers if (view := memoryview(buffer).cast("B")).nbytes)
-        self.left = self.seen = sum(view.nbytes for view in self._views)
-        """The bytes that are still to be sent, now and at the last look at its progress."""
+        self.left = sum(view.nbytes for view in self._views)
+        """The bytes that are still to be sent."""
 
     def take(self, most: int) -> memoryview:
         """The next bytes, at most `most`, never across two buffers. Only while `left` is above 0."""
@@ -140,8 +142,7 @@ class IncomingBody:
         self.envelope = envelope
         self.sizes = sizes
         self.size = size
-        self.left = self.seen = size
-        self.idle = 0
+        self.left = size
         self.tabled = tabled
         self.accepted = False
         self.discard = False
@@ -235,9 +236,24 @@ class Pong(NamedTuple):
     token: bytes
 
 
+class ProgressReport(NamedTuple):
+    """The other side's work on this request advances. With the id 0: it receives this side's bytes."""
+
+    request_id: int
+
+
+class Cancelled(NamedTuple):
+    """The other side no longer waits for the answer to a request that it has sent completely."""
+
+    request_id: int
+
+
 class Goodbye(NamedTuple):
     code: str
     text: str
 
 
-Event = Hello | Request | Reply | Batch | BatchAnswer | Failure | BodyOffered | BodyReceived | Pong | Goodbye
+Event = (
+    Hello | Request | Reply | Batch | BatchAnswer | Failure | BodyOffered | BodyReceived | Pong | ProgressReport
+    | Cancelled | Goodbye
+)  # fmt: skip

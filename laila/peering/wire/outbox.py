@@ -67,6 +67,7 @@ class Outbox:
         """The large bodies that wait for their credit."""
         self.sending: deque[OutgoingBody] = deque()
         """The large bodies that have their credit."""
+        self.chunks_sent = 0
 
     def send_hello(self) -> None:
         self._queue(frame(FrameKind.HELLO, 0, pack_hello(self.hello)))
@@ -117,6 +118,10 @@ class Outbox:
     def ping(self, token: bytes) -> None:
         self._queue(frame(FrameKind.PING, 0, token))
 
+    def report_progress(self, request_id: int = 0) -> None:
+        """Tell the other side that the work on its request advances; without an id, that its bytes arrive."""
+        self._queue(frame(FrameKind.PONG, request_id, flags=Flag.PROGRESS))
+
     def goodbye(self, code: str, text: str = "") -> None:
         """Say goodbye: this side sends no more requests."""
         if not self.said_goodbye:
@@ -150,6 +155,7 @@ class Outbox:
         if not self.sending:
             return []
         body = self.sending.popleft()
+        self.chunks_sent += 1
         piece = body.take(MAX_CHUNK if body.left > LARGE_BODY else CHUNK)
         if body.left:
             self.sending.append(body)

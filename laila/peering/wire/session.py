@@ -22,6 +22,7 @@ from .frames import (
     Batch,
     BodyOffered,
     BodyReceived,
+    Cancelled,
     Event,
     Failure,
     Flag,
@@ -29,6 +30,7 @@ from .frames import (
     Goodbye,
     IncomingBody,
     Pong,
+    ProgressReport,
     Reply,
     Request,
     frame,
@@ -88,6 +90,9 @@ class Session(Outbox):
         self._chunk_left = 0
         self.receiving: dict[tuple[int, int], IncomingBody] = {}
         """The large bodies that were offered or are being received."""
+        self.body_bytes_in = 0
+        self._seen = 0, 0
+        """`chunks_sent` and `body_bytes_in` at the last call of `moving`."""
 
     # ---- bodies in flight ----
 
@@ -123,23 +128,19 @@ class Session(Outbox):
         else:
             self._queue(frame(FrameKind.CANCEL, request_id))
 
-    def progress(self, looks: int) -> tuple[set[int], int]:
-        """The ids of this side's requests whose body, or whose answer's body, moved since the last call; and the size
-        of an accepted body of which nothing came during more than `looks` calls in a row, 0 if there is none.
+    def moving(self) -> list[int]:
+        """The ids of this side's requests whose body, or whose answer's body, moved since the last call.
+
+        Bodies take turns, and with many of them a round is long. So all that have their credit move when one does.
         """
-        moved = {body.request_id for body in self.sending if body.left != body.seen}
-        for out in self.sending:
-            out.seen = out.left
-        stalled = 0
-        for (kind, request_id), body in self.receiving.items():
-            if body.left != body.seen:
-                body.seen, body.idle = body.left, 0
-                if kind == FrameKind.REPLY_BODY:
-                    moved.add(request_id)
-            elif body.accepted:
-                body.idle += 1
-                stalled = body.size if body.idle > looks else stalled
-        return moved, stalled
+        ids = []
+        if self.chunks_sent != self._seen[0]:
+            ids += [body.request_id for body in self.sending if body.kind == FrameKind.REQUEST_BODY]
+        if self.body_bytes_in != self._seen[1]:
+            granted = (key for key, body in self.receiving.items() if body.accepted)
+            ids += [request_id for kind, request_id in granted if kind == FrameKind.REPLY_BODY]
+        self._seen = self.chunks_sent, self.body_bytes_in
+        return ids
 
     @property
     def bodies(self) -> int:
@@ -244,6 +245,7 @@ class Session(Outbox):
         body = self._sink
         assert body is not None
         self._chunk_left -= count
+        self.body_bytes_in += count
         if not self._chunk_left:
             self._sink = None
             if not body.left:
@@ -277,7 +279,7 @@ class Session(Outbox):
             case FrameKind.PING:
                 self._queue(frame(FrameKind.PONG, 0, payload[:64]))
             case FrameKind.PONG:
-                events.append(Pong(payload))
+                events.append(ProgressReport(request_id) if flags == Flag.PROGRESS else Pong(payload))
             case FrameKind.HELLO:
                 self._enter(Phase.OPEN)
                 events.append(unpack_hello(payload))
@@ -333,8 +335,11 @@ class Session(Outbox):
     def _on_cancel(self, request_id: int, events: list[Event]) -> None:
         if self._drop_outgoing(FrameKind.REPLY_BODY, request_id):
             self.error(request_id, _CANCELLED)  # so that the other side frees the memory it had reserved
+            return
         body = self.receiving.pop((FrameKind.REQUEST_BODY, request_id), None)
-        if body is not None and body.accepted:
+        if body is None:
+            events.append(Cancelled(request_id))
+        elif body.accepted:
             events.append(BodyReceived(body.size))
 
     def _check_ours(self, request_id: int) -> None:

@@ -1,0 +1,67 @@
+"""Long work that a caller waits for in another thread or on another node.
+
+The work calls `checkpoint()` between two pieces. That tells the caller that the work advances, so that it goes on
+waiting, and it ends the work when the caller has gone.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class Abandoned(BaseException):
+    """The caller of this work has gone. It is not an `Exception`, so that no handler takes it for damaged data."""
+
+
+class Activity:
+    """The state that one piece of work shares with its caller. Any thread may read and set the attributes.
+
+    >>> activity = Activity()
+    >>> activity.run(checkpoint)
+    >>> activity.progressed_at <= time.monotonic()
+    True
+    """
+
+    __slots__ = ("abandoned", "progressed_at")
+
+    def __init__(self) -> None:
+        self.abandoned = False
+        self.progressed_at = -math.inf
+        """The monotonic time of the last progress."""
+
+    def run(self, work: Callable[..., T], *arguments: object) -> T:
+        """Call `work` in this thread, as a part of this activity. Raises Abandoned, and the errors of `work`."""
+        token = _current.set(self)
+        try:
+            return work(*arguments)
+        finally:
+            _current.reset(token)
+
+
+_current: ContextVar[Activity | None] = ContextVar("laila_activity", default=None)
+
+
+def checkpoint() -> None:
+    """Report progress, and raise Abandoned if the caller has gone. Outside of an activity it does nothing."""
+    stop_if_abandoned()
+    report_progress(time.monotonic())
+
+
+def report_progress(at: float) -> None:
+    """Report progress that was made at this monotonic time."""
+    activity = _current.get()
+    if activity is not None and at > activity.progressed_at:
+        activity.progressed_at = at
+
+
+def stop_if_abandoned() -> None:
+    """Raise Abandoned if the caller has gone."""
+    activity = _current.get()
+    if activity is not None and activity.abandoned:
+        raise Abandoned
