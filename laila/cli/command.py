@@ -110,8 +110,9 @@ class _Timeout(argparse.Action):
         namespace.timeout = value
 
 
-def timeout_option(default: float, what: str = "give up after this") -> Option:
-    return option("--timeout SECONDS", f"{what} (default: {default:g})", default=default, action=_Timeout)
+def timeout_option(default: float | None, what: str = "give up after this") -> Option:
+    text = what if default is None else f"{what} (default: {default:g})"
+    return option("--timeout SECONDS", text, default=default, action=_Timeout)
 
 
 def trust_options(

@@ -72,7 +72,7 @@ def _action(
         examples,
         option("--replica WHERE", "a replica, see above; may be repeated", action="append", default=[]),
         *trust_options("file with the secret of the nodes"),
-        timeout_option(30.0, "time limit of one request to a quorum"),
+        timeout_option(None, "time limit of one request to a quorum (default: 30 without progress)"),
         *own,
         summary=summary,
         failures=(NotFound, MembershipBusy),

@@ -618,17 +618,18 @@ def test_a_large_copy_is_fetched_once_and_put_to_all(bench: Bench) -> None:
     assert bench.same()
 
 
-def test_a_put_that_comes_late_still_has_its_bytes(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_put_that_comes_late_is_given_up_and_the_next_repair_does_it(bench: Bench) -> None:
     stand = bench.plant("film", 1, A, B, size=6 << 20)
-    monkeypatch.setattr("laila.stores.replicated.repair.SLOWEST", 1 << 40)
     bench.repair.timeout = 4.0
     late = threading.Event()
     ended = threading.Event()
 
     def slow(put: Any, copy: VersionFile, number: int) -> VersionInfo:
         late.wait(60)
-        there: VersionInfo = put(copy, number)
-        ended.set()
+        try:
+            there: VersionInfo = put(copy, number)
+        finally:
+            ended.set()
         return there
 
     bench.replicas[C].faults["put"] = slow
@@ -636,6 +637,9 @@ def test_a_put_that_comes_late_still_has_its_bytes(bench: Bench, monkeypatch: py
     assert "no answer" in report.unreachable[bench.replicas[C].where]
     late.set()
     assert ended.wait(60)
+    assert bench.found("film") == [stand, stand, None]
+    bench.repair.timeout = 60.0
+    assert bench.repair.run().ok
     assert bench.found("film") == [stand] * 3
 
 

@@ -16,6 +16,7 @@ from laila.stores.replicated import shared_rounds
 from laila.stores.replicated.configuration import Configuration, Member
 from laila.stores.replicated.quorum_call import Responses
 from laila.stores.replicated.shared_rounds import SharedRounds
+from laila.stores.replicated.time_limit import TimeLimit
 from tests.peering.support import until
 
 VIEW = Configuration("5" * 32, 1, (Member("a", "/a"),))
@@ -30,7 +31,7 @@ class Asking:
         self.begun: queue.Queue[tuple[int, list[str]]] = queue.Queue()
         self.go = threading.Event()
 
-    def run(self, view: Configuration, questions: Sequence[str], deadline: float) -> Responses[list[str]]:
+    def run(self, view: Configuration, questions: Sequence[str], limit: TimeLimit) -> Responses[list[str]]:
         go = self.go
         self.begun.put((view.number, list(questions)))
         assert go.wait(60)
@@ -39,7 +40,7 @@ class Asking:
         return Responses({"a": [question.upper() for question in questions]})
 
     def ask(self, question: str, view: Configuration = VIEW, seconds: float = 600) -> Future[Any]:
-        return self.pool.submit(self.rounds.ask, view, question, time.monotonic() + seconds)
+        return self.pool.submit(self.rounds.ask, view, question, TimeLimit(seconds))
 
     def wait(self, question: str, view: Configuration = VIEW) -> Future[Any]:
         """Ask, and return when the question waits for its round."""
@@ -88,7 +89,7 @@ def test_a_slow_round_is_not_waited_for(asking: Asking, monkeypatch: pytest.Monk
 
 def test_questions_that_waited_in_vain_are_not_asked_together(asking: Asking) -> None:
     rounds = asking.rounds
-    round = rounds._open(VIEW, time.monotonic(), time.monotonic())
+    round = rounds._open(VIEW, TimeLimit(0.0), time.monotonic())
     round.questions += ["x", "y"]
     rounds._lead(round)
     assert (round.answers, asking.begun.empty()) == (Responses(), True)
@@ -97,7 +98,7 @@ def test_questions_that_waited_in_vain_are_not_asked_together(asking: Asking) ->
 def test_a_round_without_a_leading_thread_stops_no_later_question(asking: Asking) -> None:
     """As after Ctrl-C between two lines, or in a forked child."""
     now = time.monotonic()
-    asking.rounds._open(VIEW, now + 600, now - 601)
+    asking.rounds._open(VIEW, TimeLimit(600.0), now - 601)
     asking.go.set()
     assert asking.ask("x").result(60) == (Responses({"a": "X"}), True)
 

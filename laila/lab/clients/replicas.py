@@ -127,7 +127,7 @@ class Replicas(ClientBase):
         register, place, keys = self._store._register, text(words, "at"), words["keys"]
         all_put = threading.Barrier(len(keys))
 
-        def put_and_die(copy: Any, deadline: float | None = None) -> None:
+        def put_and_die(copy: Any, limit: object = None) -> None:
             view = register.members.view
             for id in [member.id for member in view if member.where == place]:
                 register.calls.put(view, [copy], id, register.crowd.replicas[id])

@@ -33,6 +33,7 @@ from .quorum_call import ReplicaGroup, listed, said_of
 from .repair import Repair
 from .replica import Health, Replica, next_healths
 from .reports import LISTED, SCRUB, Problem, Progress, RepairReport, ScrubReport
+from .time_limit import TimeLimit
 from .versions import VersionInfo
 
 log = logging.getLogger("laila.stores.replicated")
@@ -320,7 +321,7 @@ TURN = 1.0
 MOST = 256
 """Maximum names in a turn."""
 PATIENCE = 600.0
-"""Seconds after which a replica that is still in the same turn counts as one that hangs."""
+"""Seconds after which a replica that makes no progress in a turn counts as one that hangs."""
 
 
 def scrubbing(
@@ -343,7 +344,7 @@ def scrubbing(
         return healths, None if ended else names
 
     while going and not cancel.is_set():
-        answers = crowd.ask(going, some, PATIENCE, lambda answers: cancel.is_set())
+        answers = crowd.ask(going, some, TimeLimit(PATIENCE), lambda answers: cancel.is_set())
         damaged, last, size = dict[str, None](), "", 0
         for id, (healths, names) in answers.got.items():
             going[id] = names

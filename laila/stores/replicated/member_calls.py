@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Generic, TypeVar
 
+from ...common.activity import Abandoned
 from ...errors import ArtifactError, MembershipStale, ReplicaError
 from .configuration import Configuration
 from .member_connections import MemberConnections
@@ -102,7 +103,7 @@ class MemberCalls:
             return self._stored(id, copies, replica.put_many(copies, view.number))
         except MembershipStale:
             raise
-        except Exception:
+        except (Exception, Abandoned):
             self.missed(id, copies)
             raise
 

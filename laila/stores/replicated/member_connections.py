@@ -41,6 +41,7 @@ from .paxos import Acceptor, because, claim, majority, read_vote, reset
 from .quorum_call import ReplicaGroup, Responses, no_quorum
 from .replica import RESTORED, Replica, ReplicaIdentity
 from .replica_addresses import SCHEME, ReplicaPlace, advertised_place, close_quietly
+from .time_limit import TimeLimit
 from .versions import VersionInfo
 
 T = TypeVar("T")
@@ -143,14 +144,16 @@ class MemberConnections:
         self.take(SignedMembership.read(error.document, self.trust))
 
     def ask(self, call: Callable[[str, Replica], T], timeout: float | None = None) -> Responses[T]:
-        """Call all members, each after its identity was checked, and wait for all of them."""
+        """Call all members, each after its identity was checked, and wait for all of them: at most `timeout` seconds,
+        or else as long as they make progress.
+        """
         view = self.view
 
         def checked(id: str, replica: Replica) -> T:
             self.verify_identity(view, id, replica)
             return call(id, replica)
 
-        return self.crowd.ask(view.where, checked, timeout or self.timeout)
+        return self.crowd.ask(view.where, checked, timeout or TimeLimit(self.timeout))
 
     def refresh(self) -> SignedMembership:
         """Find and adopt the newest membership, confirmed by a majority of its own members. Raises QuorumLost."""

@@ -33,6 +33,7 @@ from dataclasses import dataclass, field
 from ...errors import BadValue
 from .quorum_call import ReplicaGroup
 from .replica import MerkleNode, Replica
+from .time_limit import TimeLimit
 from .versions import Found, Suspect, VersionInfo
 
 SMALL_PART = 32
@@ -255,7 +256,10 @@ class TreeWalk:
         wanted = {id: [part.prefix for part in parts if id not in part.known] for id in self.asked}
         asked = [id for id in wanted if wanted[id]]
         answers = self.crowd.ask(
-            asked, lambda id, replica: replica.branches(wanted[id]), self.timeout, lambda answers: self.stop()
+            asked,
+            lambda id, replica: replica.branches(wanted[id]),
+            TimeLimit(self.timeout),
+            lambda answers: self.stop(),
         )
         self.exchanges.update(asked)
         why = "not waited for" if self.stop() else f"no answer within {self.timeout:g} s"

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from ...artifacts import TrustSet
 from ...artifacts.trust import MOST, Pair, digest
 from ...codec import Buffer
+from ...common.activity import checkpoint, report_progress, stop_if_abandoned
 from ...common.durable_files import told
 from ...errors import (
     ArtifactError,
@@ -74,6 +75,10 @@ TRIES = 3
 """Maximum attempts to transfer a copy that was dropped, or changed, during the transfer."""
 _PAUSES = (0.02, 0.05, 0.1, 0.2, 0.5)
 """Seconds before the next request to a busy node; the last value repeats."""
+_POLL = 0.1
+"""Seconds between two looks at the progress of a question, and at whether its caller still waits."""
+_TRANSFERS = frozenset({"fetch", "read", "begin", "piece", "check", "scrub"})
+"""The questions that are given up when their caller has gone. The others are short, or finish a version."""
 
 
 class _Dropped(PeerLost):
@@ -124,7 +129,7 @@ class PeerReplica(Replica):
     """The replica that a node serves as `service`. Safe under threads. Closing it does not close the link.
 
     `connect` returns the peer and is called for each request, so a restarted node is found again. `timeout`: maximum
-    seconds for one answer; a large copy has this time for each piece. `trust`: the trusted signers of fetched
+    seconds that a question may make no progress. `trust`: the trusted signers of fetched
     versions.
     """
 
@@ -295,6 +300,7 @@ class PeerReplica(Replica):
             answers = self._stream("read", ((token, at, count) for at, count in pieces))
             for (at, count), piece in zip(pieces, answers, strict=True):
                 arrival.write(at, self._piece(piece, count))
+                checkpoint()
             self._ask("return", token, number)
             return self._verified(lambda: arrival.seal(self.trust), stand)
 
@@ -416,12 +422,16 @@ class PeerReplica(Replica):
     def _stream(self, do: str, questions: Iterable[Sequence[Any]]) -> Iterator[Any]:
         """Yield the answers in the order of the questions. Up to `WINDOW` questions are open at the same time."""
         window: deque[CallFuture] = deque()
-        for values in questions:
-            window.append(self._invoke(do, *values))
-            if len(window) == WINDOW:
+        try:
+            for values in questions:
+                window.append(self._invoke(do, *values))
+                if len(window) == WINDOW:
+                    yield self._wait(do, window.popleft(), time.monotonic() + self.timeout)
+            while window:
                 yield self._wait(do, window.popleft(), time.monotonic() + self.timeout)
-        while window:
-            yield self._wait(do, window.popleft(), time.monotonic() + self.timeout)
+        finally:
+            for future in window:
+                future.abandon()
 
     def _begin(self, do: str, *values: Any) -> Begun[Any] | None:
         """Send a question over the link that was used last, if that takes it at once."""
@@ -435,6 +445,8 @@ class PeerReplica(Replica):
     def _invoke(self, do: str, *values: Any, peer: Peer | OwnNode | None = None) -> CallFuture:
         if self._closed:
             raise Closed(f"{self.where} was closed here; open it again")
+        if do in _TRANSFERS:
+            stop_if_abandoned()
         question = OPERATIONS[do].question
         words, buffers = encode(question, dict(zip(question, values, strict=False)))
         try:
@@ -448,12 +460,33 @@ class PeerReplica(Replica):
     def _wait(self, do: str, future: CallFuture, deadline: float) -> Any:
         """Return the value of an answer that has one, else a dict with its values."""
         try:
-            answer: ServiceAnswer = future.wait(max(0.0, deadline - time.monotonic()))
+            if not future.done:
+                self._finish(do, future, deadline)
+            answer: ServiceAnswer = future.result
         except LailaError as error:
             self._raise_told(error)
         fields, who = OPERATIONS[do].answer, f"the answer of {self.where}"
         values = decode(fields, answer.words, answer.buffers, who, ProtocolError)
         return values if len(values) > 1 else next(iter(values.values()), None)
+
+    def _finish(self, do: str, future: CallFuture, deadline: float) -> None:
+        """Wait for the end of a question, beyond the deadline while it makes progress. Raises DeadlineExceeded,
+        Abandoned; then the other node is told to stop.
+        """
+        try:
+            while True:
+                try:
+                    return future.finish(min(_POLL, max(0.0, deadline - time.monotonic())))
+                except DeadlineExceeded:
+                    deadline = max(deadline, future.progressed_at + self.timeout)
+                    if time.monotonic() >= deadline:
+                        raise
+                report_progress(future.progressed_at)
+                if do in _TRANSFERS:
+                    stop_if_abandoned()
+        except BaseException:
+            future.abandon()
+            raise
 
     def _required(self, answer: Mapping[str, Any], key: str) -> Any:
         if answer[key] is None:

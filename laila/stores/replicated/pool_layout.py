@@ -26,6 +26,7 @@ from typing import Any, Self
 
 from ...artifacts import TrustSet
 from ...codec import Encoded
+from ...common.activity import checkpoint
 from ...common.name_rules import check_name, is_name
 from ...errors import ArtifactCorrupt, Corrupt, StorageError
 from ...pools import Pool
@@ -166,6 +167,8 @@ class PoolLayout:
         arrival = IncomingVersion(name, slot.stand.size)
         at = 0
         for key in _parts(slot.body, slot.parts):
+            if at:
+                checkpoint()
             try:
                 record = self.pool.get(key)
             except Corrupt as error:

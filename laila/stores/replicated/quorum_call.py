@@ -2,7 +2,8 @@
 
 The caller continues as soon as the answers suffice. The other calls continue in the background: a late put still
 updates its replica. Threads are started on demand and end after some time without work. When too many calls wait for a
-replica, those whose callers have gone on are cancelled.
+replica, those whose callers have gone on are cancelled. So are the transfers of large versions, at their next piece,
+unless the caller asks to keep them.
 
 A call to a node can also be begun by the calling thread, and ended by the thread that reads its link, which saves two
 changes of thread. If it fails in any way, it is repeated in a thread of the replica, which may wait and handle errors.
@@ -19,11 +20,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
+from ...common.activity import Abandoned, Activity
 from ...common.closable import Closable
 from ...errors import (
     ArtifactError,
     Busy,
     Closed,
+    DeadlineExceeded,
     Denied,
     LailaError,
     LinkError,
@@ -33,7 +36,9 @@ from ...errors import (
     ReplicaError,
     Unreachable,
 )
+from ...peering.call_future import CallFuture
 from .replica import PARALLEL, Begun, Replica
+from .time_limit import TimeLimit
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -148,15 +153,16 @@ class ReplicaGroup(Closable):
         self,
         ids: Iterable[str],
         call: Callable[[str, Replica], T],
-        timeout: float,
+        timeout: float | TimeLimit,
         enough: Callable[[Responses[T]], bool] = lambda answers: False,
         weight: int = 0,
         begin: Begin[T] | None = None,
+        keep: Callable[[Responses[T]], bool] = lambda answers: False,
     ) -> Responses[T]:
-        """Run `call(id, replica)` for each id, until `enough` is true, all have ended, or `timeout` seconds.
+        """Run `call(id, replica)` for each id, until `enough` is true, all have ended, or `timeout` is over.
 
         `weight`: bytes that each call keeps until it has ended. `begin(id, replica)` begins the same call without
-        waiting, or returns None.
+        waiting, or returns None. `keep(answers)`: whether the transfers that have not ended go on in the background.
         """
         with self._lock:
             queues = {} if self._closed else dict(self._queues)
@@ -166,7 +172,12 @@ class ReplicaGroup(Closable):
                 round.end(id, Closed("it is not open here"))
             elif begin is None or not queues[id].begin(round, begin):
                 queues[id].take(round)
-        found = round.wait(timeout)
+        kept = False
+        try:
+            found = round.wait(timeout if isinstance(timeout, TimeLimit) else TimeLimit(timeout, fixed=True))
+            kept = not found.silent or keep(found)
+        finally:
+            round.activity.abandoned = not kept
         for id in list(found.silent):
             if refusal := queues[id].relieve(round):
                 found.silent.discard(id)
@@ -202,6 +213,10 @@ class _Round(Generic[T]):
     ) -> None:
         self.answers: Responses[T] = Responses(silent=set(ids))
         self.weight = weight
+        self.activity = Activity()
+        """That of the calls in the replicas' threads."""
+        self.futures: list[CallFuture] = []
+        """Those of the calls that were begun without a thread."""
         self._call = call
         self._enough = enough
         self._mutex = threading.Lock()
@@ -213,7 +228,9 @@ class _Round(Generic[T]):
     def run(self, id: str, replica: Replica, before: Exception | None) -> None:
         """Make the call. `before`: the error of an earlier attempt."""
         try:
-            self.end(id, self._call(id, replica))
+            self.end(id, self.activity.run(self._call, id, replica))
+        except Abandoned:
+            self.end(id, DeadlineExceeded("its caller no longer waits"))
         except Exception as error:
             self.end(id, _worse(before, error))
 
@@ -228,16 +245,21 @@ class _Round(Generic[T]):
             if self._waiting and self._woken.locked() and self._over():
                 self._woken.release()
 
-    def wait(self, timeout: float) -> Responses[T]:
+    def wait(self, limit: TimeLimit) -> Responses[T]:
         """Wait until the answers suffice or time is up. Return a snapshot."""
         began = time.monotonic()
         while True:
+            limit.progressed(self.activity.progressed_at)
             with self._mutex:
-                waited, answers = time.monotonic() - began, self.answers
-                self._waiting = not self._over() and waited < timeout
+                now, answers = time.monotonic(), self.answers
+                self._waiting = not self._over() and now < limit.end
                 if not self._waiting:
-                    return Responses(dict(answers.got), dict(answers.failed), set(answers.silent), waited)
-            self._woken.acquire(timeout=min(timeout - waited, TICK))  # `enough` may depend on the time
+                    return Responses(
+                        dict(answers.got), dict(answers.failed), set(answers.silent), now - began
+                    )
+            if not self._woken.acquire(timeout=min(limit.end - now, TICK)):  # `enough` may depend on the time
+                for future in self.futures:
+                    limit.progressed(future.progressed_at)
 
     def _over(self) -> bool:
         return not self.answers.silent or self._enough(self.answers)
@@ -297,6 +319,7 @@ class _ReplicaQueue:
             return False
         try:
             self._begun.add(round)
+            round.futures.append(begun.future)
             begun.future.add_done_callback(lambda _: self._answered(round, begun))
         except BaseException:  # after Ctrl-C, no callback may come to free its place
             self._begun.discard(round)

@@ -22,6 +22,7 @@ seconds is not fetched again if a quorum reports just that version: its tag has 
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections import OrderedDict
@@ -29,6 +30,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import TypeVar
 
+from ...common.activity import Abandoned
 from ...errors import (
     ArtifactError,
     DeadlineExceeded,
@@ -44,7 +46,8 @@ from .member_connections import MemberConnections
 from .quorum_call import Responses, accept_advice, listed, no_quorum
 from .quorum_rounds import Quorum, QuorumRounds
 from .replica import SHARED, Begun, Listing, Replica
-from .version_file import VersionFile
+from .time_limit import TimeLimit
+from .version_file import CHUNK, VersionFile
 from .versions import Found, Suspect, Tag, VersionInfo, suspect_marks
 
 T = TypeVar("T")
@@ -60,6 +63,8 @@ POLL = 0.1
 """Seconds between two probes of the replicas that a call is waiting for."""
 PROBE = 1.0
 """Maximum seconds of one such probe."""
+RESTARTS = 3
+"""Maximum repetitions of a call whose transfers broke off. Their progress would otherwise keep it alive for ever."""
 REUSED = 1.0
 """Seconds after which the bytes of a version are fetched again, so that readers still find damage on the replicas."""
 RECENT = 512
@@ -85,24 +90,25 @@ class QuorumRegister:
 
     # -- the register ------------------------------------------------------------------------------------
 
-    def newest(self, name: str, deadline: float | None = None, *, wait: bool = True) -> VersionInfo | None:
+    def newest(self, name: str, limit: TimeLimit | None = None, *, wait: bool = True) -> VersionInfo | None:
         """Return the newest version on a read quorum, live or tombstone, for a write that follows.
 
-        `deadline` is monotonic; None is `timeout` from now. `wait`: as for `under_the_view`. Raises QuorumLost.
+        Without a `limit`, it is `timeout` without progress. `wait`: as for `under_the_view`. Raises QuorumLost.
         """
-        until = self._until(deadline)
+        until = self._until(limit)
         return self.under_the_view(
             lambda view: self._newest(view, name, until, agreed=False), until, wait=wait
         )
 
-    def agreed(self, name: str, deadline: float | None = None) -> VersionInfo | None:
+    def agreed(self, name: str, limit: TimeLimit | None = None) -> VersionInfo | None:
         """Return the version that `read` returns, without its bytes if all replicas agree. Raises as `read`."""
-        until = self._until(deadline)
+        until = self._until(limit)
         return self.under_the_view(lambda view: self._newest(view, name, until, agreed=True), until)
 
     def read(
         self,
         name: str,
+        limit: TimeLimit | None = None,
         *,
         spread: bool = True,
         holders: Collection[str] = (),
@@ -117,32 +123,32 @@ class QuorumRegister:
         `holders`: replicas (ids) that reported the newest version: one of them is waited for, so that a write that
         was never acknowledged is found, too. `among`: read under this view instead of the present one.
         """
-        deadline = self._until(None)
+        until = self._until(limit)
 
         def work(view: Configuration) -> VersionFile | None:
-            known = self._read_again(view, name, deadline) if spread else None
-            return known or self._read(among or view, name, deadline, spread, holders)
+            known = self._read_again(view, name, until) if spread else None
+            return known or self._read(among or view, name, until, spread, holders)
 
-        return self.under_the_view(work, deadline, wait=spread)
+        return self.under_the_view(work, until, wait=spread)
 
-    def write(self, copy: VersionFile, deadline: float | None = None) -> None:
+    def write(self, copy: VersionFile, limit: TimeLimit | None = None) -> None:
         """Put a copy to the replicas until a write quorum has it, or a newer version.
 
         Raises QuorumLost: then it is unknown whether later reads will return it.
         """
-        until = self._until(deadline)
+        until = self._until(limit)
         reached = set[str]()
         self.under_the_view(lambda view: self._write(view, copy, set(), until, reached), until)
         self._seen.remember(copy.name, copy.stand.tag)
 
-    def names(self, *, settled: bool = True) -> list[str]:
+    def names(self, limit: TimeLimit | None = None, *, settled: bool = True) -> list[str]:
         """Return live names, sorted; with `settled` false, all that any replica lists. Raises QuorumLost."""
-        deadline = self._until(None)
-        everything, doubtful = self.under_the_view(lambda view: self._names(view, deadline), deadline)
+        until = self._until(limit)
+        everything, doubtful = self.under_the_view(lambda view: self._names(view, until), until)
         if not settled:
             return sorted({*everything, *doubtful})
         for name in doubtful:  # the answers differ: forgotten, or not everywhere yet
-            newest = self.agreed(name, deadline)
+            newest = self.agreed(name, until)
             if newest is not None and not newest.gone:
                 everything.add(name)
         return sorted(everything)
@@ -159,7 +165,7 @@ class QuorumRegister:
 
     # -- reading -----------------------------------------------------------------------------------------
 
-    def _names(self, view: Configuration, deadline: float) -> tuple[set[str], list[str]]:
+    def _names(self, view: Configuration, limit: TimeLimit) -> tuple[set[str], list[str]]:
         """Return the names that a whole read quorum has, and those that only some have or that are suspect."""
         quorum: Quorum[Listing] = Quorum(view, READ, self.rounds.counts)
 
@@ -171,20 +177,20 @@ class QuorumRegister:
                 raise ReplicaError("it is blank or being rebuilt, and its list does not count yet")
             return listing
 
-        answers = self.rounds.ask(view, call, quorum, deadline)
+        answers = self.rounds.ask(view, call, quorum, limit)
         have = self._counting(quorum, answers)
         lists = [set(answers.got[id].live) for id in have]
         unsure = {name for id in have for name in answers.got[id].unsure}
         everywhere = set.intersection(*lists) - unsure
         return everywhere, sorted((set.union(*lists) | unsure) - everywhere)
 
-    def _newest(self, view: Configuration, name: str, deadline: float, agreed: bool) -> VersionInfo | None:
+    def _newest(self, view: Configuration, name: str, limit: TimeLimit, agreed: bool) -> VersionInfo | None:
         """Return the newest reported version. If replicas differ, `agreed` reads its bytes and writes them back;
         without `agreed`, only a version far above the others is read.
         """
         floor = self._seen.get(name)
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
-        answers = self.rounds.look(quorum, name, deadline)
+        answers = self.rounds.look(quorum, name, limit)
         counting = self._counting(quorum, answers, name)
         stands = _versions(answers, counting)
         newest = max(stands.values(), key=lambda stand: stand.tag, default=None)
@@ -195,12 +201,12 @@ class QuorumRegister:
             highest, second = [*sorted((one.sequence for one in stands.values()), reverse=True), 0, 0][:2]
             confirmed = highest <= second + FAR
         if not confirmed:
-            copy = self._read(view, name, deadline)
+            copy = self._read(view, name, limit)
             newest = None if copy is None else copy.stand
         self._refuse_older(name, floor, newest)
         return newest
 
-    def _read_again(self, view: Configuration, name: str, deadline: float) -> VersionFile | None:
+    def _read_again(self, view: Configuration, name: str, limit: TimeLimit) -> VersionFile | None:
         """Return the copy that was read a moment ago, if a read and a write quorum report it, and no replica reports
         anything else.
         """
@@ -209,7 +215,7 @@ class QuorumRegister:
         if copy is None or time.monotonic() - since >= REUSED or copy.stand.tag != floor:
             return None
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
-        answers = self.rounds.look(quorum, name, deadline)
+        answers = self.rounds.look(quorum, name, limit)
         counting = self._counting(quorum, answers, name)
         same = all(isinstance(one, VersionInfo) and one.tag == floor for one in answers.got.values())
         return copy if same and view.enough(WRITE, counting) else None
@@ -227,7 +233,7 @@ class QuorumRegister:
         self,
         view: Configuration,
         name: str,
-        deadline: float,
+        limit: TimeLimit,
         spread: bool = True,
         holders: Collection[str] = (),
     ) -> VersionFile | None:
@@ -236,18 +242,18 @@ class QuorumRegister:
         liars: dict[str, str] = {}
         while True:
             received: dict[str, VersionFile] = {}
-            answers = self._ask_for(view, name, received, liars, deadline, holders)
+            answers = self._ask_for(view, name, received, liars, limit, holders)
             answers.got |= {id: Suspect(text) for id, text in liars.items()}
             claims = _versions(answers, self._counting(quorum, answers, name))
             newest = max(claims.values(), key=lambda stand: stand.tag, default=None)
             self._refuse_older(name, floor, newest)
             copy = None
             if newest is not None:
-                copy = self._show(view, name, newest.tag, claims, received, liars, deadline)
+                copy = self._show(view, name, newest.tag, claims, received, liars, limit)
             if claims.keys() & liars.keys():
                 continue  # some reports were wrong: the others may still be a quorum
             if spread:
-                self._write_back(view, name, copy, answers.got, deadline)
+                self._write_back(view, name, copy, answers.got, limit)
                 if copy is not None and copy.size <= SHARED:
                     self._keep(copy)
             return copy
@@ -258,14 +264,14 @@ class QuorumRegister:
         name: str,
         received: dict[str, VersionFile],
         liars: Mapping[str, str],
-        deadline: float,
+        limit: TimeLimit,
         holders: Collection[str],
     ) -> Responses[Found]:
         """Ask each replica for its version, and one of them for the bytes: a holder, if any."""
         ids = [id for id in view.where if id not in liars]
         holders = [id for id in ids if id in holders]
         first = self._quickest(holders or ids)
-        patience = deadline if holders else time.monotonic() + HEDGE
+        patience = math.inf if holders else time.monotonic() + HEDGE
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
 
         def fetch(replica: Replica) -> Found:
@@ -277,8 +283,10 @@ class QuorumRegister:
                 if not isinstance(marked, Suspect):
                     raise
                 return marked
-            seconds = time.monotonic() - started
-            self._speed[first] = 0.8 * self._speed.get(first, seconds) + 0.2 * seconds
+            except Abandoned:  # it was too slow, so the next read begins with another replica
+                self._took(first, time.monotonic() - started)
+                raise
+            self._took(first, time.monotonic() - started)
             if copy is None:
                 return None
             received[first] = copy
@@ -301,7 +309,7 @@ class QuorumRegister:
                 return False
             return quorum(answers)
 
-        return self.rounds.ask(view, call, enough, deadline, ids, begin=begin)
+        return self.rounds.ask(view, call, enough, limit, ids, begin=begin)
 
     def _show(
         self,
@@ -311,7 +319,7 @@ class QuorumRegister:
         claims: Mapping[str, VersionInfo],
         received: dict[str, VersionFile],
         liars: dict[str, str],
-        deadline: float,
+        limit: TimeLimit,
     ) -> VersionFile | None:
         """Return the verified bytes of this version or a newer one; None when no replica sends them."""
         holders = [id for id, one in claims.items() if one.tag == tag]
@@ -319,7 +327,7 @@ class QuorumRegister:
             id = self._quickest(holders, received)
             holders.remove(id)
             try:
-                copy = received.pop(id, None) or self._fetch(view, id, name, deadline)
+                copy = received.pop(id, None) or self._fetch(view, id, name, limit)
                 if copy is not None and copy.stand.tag >= tag:
                     copy.require(self.members.trust)
                     return copy
@@ -330,11 +338,10 @@ class QuorumRegister:
                 liars[id] = str(error)
         return None
 
-    def _fetch(self, view: Configuration, id: str, name: str, deadline: float) -> VersionFile | None:
-        left = max(0.0, deadline - time.monotonic())
-        answers = self.crowd.ask([id], lambda id, replica: replica.fetch(name, view.number), left)
+    def _fetch(self, view: Configuration, id: str, name: str, limit: TimeLimit) -> VersionFile | None:
+        answers = self.crowd.ask([id], lambda id, replica: replica.fetch(name, view.number), limit)
         if id in answers.silent:
-            raise DeadlineExceeded(f"its bytes did not come within {left:.1f} s")
+            raise DeadlineExceeded(f"its bytes did not come within {answers.waited:.1f} s")
         if id in answers.failed:
             raise answers.failed[id]
         return answers.got[id]
@@ -345,7 +352,7 @@ class QuorumRegister:
         name: str,
         copy: VersionFile | None,
         found: Mapping[str, Found],
-        deadline: float,
+        limit: TimeLimit,
     ) -> None:
         """Put the version to a write quorum, and to other replicas that reported an older one or none."""
         lacking: list[str] = []
@@ -353,7 +360,7 @@ class QuorumRegister:
             tag = copy.stand.tag
             have = {id for id, one in found.items() if isinstance(one, VersionInfo) and one.tag >= tag}
             if not view.enough(WRITE, have):
-                self._write(view, copy, have, deadline, set(), reading=True)
+                self._write(view, copy, have, limit, set(), reading=True)
             self._seen.remember(name, tag)
             lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
         # Only these marks may be cleared: a later loss has its own.
@@ -368,7 +375,7 @@ class QuorumRegister:
         view: Configuration,
         copy: VersionFile,
         have: set[str],
-        deadline: float,
+        limit: TimeLimit,
         reached: set[str],
         reading: bool = False,
     ) -> None:
@@ -378,7 +385,7 @@ class QuorumRegister:
         `reading`: a read completes an unfinished write. It fails when it cannot: the version might disappear again.
         """
         name, tag = copy.name, copy.stand.tag
-        stored, unknown, answers = self.rounds.put(view, copy, have, deadline)
+        stored, unknown, answers = self.rounds.put(view, copy, have, limit)
         if view.enough(WRITE, stored):
             return
         where = view.where
@@ -426,14 +433,19 @@ class QuorumRegister:
             except LailaError as error:  # a later read or repair does it
                 log.info("a replica could not be healed", extra={"replica": id, "reason": str(error)})
 
-        self.crowd.ask([*lacking, *marks], call, 0.0, weight=0 if copy is None else copy.size)
+        size = 0 if copy is None else copy.size
+        if size > CHUNK:
+            if self.rounds.is_putting(name):  # each load would begin another upload of the same version
+                return
+            self.rounds.track(call, [name])
+        self.crowd.ask([*lacking, *marks], call, 0.0, weight=size, keep=lambda answers: True)
 
     # -- parts -------------------------------------------------------------------------------------------
 
     def under_the_view(
         self,
         work: Callable[[Configuration], T],
-        deadline: float | None = None,
+        limit: TimeLimit | None = None,
         pauses: Sequence[float] = PAUSES,
         *,
         wait: bool = True,
@@ -442,22 +454,26 @@ class QuorumRegister:
         after each of the `pauses`: a repeated read or put changes nothing. With `wait`, also repeat it whenever a
         replica that was missing for the quorum comes back before the deadline.
         """
-        until, left = self._until(deadline), list(pauses)
+        until, left = self._until(limit), list(pauses)
+        restarts = 0
         while True:
-            view = self.members.view
+            view, end = self.members.view, until.end
             try:
                 return work(view)
             except QuorumLost as error:
-                if left and time.monotonic() + left[0] < until:
+                restarts += until.end > end
+                if restarts > RESTARTS:
+                    raise
+                if left and left[0] < until.left:
                     time.sleep(left.pop(0))
                 elif not (wait and error.unreachable and self._await_replica(view, error.unreachable, until)):
                     raise
             except MembershipStale as error:
                 self.members.stale(error)
-                if self.members.view.number <= view.number or time.monotonic() >= until:
+                if self.members.view.number <= view.number or not until.left:
                     raise
 
-    def _await_replica(self, view: Configuration, unreachable: Collection[str], deadline: float) -> bool:
+    def _await_replica(self, view: Configuration, unreachable: Collection[str], limit: TimeLimit) -> bool:
         """Wait until one of the replicas at these locations answers, one that is being rebuilt counts again, or the
         membership changes. Return False when the time is up.
 
@@ -472,7 +488,7 @@ class QuorumRegister:
             answered = set(ids) - answers.unreachable
             return answers.outdated is not None or not all(map(self.members.rebuilding, answered))
 
-        while (left := deadline - time.monotonic() - POLL) > 0:
+        while (left := limit.left - POLL) > 0:
             time.sleep(POLL)
             if (
                 changed(self.crowd.ask(ids, probe, min(left, PROBE), changed))
@@ -501,8 +517,12 @@ class QuorumRegister:
         advice = f". {accept_advice(name)}" if lost else ""
         raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ), advice, unreachable)
 
-    def _until(self, deadline: float | None) -> float:
-        return time.monotonic() + self.timeout if deadline is None else deadline
+    def _until(self, limit: TimeLimit | None) -> TimeLimit:
+        return TimeLimit(self.timeout) if limit is None else limit
+
+    def _took(self, id: str, seconds: float) -> None:
+        """Record how long a fetch from this replica took."""
+        self._speed[id] = 0.8 * self._speed.get(id, seconds) + 0.2 * seconds
 
     def _refuse_older(self, name: str, floor: Tag | None, newest: VersionInfo | None) -> None:
         """Raise RolledBack for an older version than `floor`, which this process had seen before this call."""

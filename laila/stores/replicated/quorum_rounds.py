@@ -22,6 +22,7 @@ from .member_connections import MemberConnections
 from .quorum_call import Begin, Responses, surely_not
 from .replica import SHARED, Replica
 from .shared_rounds import SharedRounds
+from .time_limit import TimeLimit
 from .version_file import CHUNK, VersionFile
 from .versions import Found, Suspect, Tag
 
@@ -36,7 +37,7 @@ SOON = 0.05
 
 
 class QuorumRounds:
-    """The rounds of one store. Safe under threads. Deadlines are monotonic."""
+    """The rounds of one store. Safe under threads."""
 
     def __init__(self, members: MemberConnections, calls: MemberCalls) -> None:
         self._members = members
@@ -53,19 +54,21 @@ class QuorumRounds:
         view: Configuration,
         call: Callable[[str, Replica], T],
         enough: Callable[[Responses[T]], bool],
-        deadline: float,
+        limit: TimeLimit,
         ids: Iterable[str] | None = None,
         weight: int = 0,
         begin: Begin[T] | None = None,
+        keep: Callable[[Responses[T]], bool] = lambda answers: False,
     ) -> Responses[T]:
         """Call the replicas. Raises MembershipStale as soon as one replica does."""
         answers = self._members.crowd.ask(
             view.where if ids is None else ids,
             call,
-            max(0.0, deadline - time.monotonic()),
+            limit,
             lambda answers: answers.outdated is not None or enough(answers),
             weight,
             begin,
+            keep,
         )
         if answers.outdated is not None:
             raise answers.outdated
@@ -75,45 +78,52 @@ class QuorumRounds:
         """Return whether this answer of a replica counts in a read."""
         return not isinstance(found, Suspect) and not self._members.rebuilding(id)
 
-    def look(self, quorum: Quorum[Found], name: str, deadline: float) -> Responses[Found]:
+    def look(self, quorum: Quorum[Found], name: str, limit: TimeLimit) -> Responses[Found]:
         """Ask for the version of a name: first together with other threads; without a quorum, all replicas alone."""
         view = quorum.view
-        answers, alone = self._looks.ask(view, name, deadline)
+        answers, alone = self._looks.ask(view, name, limit)
         everybody = len(answers.got) + len(answers.failed) + len(answers.silent) == len(view.where)
         if (alone and everybody) or view.enough(READ, quorum.of(answers)):
             return answers
-        return self._look_round(view, [name], deadline, everybody=True).at(0)
+        return self._look_round(view, [name], limit, everybody=True).at(0)
 
     def put(
-        self, view: Configuration, copy: VersionFile, have: Collection[str], deadline: float
+        self, view: Configuration, copy: VersionFile, have: Collection[str], limit: TimeLimit
     ) -> tuple[set[str], set[str], Responses[Tag]]:
         """Put a copy to all replicas except those that `have` it, until a write quorum has it. Return the replicas that
         have it, those that may have it, and the last answers.
         """
         stored, unknown = set(have), set[str]()
         if not have and copy.size <= SHARED:
-            answers, alone = self._puts.ask(view, copy, deadline)
+            answers, alone = self._puts.ask(view, copy, limit)
             stored.update(answers.got)
             if alone or view.enough(WRITE, stored):
                 return stored, _unknown(answers), answers
             unknown.update(
                 answers.silent, answers.failed
             )  # an error may be about another version of the round
-        answers = self._put_round(view, [copy], deadline, frozenset(stored)).at(0)
+        answers = self._put_round(view, [copy], limit, frozenset(stored)).at(0)
         stored.update(answers.got)
         return stored, (unknown | _unknown(answers)) - stored, answers
 
     def settle_down(self, name: str, timeout: float) -> None:
         """Wait until the running puts of a name by this process have ended, also those whose callers have gone on."""
         end = time.monotonic() + timeout
-        while time.monotonic() < end:
-            with self._mutex:
-                if all(name not in names for names in self._under_way.values()):
-                    return
+        while time.monotonic() < end and self.is_putting(name):
             time.sleep(0.01)
 
+    def track(self, call: object, names: list[str]) -> None:
+        """Count these names as being put, as long as a round refers to the function `call`."""
+        with self._mutex:
+            self._under_way[call] = names
+
+    def is_putting(self, name: str) -> bool:
+        """Return whether a put of this name by this process has not ended on all replicas."""
+        with self._mutex:
+            return any(name in names for names in self._under_way.values())
+
     def _look_round(
-        self, view: Configuration, names: Sequence[str], deadline: float, everybody: bool = False
+        self, view: Configuration, names: Sequence[str], limit: TimeLimit, everybody: bool = False
     ) -> Responses[list[Found]]:
         """Ask all replicas, or only the quorum that answered a moment ago, for a short time."""
         # Several names do not wait for a replica that only one of them needs.
@@ -123,9 +133,9 @@ class QuorumRounds:
         call, begin = partial(self._calls.stat, view, names), partial(self._calls.begin_stat, view, names)
         last, now = self._last_quorum, time.monotonic()
         if not everybody and last is not None and last.view is view and now - last.at < PREFERRED:
-            patience = min(max(SOON, 4 * last.seconds), PREFERRED, (deadline - now) / 2)
-            return self.ask(view, call, quorum, now + patience, last.ids, begin=begin)
-        answers = self.ask(view, call, quorum, deadline, begin=begin)
+            patience = min(max(SOON, 4 * last.seconds), PREFERRED, (limit.end - now) / 2)
+            return self.ask(view, call, quorum, TimeLimit(patience, fixed=True), last.ids, begin=begin)
+        answers = self.ask(view, call, quorum, limit, begin=begin)
         self._answered(view, answers.got, answers.waited)
         return answers
 
@@ -133,16 +143,19 @@ class QuorumRounds:
         self,
         view: Configuration,
         copies: Sequence[VersionFile],
-        deadline: float,
+        limit: TimeLimit,
         have: frozenset[str] = frozenset(),
     ) -> Responses[list[Tag]]:
         """Put the copies to all replicas except those in `have`, until a write quorum has them."""
         quorum: Quorum[list[Tag]] = Quorum(view, WRITE, have=have)
         call, begin = partial(self._calls.put, view, copies), partial(self._calls.begin_put, view, copies)
-        with self._mutex:
-            self._under_way[call] = [copy.name for copy in copies]
+        self.track(call, [copy.name for copy in copies])
+
+        def stored(answers: Responses[list[Tag]]) -> bool:
+            return view.enough(WRITE, quorum.of(answers))
+
         weight = sum(copy.size for copy in copies)
-        answers = self.ask(view, call, quorum, deadline, view.where.keys() - have, weight, begin)
+        answers = self.ask(view, call, quorum, limit, view.where.keys() - have, weight, begin, keep=stored)
         for id, error in answers.failed.items():
             if isinstance(error, Busy | Closed):  # it was not even asked
                 self._calls.missed(id, copies)

@@ -35,6 +35,7 @@ from .merkle_tree import TreeDifference, TreeWalk
 from .quorum_register import QuorumRegister
 from .replica import Replica, ReplicaIdentity
 from .reports import COMPARE, LISTED, REPAIR, Problem, Progress, Repaired, RepairReport
+from .time_limit import TimeLimit
 from .version_file import VersionFile
 from .versions import Found, Suspect, Tag, VersionInfo
 
@@ -42,8 +43,6 @@ T = TypeVar("T")
 
 PARALLEL = 4
 """Names that are repaired at the same time."""
-SLOWEST = 1 << 20
-"""Minimum bytes per second of a transfer; a replica that is slower counts as not answering."""
 STRIKES = 8
 """Failures in a row after which a replica is left out."""
 _ATTEMPTS = 3
@@ -55,7 +54,7 @@ class Repair:
     """Repairs of one store. Safe under threads; each call is a separate pass.
 
     `rebuilt` is called after a pass that completed the rebuild of a replica. `timeout`, that of the register: maximum
-    seconds of one call to a replica, besides the time for its bytes.
+    seconds that a call to a replica may make no progress.
     """
 
     def __init__(self, register: QuorumRegister, *, rebuilt: Callable[[], None] = lambda: None) -> None:
@@ -407,14 +406,12 @@ class _Pass:
             if id in marks:
                 replica.clear_suspect(name, tag, marks[id])
 
-        seconds = self._timeout + (0 if copy is None else copy.size) / SLOWEST
-        return self._ask({*lacking, *marks}, call, seconds, "put")[1]
+        return self._ask({*lacking, *marks}, call, "put")[1]
 
     def _ask(
         self,
         ids: Iterable[str],
         call: Callable[[str, Replica], T],
-        seconds: float | None = None,
         kind: str = "",
     ) -> tuple[dict[str, T], dict[str, str]]:
         """Return the answers, and the reasons of the replicas that failed. Cancelling ends the wait.
@@ -422,13 +419,14 @@ class _Pass:
         Failures are counted per `kind` of call, because a full disk can still be read. An error about one name does
         not count. Raises MembershipStale when a replica does.
         """
-        seconds = seconds or self._timeout
-        answers = self._register.crowd.ask(ids, call, seconds, lambda answers: self._cancel.is_set())
+        answers = self._register.crowd.ask(
+            ids, call, TimeLimit(self._timeout), lambda answers: self._cancel.is_set()
+        )
         if answers.outdated is not None:
             raise answers.outdated
         errors = dict(answers.failed)
         if not self._cancel.is_set():
-            errors |= dict.fromkeys(answers.silent, DeadlineExceeded(f"no answer within {seconds:g} s"))
+            errors |= dict.fromkeys(answers.silent, DeadlineExceeded(f"no answer within {self._timeout:g} s"))
         failed = {id: _in_words(error) for id, error in errors.items()}
         with self._mutex:
             for id in answers.got:

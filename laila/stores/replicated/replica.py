@@ -26,7 +26,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from ...artifacts.signing import in_threads
 from ...artifacts.trust import Pair
-from ...futures import Future
+from ...peering.call_future import CallFuture
 from .version_file import CHUNK, IncomingVersion, VersionFile
 from .versions import Found, Suspect, Tag, VersionInfo
 
@@ -110,7 +110,7 @@ class Begun(Generic[T]):
     The caller waits for the future, or detaches it.
     """
 
-    future: Future
+    future: CallFuture
     result: Callable[[], T]
 
     def then(self, step: Callable[[T], U]) -> Begun[U]:

@@ -22,6 +22,7 @@ from typing import Generic, TypeVar
 from .configuration import Configuration
 from .quorum_call import Responses
 from .replica import TOGETHER
+from .time_limit import TimeLimit
 
 Q = TypeVar("Q")
 A = TypeVar("A")
@@ -37,7 +38,7 @@ class _Shared(Generic[Q, A]):
     """One round: its questions, and a held lock for each thread that waits for its answers."""
 
     view: Configuration
-    deadline: float
+    limit: TimeLimit
     since: float
     """When it was opened, or when it began; monotonic."""
     questions: list[Q] = field(default_factory=list)
@@ -48,41 +49,41 @@ class _Shared(Generic[Q, A]):
 
 
 class SharedRounds(Generic[Q, A]):
-    """Rounds of one kind. `run(view, questions, deadline)` asks the replicas; each answers with a list, in order."""
+    """Rounds of one kind. `run(view, questions, limit)` asks the replicas; each answers with a list, in order."""
 
-    def __init__(self, run: Callable[[Configuration, Sequence[Q], float], Responses[list[A]]]) -> None:
+    def __init__(self, run: Callable[[Configuration, Sequence[Q], TimeLimit], Responses[list[A]]]) -> None:
         self._run = run
         self._mutex = threading.Lock()
         self._running: _Shared[Q, A] | None = None
         """The round that began last, until it ends."""
         self._next: _Shared[Q, A] | None = None
 
-    def ask(self, view: Configuration, question: Q, deadline: float) -> tuple[Responses[A], bool]:
-        """Return the answers to a question, and whether it was asked alone: then `run` was given the monotonic
-        `deadline` itself. Raises what `run` raises.
+    def ask(self, view: Configuration, question: Q, limit: TimeLimit) -> tuple[Responses[A], bool]:
+        """Return the answers to a question, and whether it was asked alone: then `run` was given the caller's
+        `limit` itself. Raises what `run` raises.
         """
         now = time.monotonic()
         with self._mutex:
             round = self._next if _young(self._next, now) else None
             joins = round is not None and round.view is view and len(round.questions) < TOGETHER
             if round is None or not joins:
-                round = self._open(view, deadline, now)
+                round = self._open(view, limit, now)
             place, answered = len(round.questions), _held()
             round.questions.append(question)
             if joins:
-                round.deadline = min(round.deadline, deadline)
+                round.limit = limit if limit.end < round.limit.end else round.limit
                 round.waiting.append(answered)
         if joins:
-            answered.acquire(timeout=max(0.0, min(LINGER + PATIENCE, 0.75 * (deadline - now))))
+            answered.acquire(timeout=max(0.0, min(LINGER + PATIENCE, 0.75 * (limit.end - now))))
         else:
             self._lead(round)
         if round.answers is None:  # the leading thread was interrupted, or its call failed
             return Responses(silent=set(view.where)), False
         return round.answers.at(place), len(round.questions) == 1
 
-    def _open(self, view: Configuration, deadline: float, now: float) -> _Shared[Q, A]:
+    def _open(self, view: Configuration, limit: TimeLimit, now: float) -> _Shared[Q, A]:
         """Make a round. It takes further questions while it has to wait. The caller holds the mutex."""
-        round: _Shared[Q, A] = _Shared(view, deadline, now)
+        round: _Shared[Q, A] = _Shared(view, limit, now)
         if _young(self._running, now) or _young(self._next, now):
             self._release_next()
             self._next, round.turn = round, _held()
@@ -101,10 +102,10 @@ class SharedRounds(Generic[Q, A]):
                 if not soon and len(round.questions) > 1:
                     round.answers = Responses()  # nothing was asked
                     return
-            deadline = round.deadline
+            limit = round.limit
             if len(round.questions) > 1:
-                deadline = time.monotonic() + min(PATIENCE, _half_of_the_time(round))
-            round.answers = self._run(round.view, round.questions, deadline)
+                limit = TimeLimit(min(PATIENCE, _half_of_the_time(round)), fixed=True)
+            round.answers = self._run(round.view, round.questions, limit)
         finally:
             with self._mutex:
                 if self._next is round:
@@ -127,7 +128,7 @@ def _young(round: _Shared[Q, A] | None, now: float) -> bool:
 
 def _half_of_the_time(round: _Shared[Q, A]) -> float:
     """Seconds; the other half is left for the questions that must be asked again."""
-    return max(0.0, round.deadline - time.monotonic()) / 2
+    return round.limit.left / 2
 
 
 def _held() -> threading.Lock:

@@ -59,6 +59,7 @@ from .reports import (
     compare_all,
     describe,
 )
+from .time_limit import TimeLimit
 from .upload_order import UploadOrder
 from .version_file import SMALL, VersionFile
 from .versions import Suspect, follow, tombstone
@@ -72,6 +73,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Steps = Callable[[str], None] | None
 log = logging.getLogger("laila.stores.replicated")
+STALLED = 30.0
+"""Seconds without progress after which a call fails, in a store without a `timeout`."""
 SETTLED = 2.0
 """Seconds that `verify_replicas` waits for this store's own running puts of the name."""
 
@@ -96,15 +99,15 @@ class ReplicatedStore(Closable):
     that `save` acknowledged, or a newer one, in every program. A replica that was away, lost its disk or was damaged
     is repaired. A call that cannot reach a majority keeps dialing, and raises `QuorumLost` after `timeout`.
 
-    `write_quorum`, `read_quorum`: other numbers than majorities. Their sum must be above the number of replicas
-    unless `allow_stale_reads` is set, which gives up the guarantee above. `identity` signs (default: this node's or
-    user's). `secret` is the cluster's: with it other programs trust this store's signatures, and this store trusts
-    theirs. `trust` replaces this set of trusted signers. `policy`: its links and pools are used (default: the active
-    one, if any). `timeout`: maximum seconds of a save or a load. `state`: a private directory for saved indexes, and
-    for hints about versions that replicas missed. With `background`, a thread of this store repairs the replicas;
-    otherwise `repair`, later reads and their nodes do. `maintain`: ids of the members that this thread repairs first,
-    for example a node's own; empty: all. `create`: whether a store may be created when all listed replicas are new; if
-    not, that raises QuorumLost.
+    `write_quorum`, `read_quorum`: other numbers than majorities. Their sum must be above the number of replicas unless
+    `allow_stale_reads` is set, which gives up the guarantee above. `identity` signs (default: this node's or user's).
+    `secret` is the cluster's: with it other programs trust this store's signatures, and this store trusts theirs.
+    `trust` replaces this set of trusted signers. `policy`: its links and pools are used (default: the active one, if
+    any). `timeout`: maximum seconds of a save or a load, also while its bytes flow; without it, a call fails after 30
+    seconds without progress. `state`: a private directory for saved indexes, and for hints about versions that replicas
+    missed. With `background`, a thread of this store repairs the replicas; otherwise `repair`, later reads and their
+    nodes do. `maintain`: ids of the members that this thread repairs first, for example a node's own; empty: all.
+    `create`: whether a store may be created when all listed replicas are new; if not, that raises QuorumLost.
 
     The replicas in the list at the first use of the store are its members from then on; see `add_replica`. A node is
     recorded with the address that it advertises, and may be listed by any address that leads to it. Raises:
@@ -122,12 +125,14 @@ class ReplicatedStore(Closable):
         trust: TrustSet | None = None,
         secret: str | None = None,
         policy: DefaultPolicy | None = None,
-        timeout: float = 30.0,
+        timeout: float | None = None,
         state: str | os.PathLike[str] | None = None,
         background: bool = True,
         maintain: Collection[str] = (),
         create: bool = True,
     ) -> None:
+        self._fixed_timeout = timeout is not None
+        timeout = STALLED if timeout is None else timeout
         if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < 1e9:
             raise BadConfig(f"timeout is a number of seconds above 0, not {timeout!r}")
         self._given = _labels(replicas)
@@ -178,21 +183,21 @@ class ReplicatedStore(Closable):
         replicas answer. Raises: BadName, BadValue, AlreadyPublished, QuorumLost, UntrustedSigner, ArtifactCorrupt,
         StorageError.
         """
-        with self._call(name):
+        with self._call(name) as limit:
             if not isinstance(artifact, Artifact):
                 raise BadValue(
                     f"save takes an artifact, such as create_maif() makes, not {type(artifact).__name__}"
                 )
-            deadline = time.monotonic() + self._timeout
-            newest = self._register.newest(name, deadline)
+            newest = self._register.newest(name, limit)
             try:
                 follow(name, artifact, newest, self._signer)
             except AlreadyPublished:  # a single replica may have reported a wrong version
-                follow(name, artifact, self._register.agreed(name, deadline), self._signer)
+                follow(name, artifact, self._register.agreed(name, limit), self._signer)
             copy = VersionFile.encode(name, artifact, self._signer, self._trust)
+            limit.restart(time.monotonic())  # signing a large artifact takes long
             if copy.size > SMALL:
-                copy.order = UploadOrder(self.view.needed(WRITE), deadline)
-            self._register.write(copy, deadline)
+                copy.order = UploadOrder(self.view.needed(WRITE), limit.end)
+            self._register.write(copy, limit)
         version = artifact.version
         assert version is not None  # follow() named it
         return version
@@ -203,8 +208,8 @@ class ReplicatedStore(Closable):
         Raises: ArtifactNotFound (a FileNotFoundError) when there never was one or it was forgotten, QuorumLost,
         RolledBack when this program has seen a newer one, BadName.
         """
-        with self._call(name):
-            copy = self._register.read(name)
+        with self._call(name) as limit:
+            copy = self._register.read(name, limit)
         if copy is None:
             raise ArtifactNotFound(f"Artifact {name} not found in any replica")
         if copy.stand.gone:
@@ -233,27 +238,26 @@ class ReplicatedStore(Closable):
 
         Raises: ArtifactNotFound, unless `missing_ok`; QuorumLost, as `save`.
         """
-        with self._call(name):
-            deadline = time.monotonic() + self._timeout
-            newest = self._register.agreed(name, deadline)
+        with self._call(name) as limit:
+            newest = self._register.agreed(name, limit)
             if newest is None or newest.gone:
                 if missing_ok:
                     return
                 raise ArtifactNotFound(f"Artifact {name} not found in any replica, so it cannot be forgotten")
             copy = VersionFile.encode(name, tombstone(name, newest), self._signer, self._trust)
-            self._register.write(copy, deadline)
+            self._register.write(copy, limit)
 
     def names(self, *, settled: bool = True) -> list[str]:
         """Return the names of all artifacts, sorted. With `settled` false: all names that any replica of a read
         quorum lists, also forgotten ones; then nothing is written to replicas, as a load might do. Raises QuorumLost.
         """
-        with self._call():
-            return self._register.names(settled=settled)
+        with self._call() as limit:
+            return self._register.names(limit, settled=settled)
 
     def exists(self, name: str) -> bool:
         """Return whether `load` would find an artifact. Raises QuorumLost, BadName."""
-        with self._call(name):
-            newest = self._register.agreed(name)
+        with self._call(name) as limit:
+            newest = self._register.agreed(name, limit)
         return newest is not None and not newest.gone
 
     def version(self, name: str) -> Version | None:
@@ -559,12 +563,19 @@ class ReplicatedStore(Closable):
         return self._given.get(member.where, member.where)
 
     @contextlib.contextmanager
-    def _call(self, *names: str) -> Iterator[None]:
-        """Run a read or a write, and count it when it has no quorum. Raises Closed, BadName."""
+    def _call(self, *names: str) -> Iterator[TimeLimit]:
+        """Run a read or a write within its time limit, and count it when it has no quorum. Raises Closed, BadName."""
         self._check(*names)
+        limit = TimeLimit(self._timeout, fixed=self._fixed_timeout)
         try:
-            yield
-        except QuorumLost:
+            yield limit
+        except QuorumLost as error:
+            if limit.interrupted_transfer:
+                error.message = (
+                    f"the timeout of {self._timeout:g} s ended this call while a transfer was under way; open the "
+                    f"store with a larger `timeout`, or without one ({error.message})"
+                )
+                error.args = (error.message,)
             if self._anti_entropy is not None:
                 self._anti_entropy.note_quorum_lost()
             raise

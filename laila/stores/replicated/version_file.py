@@ -19,6 +19,7 @@ from ...artifacts import Artifact, Signer, TrustSet
 from ...artifacts.input_buffer import READ_UP_TO
 from ...artifacts.layout import FOOTER, pack_footer
 from ...codec import Buffer
+from ...common.activity import checkpoint
 from ...common.closable import Closable
 from ...common.durable_files import start_writing
 from ...common.macos import IS_MACOS
@@ -129,6 +130,8 @@ class VersionFile(Closable):
         """Yield offset and bytes, in order."""
         at = 0
         while at < self.size:
+            if at:
+                checkpoint()
             piece = self.read(at, size)
             if not len(piece):
                 raise ArtifactCorrupt(
@@ -151,6 +154,8 @@ class VersionFile(Closable):
         tag, covered = self.stand.tag, self.size - FOOTER
         hash = hashlib.sha256()
         for at in range(0, covered, CHUNK):
+            if at:
+                checkpoint()
             hash.update(self.read(at, min(CHUNK, covered - at)))
         if hash.hexdigest() != tag.digest or self.read(covered, FOOTER) != pack_footer(
             self.size, hash.digest()
