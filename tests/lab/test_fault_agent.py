@@ -23,7 +23,7 @@ from laila.errors import LabError
 from laila.lab import run_registry, supervisor
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers import fault_agents
-from laila.lab.faults.agent import HOLD, AgentError, QueueProcess
+from laila.lab.faults.agent import HOLD, PROBE_PORTS, AgentError, QueueProcess
 from laila.lab.faults.link_faults import NEW, OPEN, REJECT
 
 RUN = run_registry.new_run_id()
@@ -200,6 +200,15 @@ def test_one_direction_is_dropped_and_the_other_is_not(crew: list[Agent]) -> Non
     a.filter("way", f"-s {b.place.ip} -j DROP")
     assert arrived(a, b, "waytoooo", least=lambda: 100) == 100
     assert arrived(b, a, "wayfroom") == 0
+
+
+def test_the_sinks_of_two_agents_in_one_network_have_probe_ports(crew: list[Agent]) -> None:
+    second = Agent(crew[0].place)
+    try:
+        assert [crew[0].sink(), second.sink()] == list(PROBE_PORTS[:2])
+        assert crew[1].dials(second, 5) == "connected"
+    finally:
+        second.close()
 
 
 def arrived(near: Agent, far: Agent, tag: str, count: int = 100, least: Callable[[], int] = lambda: 0) -> int:

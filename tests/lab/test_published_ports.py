@@ -17,6 +17,7 @@ import pytest
 from compose_support import need_engine, project
 from lab_support import until
 
+from laila.lab.faults.probes import PeerProbe
 from laila.lab.recheck import recheck
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
 
@@ -133,6 +134,16 @@ def test_a_partition_that_a_proxy_bypasses_shows_nothing(lab: Lab, monkeypatch: 
     again = recheck(ran.folder)
     assert again.verdict.value == "unknown"
     assert "through a proxy or a load balancer, make it a node" in again.text
+
+
+@pytest.mark.thorough
+def test_the_probes_of_other_faults_are_not_the_systems_traffic(lab: Lab) -> None:
+    """`kill` and `pause` may ask a node's own port from beside another node."""
+    probe = PeerProbe(lab.driver, lab.driver.ips("spare")[0], PORT, "follower")
+    with lab.fault("latency:ms=5@follower/spare"):
+        for _ in range(2):  # the first connection keeps its port for a while
+            until(lambda: probe.silence() == "", "an answer")
+    assert lab.manual.struck[0].traffic == {("follower", "spare"): 0}
 
 
 @pytest.mark.thorough

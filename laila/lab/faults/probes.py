@@ -6,11 +6,13 @@ nothing while the fault lasts, so its probe is created while the node answers.
 
 from __future__ import annotations
 
+import errno
 import inspect
 import json
 import secrets
 import socket
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
@@ -18,6 +20,7 @@ from laila.common.host_port import format_address, split_address
 from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.faults.agent import PROBE_PORTS
 
 PATIENCE = 30.0
 """Maximum seconds for a small program beside a node, on a busy machine."""
@@ -125,16 +128,19 @@ def died(driver: Driver, name: str) -> str:
 # -- the port
 
 
-def connect_probe(host: str, port: int, patience: float) -> tuple[float, str]:
+def connect_probe(host: str, port: int, patience: float, sources: Sequence[int] = ()) -> tuple[float, str]:
     """Connect and wait for a byte. Returns the seconds that it took, and why no byte came; empty when one came.
 
     Any byte is an answer, whatever the protocol: the probe sends an HTTP request, and other servers answer it with an
     error. A frozen program's port still accepts connections, because the kernel does that, but no byte comes back.
-    This function also runs alone beside a node, so it uses only `socket` and `time`.
+    The connection comes from the first free port of `sources`, else from any port.
+    This function also runs alone beside a node, so it uses only `errno`, `socket` and `time`.
     """
     began, why = time.monotonic(), ""
     try:
-        with socket.create_connection((host, port), timeout=patience) as visitor:
+        with socket.create_connection(
+            (host, port), patience, ("", sources[0]) if sources else None
+        ) as visitor:
             visitor.settimeout(max(0.01, patience - (time.monotonic() - began)))
             visitor.sendall(b"GET / HTTP/1.0\r\n\r\n")
             if not visitor.recv(1):
@@ -142,6 +148,8 @@ def connect_probe(host: str, port: int, patience: float) -> tuple[float, str]:
     except TimeoutError:
         why = f"is silent for {time.monotonic() - began:.1f} s"
     except OSError as error:
+        if sources and error.errno == errno.EADDRINUSE:
+            return connect_probe(host, port, patience, sources[1:])
         why = f"refuses ({error.strerror or error})"
     return time.monotonic() - began, why
 
@@ -193,8 +201,13 @@ class PeerProbe:
             return connect_probe(self.host, self.port, patience)
         if self.driver.state(self.asker) is not NodeState.RUNNING:
             return None
-        ask = "print(json.dumps(connect_probe(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))))"
-        program = f"import json, socket, sys, time\n{inspect.getsource(connect_probe)}\n{ask}"
+        # From these ports, a network fault does not count it as the system's. The lower ones are left to sinks.
+        sources = PROBE_PORTS[len(PROBE_PORTS) // 4 :]
+        ask = (
+            f"print(json.dumps(connect_probe(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), {sources})))"
+        )
+        imports = "from __future__ import annotations\nimport errno, json, socket, sys, time"
+        program = f"{imports}\n{inspect.getsource(connect_probe)}\n{ask}"
         try:
             words = ["python3", "-c", program, self.host, str(self.port), str(patience)]
             told = self.driver.exec(self.asker, words, timeout=patience + PATIENCE)
