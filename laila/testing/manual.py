@@ -6,6 +6,7 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
@@ -92,7 +93,9 @@ class ManualActions:
         mine: list[ScheduledFault] = []
         begun = False
         try:
-            with broken(self.context, turns[0], lambda record: self._strikes(record, mine)) as records:
+            with broken(
+                self.context, turns[0], partial(self._strikes, mine=mine), worked=self._ending
+            ) as records:
                 begun = True
                 yield [record.proof for record in records]
         except LailaError as error:
@@ -111,6 +114,10 @@ class ManualActions:
         for name in [name for name in self._stopped if self.driver.state(name) is NodeState.RUNNING]:
             with self._going_on(name, "it runs again"):
                 pass
+
+    def _ending(self, records: Sequence[ScheduledFault]) -> None:
+        if trial := self._trial:
+            trial.wait_for_traffic()
 
     def _strikes(self, record: ScheduledFault, mine: list[ScheduledFault]) -> None:
         """Record a fault, unless it could not be injected."""

@@ -30,8 +30,13 @@ class ScheduledFault(FaultRecord):
     entry: fault_journal.JournalEntry | None = None
 
     def count_traffic(self) -> None:
-        if self.proof and not self.healing:
+        if not self.proof or self.healing:
+            return
+        try:
             self.traffic = self.fault.traffic()
+        except LabError:
+            if not self.healing:  # else another thread has just counted and healed it
+                raise
 
 
 @contextmanager

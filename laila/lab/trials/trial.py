@@ -163,6 +163,10 @@ class Trial:
         """The nodes that faults have ended or paused now."""
         return {node for record in self.lasting for node in record.idle}
 
+    def wait_for_traffic(self) -> None:
+        """Before a fault is healed: wait briefly if network faults last, and none has met the system's traffic yet."""
+        until(self._count_traffic, _TRAFFIC_WAIT, 0.5)
+
     def holders(self) -> dict[str, tuple[str, int]]:
         """The clients that hold a lock alone now: name to the node and the pid there."""
         return {one.who.name: (one.who.node, one.pid) for one in self._players if one.holding and one.pid}
@@ -289,7 +293,7 @@ class Trial:
 
     def _worked(self, records: Sequence[FaultRecord]) -> None:
         self._enough(f"during {_kinds(records)}", max(record.injected for record in records))
-        until(self._count_traffic, _TRAFFIC_WAIT, 0.5)
+        self.wait_for_traffic()
 
     def _count_traffic(self) -> bool:
         """Count the system's traffic at the faults that last. Returns whether there is no need to wait for more."""
