@@ -120,7 +120,7 @@ def test_what_was_not_shown_is_told_with_its_reason(window: Window, tmp_path: Pa
 def test_idle_links_are_listed_as_not_covered(window: Window, good: Made) -> None:
     window.open(good.page)
     assert "latency on node2-node4\nnot covered" in window.text("#notshown")
-    assert "node1-node4 56, node2-node4 none" in window.text("#faults")
+    assert "56 on node1-node4, none on node2-node4" in window.text("#faults")
 
 
 def test_each_node_has_a_lane_and_faults_are_shaded_in_theirs(window: Window, good: Made) -> None:
