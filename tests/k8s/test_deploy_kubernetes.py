@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import tarfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -102,8 +101,7 @@ def test_a_clusters_life(walk: Walk, tmp_path: Path) -> None:
     assert "content: kept" in walk(in_program.format("{LOAD}"))
     assert "content: kept" in walk(python.format("{LOAD}"))
     walk(page("Back up"))
-    with tarfile.open(tmp_path / "laila-backup.tar") as backup:
-        backup.extractall(tmp_path / "restore", filter="data")
+    walk("mkdir restore", "tar -C restore -xf laila-backup.tar")
     with ReplicatedStore([tmp_path / "restore"], secret=after) as store:
         assert store.load("kept").get_content_list()[0]["text"] == "kept"
     walk(page("Restore"))

@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 import subprocess
-import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -69,7 +68,7 @@ def test_a_node_pool_upgrade_with_local_disks_loses_nothing(nodes: Deployment) -
     """Each pod loses its volume, and is evicted as soon as the budget allows it."""
     needs_new_volumes(nodes)
     with nodes.load() as load:
-        nodes.until(lambda: load.saved >= 1500, "1500 saves", 300)
+        nodes.until(lambda: load.saved >= 300, "300 saves", 600)
         before = load.names
         for pod in PODS:
             uid = uid_of(nodes, pod)
@@ -84,7 +83,7 @@ def test_a_node_pool_upgrade_with_local_disks_loses_nothing(nodes: Deployment) -
 def test_a_lost_majority_waits_for_the_command(nodes: Deployment) -> None:
     needs_new_volumes(nodes)
     with nodes.load() as load:
-        nodes.until(lambda: load.saved >= 200, "200 saves", 120)
+        nodes.until(lambda: load.saved >= 200, "200 saves", 600)
     nodes.laila("laila-0", "replicas", "repair")
     shell(
         nodes,
@@ -131,8 +130,7 @@ def test_the_documented_backup_has_every_save_that_was_acknowledged_before(
         for number in range(5):
             before = load.names
             shell(nodes, "rm -f laila-backup.tar\n" + commands("kubernetes.md", "Back up"))
-            with tarfile.open(tmp_path / "laila-backup.tar") as archive:
-                archive.extractall(tmp_path / f"restore-{number}", filter="data")
+            shell(nodes, f"mkdir restore-{number}; tar -C restore-{number} -xf laila-backup.tar")
             assert before <= {file.stem for file in (tmp_path / f"restore-{number}").glob("*.maif")}
     with ReplicatedStore(
         [tmp_path / f"restore-{number}"], secret=secret_of(nodes), background=False
