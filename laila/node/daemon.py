@@ -28,7 +28,7 @@ from laila.node.discovery import Discovery
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
 from laila.node.pools import open_pool, room
-from laila.node.replicas import SERVICE, ServedReplica, check_peers_blank, open_replica, trust_of
+from laila.node.replicas import SERVICE, ServedReplica, open_replica, survey_peers, trust_of
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes
 from laila.peering.policy import DefaultPolicy
@@ -110,8 +110,8 @@ class Daemon:
         state.discovery, state.await_names = discovery, config.await_names == "yes"
         for served in state.replicas:
             maintenance.callback(served.end)
-            check_peers = partial(check_peers_blank, served.name, served.service.trust, policy, discovery)
-            served.maintain(partial(self._open_store, policy, served), self._secrets, check_peers)
+            survey = partial(survey_peers, served.name, served.service.trust, policy, discovery)
+            served.maintain(partial(self._open_store, policy, served), self._secrets, survey)
         state.phase = "ready"
         log.info("ready", extra=self._facts(policy))
         return link_log

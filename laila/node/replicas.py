@@ -31,6 +31,7 @@ from laila.node.settings import checked_name, distinct, kind_of, named, path
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
     from laila.node.discovery import Discovery
+    from laila.peering.peer import Peer
     from laila.peering.policy import DefaultPolicy
     from laila.peering.transport.identity import Identity
     from laila.stores.replicated.replica import Replica
@@ -154,30 +155,49 @@ def trust_of(identity: Identity, secrets: Sequence[str]) -> TrustSet:
     return TrustSet([identity], secret=secrets[0], also_accept=secrets[1:])
 
 
-def check_peers_blank(name: str, trust: TrustSet, policy: DefaultPolicy, discovery: Discovery) -> str | None:
-    """Ask the configured peers for their replica `name`. Return None if none of them can have a store, else the reason.
+@dataclass(frozen=True, slots=True)
+class PeerSurvey:
+    """What the configured peers say of their replicas of one name. By default: all are blank, or serve none."""
 
-    Waits up to `PATIENCE` seconds for each peer that is linked.
-    """
+    holder: str | None = None
+    """The address of a peer whose replica belongs to a store."""
+    unanswered: Sequence[str] = ()
+    """Why it is not known of some peers."""
+
+    @property
+    def objection(self) -> str | None:
+        """Why a blank replica cannot be taken for part of a new cluster; None if it can."""
+        if self.holder is not None:
+            return (
+                f"{self.holder} has the store: a member is rebuilt while a majority counts, a new node needs "
+                "`laila replicas members add`, and a lost majority `laila replicas recover`"
+            )
+        return f"a peer may have the store: {'; '.join(self.unanswered)}" if self.unanswered else None
+
+
+def survey_peers(name: str, trust: TrustSet, policy: DefaultPolicy, discovery: Discovery) -> PeerSurvey:
+    """Ask the configured peers for their replica `name`. Waits up to `PATIENCE` seconds for each one that is linked."""
     from laila.stores.replicated.peer_replica import PeerReplica
 
-    unknown = discovery.lacking()
+    def has_store(address: str, peer: Peer) -> bool:
+        try:
+            return bool(PeerReplica(address, lambda: peer, f"{SERVICE}{name}", trust, PATIENCE).stamp().store)
+        except StorageError as error:
+            if error.reason == "UnknownService":
+                return False
+            raise
+
+    unanswered = discovery.lacking()
     for dialer in discovery.dialers():
         peer = policy.communication.peers.get(dialer.peer_id) if dialer.peer_id else None
-        if peer is None or not peer.connected:
-            unknown.append(f"{dialer.address} does not answer")
-            continue
-        replica = PeerReplica(dialer.address, lambda peer=peer: peer, f"{SERVICE}{name}", trust, PATIENCE)  # type: ignore[misc]
         try:
-            if replica.stamp().store:
-                return (
-                    f"{dialer.address} has the store: a member is rebuilt while a majority counts, a new node needs "
-                    "`laila replicas members add`, and a lost majority `laila replicas recover`"
-                )
+            if peer is None or not peer.connected:
+                unanswered.append(f"{dialer.address} does not answer")
+            elif has_store(dialer.address, peer):
+                return PeerSurvey(holder=dialer.address)
         except LailaError as error:
-            if not (isinstance(error, StorageError) and error.reason == "UnknownService"):
-                unknown.append(str(error))
-    return f"a peer may have the store: {'; '.join(unknown)}" if unknown else None
+            unanswered.append(str(error))
+    return PeerSurvey(unanswered=unanswered)
 
 
 class ServedReplica:
@@ -200,7 +220,7 @@ class ServedReplica:
         self._found: dict[str, Any] | None = None
         self._reached: dict[str, float] = {}
         self._thread: threading.Thread | None = None
-        self._check_peers: Callable[[], str | None] = lambda: None
+        self._survey: Callable[[], PeerSurvey] = PeerSurvey
         self._blank_reason: str | None = None
         """Why the node is not ready if the replica is blank; None when its peers are blank too."""
 
@@ -208,15 +228,18 @@ class ServedReplica:
         self,
         open_store: Callable[[str], ReplicatedStore],
         secrets: Iterable[str] = (),
-        check_peers: Callable[[], str | None] = lambda: None,
+        survey: Callable[[], PeerSurvey] = PeerSurvey,
     ) -> None:
         """Start the maintenance thread. `open_store(id)` opens the store, in which the replica has the member id `id`.
 
         `secrets`: those that the node accepts. With more than one, the signers of the replica's versions are certified
-        under each. `check_peers`: see `check_peers_blank`. Call `end` before the node's links are closed.
+        under each. `survey`: see `survey_peers`. Call `end` before the node's links are closed.
         """
-        self._check_peers = check_peers
-        self._blank_reason = check_peers()  # so that a node without peers is ready as soon as it logs that
+        self._survey = survey
+        self._blank_reason = (
+            survey().objection
+        )  # so that a node without peers is ready as soon as it logs that
+        self.service.peer_with_store = lambda: survey().holder
         self._secrets = tuple(dict.fromkeys(secrets))
         self.service.taken = self._took
         self._thread = threading.Thread(
@@ -313,7 +336,7 @@ class ServedReplica:
                     self._open(open_store)
                     pause = 0.0
                 else:
-                    self._blank_reason = self._check_peers()
+                    self._blank_reason = self._survey().objection
                     pause = EVERY
                 self._trouble = None
             except Exception as error:  # the thread must survive every error

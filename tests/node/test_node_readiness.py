@@ -33,9 +33,9 @@ class Cluster:
         for node in nodes:
             node.start("--peers", ",".join(peer.address for peer in self.nodes))
 
-    def open(self, timeout: float = 60) -> ReplicatedStore:
+    def open(self, *only: Running, timeout: float = 60) -> ReplicatedStore:
         return ReplicatedStore(
-            self.places,
+            [place(node) for node in only] or self.places,
             identity=Identity.ephemeral(),
             secret=self._nodes.secret,
             timeout=timeout,
@@ -134,6 +134,8 @@ def test_a_node_joins_while_it_is_not_ready(cluster: Cluster) -> None:
     new = cluster.node("n4")
     cluster.start(new)
     wait_for_reason(new, "laila replicas members add")
+    with pytest.raises(QuorumLost, match="no second store is created"):
+        cluster.open(new)  # as a member of a store of its own it would be ready
     code, output = cluster.run("members", "add", place(new))
     assert code == 0, output
     new.ready()

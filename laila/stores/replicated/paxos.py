@@ -368,6 +368,14 @@ def read_vote(replica: Replica) -> tuple[bytes | None, Acceptor | None]:
         return raw, None
 
 
+def is_founding_vote(raw: bytes) -> bool:
+    """Return whether this state is a vote on the first membership of a new store: only that has no owner."""
+    try:
+        return not Acceptor.decode(raw).replica
+    except Corrupt:
+        return False
+
+
 def claim(replica: Replica, id: str) -> None:
     """Assign the state of a replica that voted on number 1 to replica `id`. Idempotent."""
 

@@ -103,7 +103,7 @@ OPERATIONS = {
     "membership": Operation("membership", {}, {"document": perhaps(DATA)}),
     "learn": Operation("learn", {"document": DATA}, {}),
     "ballot": Operation("ballot", {}, {"state": perhaps(DATA)}),
-    "cast": Operation("cast", {"before": perhaps(DATA), "after": DATA}, {"cast": FLAG}),
+    "cast": Operation("_cast", {"before": perhaps(DATA), "after": DATA}, {"cast": FLAG}),
     "reach": Operation(
         "_reach",
         {"milliseconds": NUMBER},

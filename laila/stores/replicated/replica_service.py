@@ -28,10 +28,20 @@ from ...artifacts import TrustSet
 from ...artifacts.trust import Pair, digest
 from ...codec import Buffer
 from ...common.durable_files import storage_error
-from ...errors import ArtifactCorrupt, BadValue, Busy, Closed, LailaError, LimitExceeded, StorageError
+from ...errors import (
+    ArtifactCorrupt,
+    BadValue,
+    Busy,
+    Closed,
+    LailaError,
+    LimitExceeded,
+    MixedReplicas,
+    StorageError,
+)
 from ...peering.services import Caller
 from ...peering.wire.messages import ServiceAnswer
 from .delegation import certificate_in, is_valid
+from .paxos import is_founding_vote
 from .replica import Health, MerkleNode, Replica, next_healths
 from .replica_messages import (
     BUFFERS,
@@ -97,6 +107,8 @@ class ReplicaService:
         self.under_way = UnderWay(self.idle, self.alive)
         self.taken: Callable[[str], None] = lambda name: None
         """Called with the name of each version that was stored."""
+        self.peer_with_store: Callable[[], str | None] = lambda: None
+        """Returns the address of a peer whose replica of the same name belongs to a store, if there is one."""
 
     def __call__(
         self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer] = ()
@@ -147,6 +159,14 @@ class ReplicaService:
             return list(self.probe_members(milliseconds / 1000).items())
         finally:
             self._probing.release()
+
+    def _cast(self, who: Who, before: bytes | None, after: bytes) -> bool:
+        if before is None and is_founding_vote(after) and (peer := self.peer_with_store()):
+            raise MixedReplicas(
+                f"this replica is blank, and its peer {peer} has a store of this name, so no second store is created "
+                "here; list that peer too, or give the replicas of another store another name"
+            )
+        return self.replica.cast(before, after)
 
     def _vouchers(self, who: Who, at: int) -> dict[str, Any]:
         found = self.replica.vouchers()
