@@ -1,9 +1,9 @@
 """Reach an engine at `ssh://…` as the command `docker` does: by `ssh HOST docker system dial-stdio`.
 
-The SDK's own transport keeps a session open for every URL, all on one connection, and sshd allows ten. It also reads
-only a part of ~/.ssh/config, so it could fail where `docker compose` succeeds. Here each connection is one `ssh`
-process with one end of a socket pair. The SDK uses the other end like the socket of a local engine, with timeouts and
-half-closing.
+The SDK's own transport (7.2) has one connection, on which sshd allows ten sessions. It keeps up to nine of them for its
+pools, and each program beside a node needs another. It also reads only a part of ~/.ssh/config, so it could fail where
+`docker compose` succeeds. Here each connection is one `ssh` process with one end of a socket pair. The SDK uses the
+other end like the socket of a local engine, with timeouts and half-closing.
 """
 
 from __future__ import annotations
