@@ -278,7 +278,10 @@ def history(arguments: argparse.Namespace) -> None:
         "without one: show the members",
         metavar="add WHERE | remove WHERE | replace OLD NEW | update | resume | cancel | renew",
     ),
-    option("--lost", "the removed replica is lost, and is not notified"),
+    option(
+        "--lost",
+        "the removed replica is lost, and is not notified; with renew: a majority has lost its votes",
+    ),
 )
 def members(arguments: argparse.Namespace) -> None:
     change = _change(arguments.change, arguments.lost)

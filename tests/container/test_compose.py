@@ -119,6 +119,7 @@ def test_files_and_topologies_say_the_same(name: str, secret: Path) -> None:
         service = config["services"][node.name]
         environment = service["environment"]
         assert environment["LAILA_NAME"] == node.name
+        assert environment["LAILA_ADVERTISE"] == f"{node.name}:7400"  # the address that a store records
         assert set(environment["LAILA_POOLS"].split(",")) == {pool.text(places) for pool in node.pools}
         assert {peer.split(":")[0] for peer in environment["LAILA_PEERS"].split(",")} == set(node.peers)
         limits = service["deploy"]["resources"]["limits"]

@@ -137,6 +137,25 @@ def test_status_tells_when_nodes_cannot_reach_each_other_and_an_update_ends_that
         assert [member.where for member in running.members] == cluster.places
 
 
+@pytest.mark.thorough
+def test_an_empty_node_stands_in_for_a_lost_one_whose_address_is_gone(cluster: Cluster) -> None:
+    """The way out that docs/replication.md gives for a lost majority."""
+    cluster.all.pop()
+    cluster.start()
+    with cluster.open() as store:
+        save(store, "plan")
+    lost, cluster.all[1] = cluster.all[1], cluster.node("n4")
+    lost.kill()
+    listening(cluster.all[1].start("--advertise", lost.address))
+    assert cluster.command("recover")[0] == 0
+    cluster.start()
+    assert cluster.command("members", "update")[0] == 0
+    assert cluster.command("status")[0] == 0
+    with cluster.open() as store:
+        assert store.names() == ["plan"]
+
+
+@pytest.mark.thorough
 def test_nodes_may_swap_their_addresses(cluster: Cluster) -> None:
     cluster.start()
     with cluster.open() as running:
@@ -155,6 +174,7 @@ def test_nodes_may_swap_their_addresses(cluster: Cluster) -> None:
         assert [member.where for member in running.members] == cluster.places
 
 
+@pytest.mark.thorough(but=["127.0.0.1"])
 @pytest.mark.parametrize("address", ["0.0.0.0:7400", "127.0.0.1:7400"])
 def test_an_address_that_names_no_single_node_is_not_recorded(cluster: Cluster, address: str) -> None:
     cluster.start([address] * 3)

@@ -486,12 +486,12 @@ def test_lost_votes_come_back_on_somebodys_word(world: World, monkeypatch: pytes
         slow = threading.Event()
         a = program.crowd.replicas[program.view.members[0].id]
         a.before = lambda what: what == "ballot" and slow.wait(60)  # type: ignore[attr-defined]
-        with pytest.raises(QuorumLost, match=r"renew\(lost=True\)") as caught:
+        with pytest.raises(QuorumLost, match="members renew --lost") as caught:
             program.changes.remove("/b")
         slow.set()
         assert sorted(caught.value.reasons) == ["/b", "/c"]
         for call in (lambda: program.changes.remove("/b"), program.changes.renew):
-            with pytest.raises(QuorumLost, match=r"renew\(lost=True\)") as caught:
+            with pytest.raises(QuorumLost, match="members renew --lost") as caught:
                 call()
             assert sorted(caught.value.reasons) == ["/b", "/c"]
         world.disks["/a"].away = True
@@ -752,7 +752,7 @@ def test_quorums_decide_how_many_must_know(
         if tolerated:
             assert program.changes.replace("/a", "/d").number == 3
             return
-        with pytest.raises(QuorumLost, match="/a: is not there.*resume\\(\\)"):
+        with pytest.raises(QuorumLost, match="/a: is not there.*members resume"):
             program.changes.replace("/a", "/d")
         assert program.caught_up == []
         assert program.view.next
@@ -884,7 +884,7 @@ def test_a_change_under_way_stops_others_and_can_be_resumed_or_cancelled(world: 
                 second.changes.renew,
             ):
                 with pytest.raises(
-                    MembershipBusy, match="add /d \\(membership 2, by who died\\).*resume\\(\\)"
+                    MembershipBusy, match="add /d \\(membership 2, by who died\\).*members resume"
                 ):
                     call()
             assert second.changes.resume().number == 3
@@ -980,7 +980,7 @@ def test_who_finds_a_vote_that_nobody_was_told_of_tells_it(world: World) -> None
     assert world.numbers()["/a"] == 1
     with (
         world.program(ABC) as second,
-        pytest.raises(MembershipBusy, match="add /d .*resume\\(\\) finishes it"),
+        pytest.raises(MembershipBusy, match="add /d .*members resume` finishes it"),
     ):
         second.changes.add("/e")
     with world.program(ABC, differs=True) as third:

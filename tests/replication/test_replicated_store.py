@@ -614,7 +614,7 @@ def test_the_search_for_copies_raises_no_alarm(places: list[str]) -> None:
         store.save("plan", artifact("one"))
         assert store.repair().ok
         with contextlib.closing(DirectoryReplica(Path(places[0]), TrustSet.default())) as marked:
-            marked.mark_suspect(f"clone-{'5' * 32}", "a mark")
+            marked.mark_suspect(f"clone-{'5' * 32}", f"clone-{'5' * 32}")
         assert [row["state"] for row in store.status()["replicas"]] == ["ok"] * 3
         assert store.compare().ok
 

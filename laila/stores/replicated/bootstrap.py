@@ -350,12 +350,16 @@ class Bootstrap:
         except LailaError as error:
             hidden = not stamp.at_home and _may_be_there(member.where)
             return f"which cannot be asked from here ({error}), in" if hidden else ""
+
+        def probe(id: str, there: Replica) -> bool:
+            try:
+                return is_clone(replica, there, number)
+            finally:  # not earlier: a probe that outlasts the wait must still remove its mark
+                if there is not replica:
+                    close_quietly([there])
+
         with ReplicaGroup({member.id: original}) as crowd:
-            answers = ask_all(
-                crowd, [member.id], lambda id, there: is_clone(replica, there, number), self._left()
-            )
-        if original is not replica:
-            close_quietly([original])
+            answers = ask_all(crowd, [member.id], probe, self._left())
         if answers.got.get(member.id, False):
             return "which is there and belongs to"
         failed = answers.failed.get(member.id)

@@ -25,14 +25,19 @@ from ...pools import Pool
 from .configuration import SignedMembership, place
 from .directory_layout import DirectoryLayout, Stripes, contents
 from .replica import Health, Replica, ReplicaIdentity
-from .versions import Suspect
+from .versions import Found, Suspect
 
 _PROBE = "clone-"
+_ATTEMPTS = 3
 
 
-def is_probe(name: str) -> bool:
-    """Return whether this is the name of a mark of `is_clone`, and no artifact that a replica lacks."""
-    return re.fullmatch(f"{_PROBE}[0-9a-f]{{32}}", name) is not None
+def is_probe(name: str, found: Found) -> bool:
+    """Return whether this state of a name is a mark of `is_clone`, and not an artifact that a replica has lost."""
+    return (
+        isinstance(found, Suspect)
+        and found.reason == name
+        and re.fullmatch(f"{_PROBE}[0-9a-f]{{32}}", name) is not None
+    )
 
 
 def is_clone(replica: Replica, original: Replica, number: int) -> bool:
@@ -45,19 +50,33 @@ def is_clone(replica: Replica, original: Replica, number: int) -> bool:
     mine, other = replica.stamp(), original.stamp()
     if (mine.store, mine.replica) != (other.store, other.replica) or same_directory(replica, original):
         return False
-    name = f"{_PROBE}{uuid.uuid4().hex}"
-    try:
-        original.mark_suspect(name, name)
-    except StorageError:  # read-only or full: without a mark it cannot be proved that it is the same place
-        return True
-    try:
-        found = replica.check(name, number).found
-        return not (isinstance(found, Suspect) and name in found.reason)
-    finally:
-        with contextlib.suppress(StorageError):  # otherwise the next repair clears the mark
-            mark = _check(original, name, number).found
-            if isinstance(mark, Suspect):
-                original.clear_suspect(name, None, mark.mark)
+    for _ in range(_ATTEMPTS):
+        name = f"{_PROBE}{uuid.uuid4().hex}"
+        try:
+            original.mark_suspect(name, name)
+        except (
+            StorageError
+        ):  # read-only or full: without a mark it cannot be proved that it is the same place
+            return True
+        try:
+            found = replica.check(name, number).found
+        finally:
+            was_there = _clear_probe(original, name, number)
+        if isinstance(found, Suspect) and name in found.reason:
+            return False
+        if was_there:  # otherwise a repair has cleared it too early
+            break
+    return True
+
+
+def _clear_probe(original: Replica, name: str, number: int) -> bool:
+    """Remove the mark of `is_clone`. Return False if it was gone already."""
+    with contextlib.suppress(StorageError):  # then the next repair clears it
+        mark = _check(original, name, number).found
+        if not isinstance(mark, Suspect):
+            return False
+        original.clear_suspect(name, None, mark.mark)
+    return True
 
 
 def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:

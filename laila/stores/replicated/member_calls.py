@@ -3,6 +3,7 @@
 - A replica that acknowledged a version to this process and has an older one now has lost it. It gets a suspect mark,
   and answers Suspect from then on.
 - A replica that missed a version gets a hint.
+- The mark of a search for clones (clones.py) is not a loss: the replica never had anything of that name.
 - The methods that begin with `begin` never wait, and neither do their results (quorum_call.py). They leave every
   case that needs another call to the method without that word.
 """
@@ -17,6 +18,7 @@ from typing import Generic, TypeVar
 
 from ...common.activity import Abandoned
 from ...errors import ArtifactError, MembershipStale, ReplicaError
+from .clones import is_probe
 from .configuration import Configuration
 from .member_connections import MemberConnections
 from .replica import Begun, Replica
@@ -75,7 +77,7 @@ class MemberCalls:
         """Return a replica's answer for each name; `ask` asks it in another way."""
         self._members.verify_identity(view, id, replica)
         tags = [self.acknowledged.get((id, name)) for name in names]
-        answers = replica.stat(names, view.number) if ask is None else ask()
+        answers = _without_probes(names, replica.stat(names, view.number) if ask is None else ask())
         return [
             found if tag is None or _has(found, tag) else self._lost(id, replica, name, tag, found)
             for name, tag, found in zip(names, tags, answers, strict=True)
@@ -91,7 +93,7 @@ class MemberCalls:
         def checked(answers: list[Found]) -> list[Found]:
             if not all(tag is None or _has(found, tag) for tag, found in zip(tags, answers, strict=True)):
                 raise ReplicaError("it has lost a version that it acknowledged")
-            return answers
+            return _without_probes(names, answers)
 
         begun = replica.begin_stat(names, view.number)
         return begun and begun.then(checked)
@@ -136,6 +138,10 @@ class MemberCalls:
         reason = f"it acknowledged version {tag} of {name!r} and has {now} now: an older state was put back"
         replica.mark_suspect(name, reason)
         return Suspect(reason)
+
+
+def _without_probes(names: Sequence[str], answers: list[Found]) -> list[Found]:
+    return [None if is_probe(name, found) else found for name, found in zip(names, answers, strict=True)]
 
 
 def _has(found: Found, tag: Tag) -> bool:

@@ -38,7 +38,7 @@ from ...errors import ArtifactError, LailaError, LinkError, MembershipStale, Mix
 from .configuration import Configuration, SignedMembership, verify_identity
 from .merkle_tree import every_name
 from .paxos import Acceptor, because, claim, majority, read_vote, reset
-from .quorum_call import ReplicaGroup, Responses, no_quorum
+from .quorum_call import LOST_MAJORITY, ReplicaGroup, Responses, no_quorum
 from .replica import RESTORED, Replica, ReplicaIdentity
 from .replica_addresses import SCHEME, ReplicaPlace, advertised_place, close_quietly
 from .time_limit import TimeLimit
@@ -189,7 +189,10 @@ class MemberConnections:
             reasons = because(answers, groups, view.where)
             needed = max(len(group) // 2 + 1 for group in groups)
             raise no_quorum(
-                "the newest membership is not known: most replicas have to answer", reasons, needed
+                "the newest membership is not known: most replicas have to answer",
+                reasons,
+                needed,
+                f". {LOST_MAJORITY}",
             )
         known = [one for one in answers.got.values() if one is not None and one.view.store == view.store]
         return max([document, *known], key=lambda one: one.view.number)

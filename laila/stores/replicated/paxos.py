@@ -343,11 +343,14 @@ def _lost(answers: Responses[Answer], groups: Groups, number: int, where: Mappin
     needed = max(len(group) // 2 + 1 for group in groups)
     everybody = {id for group in groups for id in group}
     advice = "Try again when they answer: it may be found decided then"
+    renew = "give them new votes with `laila replicas members renew --lost`, or renew_members(lost=True)"
     if not majority(groups, everybody - voiceless.keys()):
         advice = (
             "So many lost their votes that trying again does not help: when all members answer, and no program is "
-            "changing the members, give them new votes with renew(lost=True)"
+            f"changing the members, {renew}"
         )
+    elif voiceless:
+        advice += f". If a member is lost for good, put an empty replica at its place; then {renew}"
     return no_quorum(
         f"membership {number} could not be decided: a majority ({needed}) of the members has to vote",
         dict(sorted(reasons.items())),

@@ -43,7 +43,7 @@ from ...errors import (
 from .configuration import READ, WRITE, Configuration
 from .member_calls import MemberCalls, NewestTags
 from .member_connections import MemberConnections
-from .quorum_call import Responses, accept_advice, listed, no_quorum
+from .quorum_call import LOST_MAJORITY, Responses, accept_advice, listed, no_quorum
 from .quorum_rounds import Quorum, QuorumRounds
 from .replica import SHARED, Begun, Listing, Replica
 from .time_limit import TimeLimit
@@ -512,9 +512,13 @@ class QuorumRegister:
         answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(READ)}"
         unreachable = _unreachable(view, READ, have, answers)
         marked = suspect_marks(answers.got).keys()
-        lost = marked and view.beyond_repair(marked | set(filter(self.members.rebuilding, where)))
+        rebuilding = set(filter(self.members.rebuilding, where))
         doing = f"read {name!r}" if name else "list names"
-        advice = f". {accept_advice(name)}" if lost else ""
+        advice = ""
+        if marked and view.beyond_repair(marked | rebuilding):
+            advice = f". {accept_advice(name)}"
+        elif not marked and (view.next or view.beyond_repair(rebuilding)):
+            advice = f". {LOST_MAJORITY}"
         raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ), advice, unreachable)
 
     def _until(self, limit: TimeLimit | None) -> TimeLimit:

@@ -56,6 +56,10 @@ from .replica_addresses import SCHEME, ReplicaPlace, advertised_place, close_qui
 Ids = Collection[str]
 Opened = dict[str, Replica] | None
 """The new member of a change, which is open already, by its id."""
+FINISH_OR_UNDO = (
+    "finish the change with `laila replicas members resume` or undo it with `laila replicas members cancel` (in a "
+    "program: resume_change(), cancel_change())"
+)
 _SHORTEST = 8
 """Minimum digits of an id that name a member."""
 _LONGEST_CHANGE = 1000
@@ -142,6 +146,9 @@ class Reconfiguration:
         return self._settle(document, view.members, f"cancel: {document.change}")
 
     def renew(self, *, lost: bool = False) -> Configuration:
+        if lost and self._refresh().view.next:  # the change cannot end without these votes
+            self.restore_votes()
+            return self.members.view
         view = self._stable()
         answers = self._votes(view)
         silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
@@ -207,7 +214,10 @@ class Reconfiguration:
         if answers.failed or answers.silent:
             reasons = answers.reasons(view.where)
             raise no_quorum(
-                "lost votes are given again only when all members answer", reasons, len(view.members)
+                "lost votes are given again only when all members answer",
+                reasons,
+                len(view.members),
+                ". If one is lost for good, put an empty replica at its place",
             )
 
     def _refresh(self) -> SignedMembership:
@@ -241,8 +251,7 @@ class Reconfiguration:
         if document.view.next:
             raise MembershipBusy(
                 f"a change is under way: {document.change} (membership {document.view.number}, by {document.by}). If "
-                "that program is gone, finish it with resume() or go back with cancel(), or run `laila replicas "
-                "members resume`"
+                f"that program is gone, {FINISH_OR_UNDO}"
             )
         self._tell_all(document)
         return document.view
@@ -356,13 +365,14 @@ class Reconfiguration:
                 f"membership {view.number} ({document.change}) holds, and too few members have learned it",
                 answers.reasons(view.where),
                 max(len(group) // 2 + 1 for group in view.groups),
-                "; the store goes on under it; call resume() when they answer"
+                f". The store goes on under it. When they answer, {FINISH_OR_UNDO}. If the member that leaves is lost "
+                "for good, run `laila replicas members resume --lost`"
                 if view.next
                 else "; try again",
             )
 
     def _overtaken(self, document: SignedMembership, words: str) -> MembershipBusy:
-        going = "is under way: resume() finishes it if its program is gone"
+        going = "is under way (`laila replicas members resume` finishes it if its program is gone)"
         state = going if document.view.next else "holds now"
         return MembershipBusy(
             f"cannot {words}: another change came first: {document.change} (membership {document.view.number}, by "

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from ...errors import LailaError, MixedReplicas
 from .clones import is_probe
 from .configuration import READ, WRITE, Configuration, Member, SignedMembership
-from .merkle_tree import TreeWalk
+from .merkle_tree import TreeDifference, TreeWalk
 from .quorum_call import Responses
 from .reachability import ask_nodes
 from .replica import Health, Replica
@@ -207,7 +207,7 @@ def describe(
     rebuilding_ids = {id for id, (rebuilding, _, _) in answers.got.items() if rebuilding}
     lost = []
     for difference in walk:
-        if not is_probe(difference.name):
+        if not _is_only_a_probe(difference):
             behind.update(difference.behind)
             suspect.update(id for id, found in difference.found.items() if isinstance(found, Suspect))
             marked = suspect_marks(difference.found).keys()
@@ -312,10 +312,14 @@ def compare_all(members: MemberConnections, label: Callable[[Member], str]) -> C
     differing = {
         one.name: {labels[id]: _version(found) for id, found in one.found.items()}
         for one in walk
-        if not is_probe(one.name)
+        if not _is_only_a_probe(one)
     }
     unreachable = {labels[id]: reason for id, reason in walk.unreachable.items()}
     return Comparison(walk.names, differing, unreachable, max(walk.exchanges.values(), default=0))
+
+
+def _is_only_a_probe(difference: TreeDifference) -> bool:
+    return all(found is None or is_probe(difference.name, found) for found in difference.found.values())
 
 
 def _version(found: Found) -> dict[str, Any]:

@@ -44,7 +44,7 @@ from .configuration import NAME, WRITE, Configuration, Member, Quorums
 from .hinted_handoff import Hints
 from .member_connections import VETTED
 from .quorum_register import QuorumRegister
-from .reconfiguration import Reconfiguration
+from .reconfiguration import FINISH_OR_UNDO, Reconfiguration
 from .recovery import recover
 from .repair import Repair
 from .replica import RESTORED, Replica
@@ -503,7 +503,7 @@ class ReplicatedStore(Closable):
         `lost` is for the case that so many votes are lost that no decision is possible. With it the caller confirms
         that no program is changing the members now, and that no program that still runs was changing them when the
         votes were lost. All members must answer then. If the remaining votes contain a membership that was being
-        decided, it is completed.
+        decided, it is completed. During a change it only gives the votes back, so that the change can go on.
         """
         return self._changes(progress).renew(lost=lost)
 
@@ -625,8 +625,15 @@ class ReplicatedStore(Closable):
         """Bring every name to a write quorum of the next members before they count."""
         report = self._repair.run()
         if lacking := report.caught_up(view):
+            advice = "When they answer,"
+            if report.unknown:
+                advice = (
+                    "If a member is lost for good and a name is damaged on another one, `laila replicas accept NAME` "
+                    "takes the newest version that is left; `laila replicas verify` lists such names. Then"
+                )
             raise QuorumLost(
-                f"the next replicas could not be brought up to date: {lacking}", reasons=report.unreachable
+                f"the next replicas could not be brought up to date: {lacking}. {advice} {FINISH_OR_UNDO}",
+                reasons=report.unreachable,
             )
 
 
