@@ -377,6 +377,20 @@ class Supervisor:
             with contextlib.suppress(OSError, subprocess.TimeoutExpired):
                 run_program(["sudo", "-n", sys.executable, "-BIS", str(program), "end", token], 60)
 
+    def op_run(self, node: str, argv: list[str], seconds: float) -> dict[str, Any]:
+        """Run a program to its end. It does not count as one beside the node, so the node may be paused or down."""
+        try:
+            done = subprocess.run(
+                argv, stdin=subprocess.DEVNULL, capture_output=True, timeout=seconds, check=False
+            )
+        except subprocess.TimeoutExpired:
+            raise SupervisorError(f"a program for {node} did not end within {seconds:g} s") from None
+        streams = {"stdout": done.stdout, "stderr": done.stderr}
+        return {
+            "code": done.returncode,
+            **{name: base64.b64encode(data).decode() for name, data in streams.items()},
+        }
+
     def op_write(self, node: str, path: str, data: str, first: bool) -> None:
         target = self.inside(node, path)
         target.parent.mkdir(parents=True, exist_ok=True)

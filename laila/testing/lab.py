@@ -160,10 +160,10 @@ class Lab:
     def fault(self, text: str) -> AbstractContextManager[list[str]]:
         """Break something for the duration of the block: `KIND[:OPTION=VALUE][@NODE]`, several joined by `+`.
 
-        The effect is proven before the block begins (the proofs are the value of the `with` statement), and its end is
-        proven after the block. With `for` or `until`, the end of the block waits for them. A `run` in the block or
-        around it has the fault in its history. Raises FaultHadNoEffect, NotHealed, BadConfig, and LabError for what
-        this machine cannot do.
+        The effect is proven before the block begins (the proofs are the value of the `with` statement), and again when
+        it ends; then the fault is healed, and that is proven too. The fault follows nodes that restart in the block.
+        With `for` or `until`, the end of the block waits for them. A `run` in the block or around it has the fault in
+        its history. Raises FaultHadNoEffect, NotHealed, BadConfig, and LabError for what this machine cannot do.
         """
         self._with_functions(self.order)
         return self.manual.fault(text)

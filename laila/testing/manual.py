@@ -10,7 +10,7 @@ from functools import partial
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults import known, well_written
+from laila.lab.faults import fault_journal, known, well_written
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.faults.schedule import FaultSpec, schedule
 from laila.lab.faults.turns import ScheduledFault, broken
@@ -152,7 +152,8 @@ class ManualActions:
         self.note("note", "is started by the test", name)
         with self._going_on(name, "started by the test"):
             self.driver.start(name)
-            self.context.ready(name)
+            if name not in fault_journal.affected(self.driver.run, fault_journal.KEEP_UNREADY):
+                self.context.ready(name)
         self.note("up", "started again on the same state", name)
 
     def resume(self, name: str) -> None:

@@ -73,7 +73,9 @@ class Node:
         self.lab.manual.kill(self.name)
 
     def start(self) -> None:
-        """Start it again on the same state, and wait until it is ready."""
+        """Start it again on the same state, and wait until it is ready. Faults that last are applied to it again.
+        During `pause`, `pids`, `nofile` or `oom` it cannot become ready; the end of that fault waits for it instead.
+        """
         self.lab.manual.start(self.name)
 
     def pause(self) -> None:

@@ -16,6 +16,7 @@ from compose_support import ROOT, need_engine
 
 from laila.errors import BadConfig, LabError
 from laila.lab import persistent_labs, run_registry
+from laila.lab.checks import trials
 from laila.lab.drivers import engine
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
 
@@ -234,3 +235,28 @@ def test_without_a_client_it_says_what_to_do(lab: Lab) -> None:
         lab.run("register")
     with pytest.raises(BadConfig, match="say which workload"):
         lab.run(client=Client)
+
+
+@pytest.mark.parametrize("fault", ["power-loss", "disk-full", "slow-fsync", "clock", "flip:files=*", "evict"])
+def test_advice_fits_containers_without_a_topology(lab: Lab, fault: str) -> None:
+    with pytest.raises((BadConfig, LabError)) as raised, lab.fault(fault):
+        raise AssertionError("not here")
+    assert not [word for word in ("topology", "[[nodes]]", "--driver") if word in str(raised.value)]
+
+
+def test_a_run_needs_a_client_in_python(lab: Lab) -> None:
+    with pytest.raises(BadConfig, match="^adopted containers need a client in Python"):
+        lab.run("register")
+
+
+def test_a_single_node_has_no_network_faults(pair: dict[str, Any], tmp_path: Path) -> None:
+    with Lab.adopt({"leader": pair["leader"]}, out=tmp_path) as lab:
+        for fault in ("partition", "isolate@leader", "one-way", "latency@*"):
+            with (
+                pytest.raises(BadConfig, match="between two nodes, and leader is the only one"),
+                lab.fault(fault),
+            ):
+                raise AssertionError("not here")
+        usual = trials.ahead(lab.driver, trials.TrialOptions(), ["register"])
+        assert [str(spec) for (spec,) in usual.turns] == ["pause", "kill"]
+        assert set(usual.idle) == {"isolate", "one-way", "latency", "reset"}

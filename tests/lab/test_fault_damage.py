@@ -13,7 +13,7 @@ from typing import ClassVar
 
 import fault_holder
 import pytest
-from fault_conformance import SEED, FaultConformance, beginning, interrupt
+from fault_conformance import SEED, FaultConformance, beginning, hurried, interrupt
 from lab_support import until
 
 from laila.errors import BadConfig
@@ -28,6 +28,7 @@ pytestmark = pytest.mark.real
 
 ONE, TWO = "probe/one.bin", "probe/two.bin"
 LIVE = "probe/live"
+LOG, RECORD = "probe/log", b"record"
 AGED = f"rollback:files={LIVE}:after=0.1@node1"
 
 
@@ -76,7 +77,7 @@ class DamageFaults(FaultConformance):
 
     def test_a_file_that_the_system_replaced_is_left_alone(self, driver: Driver) -> None:
         for what, do in {
-            "replaced by the system": lambda: driver.write("node1", ONE, b"newer"),
+            "changed by the system": lambda: driver.write("node1", ONE, b"newer"),
             "removed by the system": lambda: driver.exec(
                 "node1", ["rm", f"{driver.state_path('node1')}/{ONE}"]
             ),
@@ -88,8 +89,8 @@ class DamageFaults(FaultConformance):
             assert fault.prove().endswith(f"{what.split()[0]} since")
             fault_journal.heal(fault, entry)
             assert what in fault.prove_healed()
-            there = damage.digests(driver, "node1", [ONE])[0]
-            assert there == (damage.GONE if "removed" in what else hashlib.sha256(b"newer").hexdigest())
+            there = driver.exec("node1", ["cat", f"{driver.state_path('node1')}/{ONE}"])
+            assert (there.code, there.stdout) == ((1, b"") if "removed" in what else (0, b"newer"))
 
     def test_an_older_version_is_put_back(self, driver: Driver) -> None:
         driver.write("node1", ONE, b"older")
@@ -133,9 +134,28 @@ class DamageFaults(FaultConformance):
         self.ready(driver)
         fault.prove_healed()
 
+    @pytest.mark.parametrize("stop", ["kill", "pause"])
+    def test_a_node_that_does_not_run_is_damaged(
+        self, driver: Driver, originals: dict[str, bytes], stop: str
+    ) -> None:
+        getattr(driver, stop)("node1")
+        fault = self.fault(driver, f"truncate:files={ONE}@node1")
+        entry = fault_journal.inject(fault)
+        left = driver.read("node1", ONE)
+        assert f"cut from 5000 bytes to {len(left)}," in fault.prove()
+        assert originals[ONE].startswith(left)
+        assert fault.prove_again({}).endswith("was down all the time" if stop == "kill" else "is damaged")
+        fault_journal.heal(fault, entry)
+        assert driver.read("node1", ONE) == originals[ONE]
+        self.ready(driver)
+
     def test_without_a_file_nothing_is_damaged(self, driver: Driver) -> None:
-        with pytest.raises(FaultHadNoEffect, match="node1 has no file nothing/here that could be damaged"):
-            self.fault(driver, "flip:files=nothing/here@node1").inject()
+        fault = self.fault(driver, "flip:files=nothing/here@node1")
+        with (
+            hurried(fault),
+            pytest.raises(FaultHadNoEffect, match="node1 has no file nothing/here that could be"),
+        ):
+            fault.inject()
         for outside in ("/etc/passwd", "../secrets/*"):
             with pytest.raises(BadConfig, match="not below the state directory"):
                 self.fault(driver, f"flip:files={outside}@node1")
@@ -177,17 +197,62 @@ class TestDamageToProcesses(DamageFaults):
         over.set()
         system.join()
 
+    @pytest.fixture
+    def log(self, driver: Driver) -> Iterator[Path]:
+        """A log of node1 to which the system appends all the time."""
+        path, over = Path(driver.state_path("node1"), LOG), threading.Event()
+        path.write_bytes(RECORD * 1000)
+
+        def append() -> None:
+            with path.open("ab", buffering=0) as file:
+                while not over.wait(0.002):
+                    file.write(RECORD)
+
+        system = threading.Thread(target=append)
+        system.start()
+        yield path
+        over.set()
+        system.join()
+        path.unlink()
+
+    def test_a_bit_of_a_growing_file_is_flipped_and_put_back(self, driver: Driver, log: Path) -> None:
+        fault = self.fault(driver, f"flip:files={LOG}@node1")
+        entry = fault_journal.inject(fault)
+        damaged = log.read_bytes()
+        assert len(damaged.replace(RECORD, b"")) == len(RECORD)
+        assert fault.prove_again({}) == f"{LOG} of node1 is damaged"
+        fault_journal.heal(fault, entry)
+        assert "again" in fault.prove_healed()
+        healed = log.read_bytes()
+        assert (healed.replace(RECORD, b""), len(healed) >= len(damaged)) == (b"", True)
+
+    def test_healing_keeps_what_was_appended_to_a_file_that_was_cut(self, driver: Driver, log: Path) -> None:
+        fault = self.fault(driver, f"truncate:files={LOG}@node1")
+        entry = fault_journal.inject(fault)
+        assert "cut from" in fault.prove()
+        with log.open("ab") as file:
+            file.write(b"acknowledged")
+        fault_journal.heal(fault, entry)
+        fault.prove_healed()
+        assert b"acknowledged" in log.read_bytes()
+
+    @pytest.mark.parametrize("kind", ["flip", "truncate"])
+    def test_the_unused_part_of_a_preallocated_file_is_spared(self, driver: Driver, kind: str) -> None:
+        driver.write("node1", ONE, RECORD * 10 + bytes(1 << 20))
+        fault_journal.inject(self.fault(driver, f"{kind}:files={ONE}@node1"))
+        assert not driver.read("node1", ONE).startswith(RECORD * 10)
+
     def test_a_file_that_is_away_after_the_first_try_is_waited_for(
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """As when a node moves the damaged file to quarantine at once, and then gets it from a peer again."""
         file, ask = Path(driver.state_path("node1"), ONE), damage._ask
-        away, moves = file.with_name("away"), [damage._SWAP, damage._KEEP]
+        away, moves = file.with_name("away"), [damage._APPLY, damage._LIST]
 
         def moving(driver: Driver, node: str, script: str, *words: str) -> list[str]:
-            if moves[:1] != [script]:
+            if not (moves and script.endswith(moves[0])):
                 return ask(driver, node, script, *words)
-            if moves.pop(0) == damage._SWAP:
+            if moves.pop(0) == damage._APPLY:
                 file.rename(away)
             said = ask(driver, node, script, *words)
             if not moves:
@@ -219,7 +284,7 @@ class TestDamageToProcesses(DamageFaults):
 
 
 @pytest.mark.container
-@pytest.mark.thorough(but=["seen_while_it_lasts"])
+@pytest.mark.thorough(but=["seen_while_it_lasts", "does_not_run_is_damaged[kill]"])
 class TestDamageToContainers(DamageFaults):
     driver_name = "docker"
     specs: ClassVar[tuple[str, ...]] = DamageFaults.specs[:1]

@@ -17,7 +17,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab import faults, supervisor, topology_file
 from laila.lab.checks import CheckPlan
 from laila.lab.checks.trials import TrialOptions
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import Driver, DriverCapabilities, NodeState
 from laila.lab.faults import roles, turns
 from laila.lab.faults.base import FaultContext, NodeFault, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Timing, schedule
@@ -41,6 +41,8 @@ class Cluster:
     readied: list[tuple[str, int]] = field(default_factory=list)
     """The nodes that were awaited, with the number of faults in effect then."""
     output: Output = field(default_factory=lambda: Output(0, b"", b""))
+    around_start: list[object] = field(default_factory=list)
+    capabilities: DriverCapabilities = field(default_factory=DriverCapabilities)
 
     @property
     def run(self) -> Any:
@@ -48,6 +50,9 @@ class Cluster:
 
     def state(self, name: str) -> NodeState:
         return NodeState.EXITED if ("stop", name) in self.since else NodeState.RUNNING
+
+    def started_at(self, name: str) -> str:
+        return "at the beginning"
 
     def exec(self, name: str, argv: list[str], timeout: float) -> Output:
         self.log.append(f"{name} runs {argv}")
@@ -121,6 +126,12 @@ class Stop(Cut, kind="stop"):
             self.context.ready(name)
 
 
+class Spoil(Cut, kind="spoil"):
+    """The same, in the node's files."""
+
+    damages_files = True
+
+
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     made = Cluster(tmp_path)
@@ -128,7 +139,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
         monkeypatch.setattr(
             module, "time", SimpleNamespace(monotonic=made.clock.now, sleep=made.clock.advance)
         )
-    monkeypatch.setattr(faults, "KINDS", {"cut": Cut, "stop": Stop})
+    monkeypatch.setattr(faults, "KINDS", {"cut": Cut, "stop": Stop, "spoil": Spoil})
     return made
 
 
@@ -169,6 +180,8 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
             "stop@node1:for=3+cut@leader:delay=1",
             "0 stop node1, 3 stop node1 ends, 3 cut node1, 5 cut node1 ends",
         ),
+        ("stop@node1+spoil@node1", "0 stop node1, 0 spoil node1, 2 stop node1 ends, 4 spoil node1 ends"),
+        ("stop@node1+spoil@node2", "0 stop node1, 0 spoil node2, 2 spoil node2 ends, 2 stop node1 ends"),
         ("hook:promote@node2", "0 promote node2"),
         ("hook:promote@node2+stop@node1", "0 stop node1, 0 promote node2, 2 stop node1 ends"),
         ("stop@node1+hook:promote@node2:delay=6", "0 stop node1, 6 promote node2, 8 stop node1 ends"),

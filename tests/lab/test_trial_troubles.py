@@ -71,7 +71,7 @@ def strikes(made: Trial, specs: Sequence[Any], hold: float) -> None:
     time.sleep(LASTS)
     NOW["broken"] = False
     healed = time.monotonic()
-    made.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed, "", ""))
+    made.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed))
     made._enough("after pause", healed)
 
 

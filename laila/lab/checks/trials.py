@@ -21,6 +21,7 @@ from laila.lab.drivers.base import Driver
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.faults.damage import Damage
 from laila.lab.faults.kill_client import KillClient
+from laila.lab.faults.link_faults import NetworkFault
 from laila.lab.faults.process_faults import Drain, PodFault
 from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec, Schedule, schedule
 from laila.lab.result import counted
@@ -367,6 +368,8 @@ def _idle(spec: FaultSpec, driver: Driver, played: Collection[str]) -> str:
     if spec.kind == "kill-holder" and "lock" not in played and set(played) <= set(workloads.WORKLOADS):
         return f"none of the workloads has locks ({', '.join(played)}); add lock"
     kind = faults.known(spec)
+    if issubclass(kind, NetworkFault):
+        return kind.no_links(driver)
     return kind.hindrance(driver, spec) if issubclass(kind, Damage) else ""
 
 

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import NodeState
-from laila.lab.drivers.compose import ComposeDriver
+from laila.lab.drivers.compose import LET_THE_LAB_START, ComposeDriver
 from laila.lab.drivers.compose_file import NO_OWN_NETWORK
 from laila.lab.drivers.engine import connect, short
 from laila.lab.run_registry import Run
@@ -29,6 +29,7 @@ class AttachedDriver(ComposeDriver):
     """See the top of this file. The run's facts must have the containers before `prepare`."""
 
     name: ClassVar[str] = NAME
+    _state_advice: ClassVar[str] = f"give each container exactly one writable volume, or {LET_THE_LAB_START}"
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)

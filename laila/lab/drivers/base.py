@@ -10,7 +10,8 @@ from __future__ import annotations
 import abc
 import enum
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface
 from pathlib import Path
@@ -168,6 +169,8 @@ class Driver(abc.ABC):
     def __init__(self, run: Run, topology: Topology) -> None:
         self.run = run
         self.topology = topology
+        self.around_start: list[Callable[[], AbstractContextManager[None]]] = []
+        """Context managers that are entered for each start of a node, so that faults can follow it."""
         self._noting = threading.Lock()
         self._address_cache = AddressCache()
 
@@ -198,6 +201,14 @@ class Driver(abc.ABC):
         """Start a node that is absent or has exited; its state stays. Returns when it runs, not when it is
         ready.
         """
+
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
+        """The block in which a driver starts a node: see `around_start`."""
+        with ExitStack() as stack:
+            for manager in self.around_start.copy():
+                stack.enter_context(manager())
+            yield
 
     def restart_by_policy(self, name: str) -> bool:
         """Restart a node that exited by itself, if its restart policy says so. Returns whether it was restarted."""
@@ -406,6 +417,12 @@ class Driver(abc.ABC):
         """Run a program beside a node to its end."""
         program = self._started(name, argv, stdin=False)
         return run_to_end(program, timeout, f"`{' '.join(argv)}` beside {name}")
+
+    @abc.abstractmethod
+    def exec_at_state(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
+        """Run a short program for a node that is paused or has exited. It runs as the node's user, and sees the state
+        directory at `state_path`. Raises LabError.
+        """
 
     def open(self, name: str, argv: Sequence[str]) -> LineChannel:
         """Start a program beside a node, and return a channel to it."""

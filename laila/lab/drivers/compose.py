@@ -26,7 +26,14 @@ import laila.lab.drivers.engine as engine
 from laila.common.line_channel import LineChannel, LocalProgram
 from laila.errors import BadConfig, LabError
 from laila.lab import supervisor
-from laila.lab.drivers.base import LOOPBACK, DriverCapabilities, Inside, NodeAddress, NodeState
+from laila.lab.drivers.base import (
+    LOOPBACK,
+    DriverCapabilities,
+    FaultCapability,
+    Inside,
+    NodeAddress,
+    NodeState,
+)
 from laila.lab.drivers.compose_lifecycle import ComposeLifecycle
 from laila.lab.drivers.compose_project import compose_files, ports_of, read_services, services_running
 from laila.lab.drivers.docker import CLOCKS_DIR, SECRET_FILE, STATE_DIR
@@ -34,6 +41,11 @@ from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, ClientSpec, Topology
 
 FILES_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
+LET_THE_LAB_START = "let the lab start them from a compose file instead (docs/lab-compose.md)"
+_NOT_FOR_GUESTS = {
+    FaultCapability.DISK: f"containers that the lab did not start have none of its disks; {LET_THE_LAB_START}",
+    FaultCapability.CLOCK: f"containers that the lab did not start lack its clock library; {LET_THE_LAB_START}",
+}
 
 
 class ComposeDriver(ComposeLifecycle):
@@ -41,6 +53,7 @@ class ComposeDriver(ComposeLifecycle):
 
     name: ClassVar[str] = "compose"
     capabilities: ClassVar[DriverCapabilities] = DriverCapabilities()
+    _state_advice: ClassVar[str] = "set `state` in its [[nodes]]"
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
@@ -134,9 +147,7 @@ class ComposeDriver(ComposeLifecycle):
         ]
         if len(mounts) != 1:
             has = f"mounts {', '.join(sorted(mounts))}" if mounts else "mounts no volume"
-            raise BadConfig(
-                f"the state directory of {name} is unknown: it {has}; set `state` in its [[nodes]]"
-            )
+            raise BadConfig(f"the state directory of {name} is unknown: it {has}; {self._state_advice}")
         return str(mounts[0])
 
     def describe(self) -> dict[str, str]:
@@ -154,6 +165,10 @@ class ComposeDriver(ComposeLifecycle):
         }
 
     # -- for faults
+
+    @property
+    def _levers(self) -> Mapping[FaultCapability, str | Callable[[], str]]:
+        return {**super()._levers, **(_NOT_FOR_GUESTS if self.guest else {})}
 
     def subnets(self, name: str) -> frozenset[IPv4Network]:
         if not self._subnets.get(name) and (container := self._find(name)) is not None:
@@ -198,11 +213,10 @@ class ComposeDriver(ComposeLifecycle):
             has = ", ".join(services)
             raise BadConfig(f"the project {self.project!r} has no service {', '.join(missing)}; it has {has}")
         self.note(found={name: self.state(name).value for name in self.topology.names})
-        late = f"the project {self.project} was started without it, not by this lab"
         if self.topology.clocks:
-            self.note(clocks=late)
+            self.note(clocks=self.lever(FaultCapability.CLOCK))
         if self.topology.state_mib:
-            self.note(disks={"kind": disks.DIRECTORY, "why": late})
+            self.note(disks={"kind": disks.DIRECTORY, "why": self.lever(FaultCapability.DISK)})
 
     def _leave(self) -> list[str]:
         """Restore every node to the state in which it was found. Returns the failures; it is none when a container's

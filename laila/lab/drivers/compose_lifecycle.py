@@ -44,11 +44,13 @@ _NOT_HEALTHY = ("starting", "unhealthy", "reset")  # podman 5.8.2 says `reset` a
 _ONE_SHOT = "; if it is a one-shot service, name only the other services in [[nodes]]"
 
 
-def reached(container: Any, condition: str, what: str, waited: float, timeout: float) -> bool:
+def reached(
+    container: Any, condition: str, what: str, waited: float, timeout: float, guest: bool = False
+) -> bool:
     """Whether a container is in a condition of `depends_on`, after `waited` seconds.
 
     Raises LabError with the container's last output when it has ended, and after `timeout` seconds unless its health
-    check allows more.
+    check allows more. `guest`: the container ran before the lab came, so it is not a one-shot service.
     """
     state = container.attrs["State"]
     status, code, health = state["Status"], state.get("ExitCode"), _health(container)
@@ -57,7 +59,7 @@ def reached(container: Any, condition: str, what: str, waited: float, timeout: f
         return True
     if ended:
         killed = ", killed for lack of memory" if state.get("OOMKilled") else ""
-        said = _said(container) + ("" if code else _ONE_SHOT)
+        said = _said(container) + ("" if code or guest else _ONE_SHOT)
         raise LabError(f"{what} ended with {code}{killed} instead of getting ready{said}")
     if condition == HEALTHY and status == "running" and health.get("Status", "") in ("", "none", "healthy"):
         return True
@@ -273,7 +275,7 @@ class ComposeLifecycle(ComposeProject):
         if condition == HEALTHY:
             check_health(container)
         try:
-            return reached(container, condition, name or service, waited, timeout)
+            return reached(container, condition, name or service, waited, timeout, self.guest)
         except LabError:
             every = (one for kind, one in self._made() if kind == "container")
             in_time = waited <= timeout or any(waited <= allowance(one) for one in every)

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from laila.common.host_port import format_address
-from laila.common.line_channel import LineChannel, Program
+from laila.common.line_channel import LineChannel, Output, Program
 from laila.errors import LabError
 from laila.lab.drivers.base import Interface, PublishedPort
 from laila.lab.drivers.cgroups import Usage
@@ -211,6 +211,42 @@ def fetch(container: Any, path: str) -> tuple[tarfile.TarInfo, bytes | None]:
         info = packed.getmembers()[0]  # the path itself; the files of a directory follow it
         file = packed.extractfile(info) if info.isfile() else None
         return info, None if file is None else file.read()
+
+
+def on_volume(container: Any, directory: str) -> bool:
+    """Whether a directory of a container is on a volume or a bind mount, which another container can mount too."""
+    mounts = [one for one in container.attrs.get("Mounts") or [] if one.get("Type") in ("volume", "bind")]
+    return any(f"{directory}/".startswith(f"{one['Destination'].rstrip('/')}/") for one in mounts)
+
+
+def run_on_volumes(
+    engine: Any,
+    container: Any,
+    argv: Sequence[str],
+    timeout: float,
+    user: str | None,
+    labels: Mapping[str, str],
+) -> Output:
+    """Run a program in a temporary container with the image and the volumes of another one, and without `user` as its
+    user. It has no network. Raises errors of the engine's SDK, also after `timeout` seconds.
+    """
+    helper = engine.containers.create(
+        container.attrs["Image"],
+        entrypoint=list(argv),
+        user=user or container.attrs["Config"].get("User") or "",
+        group_add=container.attrs["HostConfig"].get("GroupAdd"),
+        volumes_from=[container.id],
+        labels=dict(labels),
+        network_mode="none",
+        healthcheck={"test": ["NONE"]},
+        log_config={"type": "json-file"},  # the engine's default may keep no output
+    )
+    try:
+        helper.start()
+        code = int(helper.wait(timeout=timeout)["StatusCode"])
+        return Output(code, helper.logs(stdout=True, stderr=False), helper.logs(stdout=False, stderr=True))
+    finally:
+        helper.remove(force=True, v=True)  # the engine keeps the volumes that the other container has
 
 
 def _hidden(container: Any, directory: str) -> bool:

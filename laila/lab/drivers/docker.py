@@ -233,7 +233,11 @@ class DockerDriver(Driver):
 
     def _launch(self, name: str, start: Callable[[], None]) -> None:
         self._address_cache.drop(name)
-        self._asking(f"start {name}", start)
+        with self._starting():
+            self._asking(f"start {name}", start)
+            self._require_own_disk(name)
+
+    def _require_own_disk(self, name: str) -> None:
         if self.lever(FaultCapability.DISK) or self.state(name) is not NodeState.RUNNING:
             return  # there are no disks, or the node has ended already
         if not self.disks.holds(name, self.outside(name)):
@@ -417,7 +421,8 @@ class DockerDriver(Driver):
     def slow_disk(self, name: str, rate: int) -> None:
         if why := self.lever(FaultCapability.SLOW_DISK):
             raise LabError(f"{name}: {why}")
-        cgroups.slow(self._pid(name), self.disks.number(name), rate)
+        if rate or self.state(name) in ALIVE:  # else its control group is gone
+            cgroups.slow(self._pid(name), self.disks.number(name), rate)
 
     # -- beside a node
 
@@ -426,6 +431,17 @@ class DockerDriver(Driver):
         if output.code in (126, 127) and (said := _NOT_STARTED.match(output.stdout or output.stderr)):
             raise LabError(f"cannot run {argv[0]!r}: {said[0].decode('utf-8', 'replace').strip()}")
         return output
+
+    def exec_at_state(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
+        """See Driver.exec_at_state. The program runs in another container, with the node's image and volumes."""
+        container, place = self._container(name), self.state_path(name)
+        if not containers.on_volume(container, place):
+            raise LabError(
+                f"{place} of {name} is on no volume, so its files can be changed only while it runs; mount one there"
+            )
+        user = None if self.topology.network_volume_of(name) is None else f"{NODE_UID}:0"
+        run = partial(containers.run_on_volumes, self._engine, container, argv, timeout, user, self._labels())
+        return self._asking(f"run {argv[0]!r} on the volumes of {name}", run)
 
     def _started(self, name: str, argv: Sequence[str], *, stdin: bool, **more: Any) -> Program:
         """See Driver._started. It runs as the node's own user, also when root mounts a network volume. `more` are

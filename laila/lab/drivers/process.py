@@ -18,7 +18,7 @@ import laila.lab.drivers.cgroups as cgroups
 import laila.lab.drivers.clock_shift as clock_shift
 import laila.lab.drivers.disks as disks
 import laila.lab.drivers.volume_mounts as mounts
-from laila.common.line_channel import LocalProgram, Program
+from laila.common.line_channel import LocalProgram, Output, Program
 from laila.errors import LabError
 from laila.lab import supervisor
 from laila.lab.drivers.base import (
@@ -104,16 +104,20 @@ class ProcessDriver(HostedDriver):
     # -- one node
 
     def start(self, name: str) -> None:
+        self.need(name, DOWN, "start")
+        self._mount_disks(name)
+        super().start(name)
+
+    def _mount_disks(self, name: str) -> None:
+        """Mount the disks of a node if they are not mounted. After a power failure this replays their journals."""
         if self.topology.state_mib and not self.lever(FaultCapability.DISK):
-            self.need(name, DOWN, "start")
             for disk, place in {name: self.outside(name), **self._volume_disks()}.items():
-                self.disks.mount(disk, place)  # after a power failure this replays the journal
+                self.disks.mount(disk, place)
             volumes = self._nodes.root / "volumes"
             for spec in self.topology.volumes:
                 place = volumes / spec.name
                 if spec.read_only_of and not supervisor.mounted(place) and not self.hindrance(spec.name):
                     mounts.read_only(volumes / spec.read_only_of, place)
-        super().start(name)
 
     def state(self, name: str) -> NodeState:
         if (state := super().state(name)) in ALIVE:
@@ -205,6 +209,10 @@ class ProcessDriver(HostedDriver):
             raise LabError(str(error)) from error
         command = self._group(name).entering([program, *words[1:]])
         return LocalProgram(command, environment, self._nodes.node(name))
+
+    def exec_at_state(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
+        self._mount_disks(name)
+        return super().exec_at_state(name, argv, timeout=timeout)
 
     def volume_path(self, name: str, volume: str) -> str:
         return str(self._nodes.root / "volumes" / self.volume(name, volume).name)

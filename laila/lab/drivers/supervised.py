@@ -15,7 +15,7 @@ from importlib.resources import files
 from typing import Any
 
 import laila.lab.drivers.clock_shift as clock_shift
-from laila.common.line_channel import LineChannel, Program
+from laila.common.line_channel import LineChannel, Output, Program
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import (
@@ -200,6 +200,10 @@ class SupervisedDriver(Driver):
         except LabError as error:
             raise LabError(f"cannot run {argv[0]!r} beside {name}: {error}") from error
 
+    def exec_at_state(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
+        told = self._ask(name, "run", argv=list(argv), seconds=timeout, timeout=timeout + _READY)
+        return Output(told["code"], *(base64.b64decode(told[stream]) for stream in ("stdout", "stderr")))
+
     def write(self, name: str, path: str, data: bytes) -> None:
         for offset in range(0, len(data) or 1, _BLOCK):
             part = base64.b64encode(data[offset : offset + _BLOCK]).decode()
@@ -238,7 +242,8 @@ class HostedDriver(SupervisedDriver):
 
     def start(self, name: str) -> None:
         self.need(name, DOWN, "start")
-        self._ask(name, "start", environment=self._environment(name))
+        with self._starting():
+            self._ask(name, "start", environment=self._environment(name))
 
     def state(self, name: str) -> NodeState:
         self.node(name)

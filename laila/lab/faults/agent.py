@@ -176,22 +176,26 @@ class Tables:
         }
 
     def install(self, name: str, table: str, hooks: list[str], rules: list[str]) -> None:
-        """Create the chain of a fault and insert it first in hooks. `rules` begin with an address from which packets
-        come (-s) or to which they go (-d). The change is atomic for each IP version.
+        """Create the chain of a fault and insert it first in hooks, or replace its rules. `rules` begin with an address
+        from which packets come (-s) or to which they go (-d). The change is atomic for each IP version.
         """
         if self._book:
             Path(self._book, name).touch()
+        chain = f"LAILA-{name}"
+        existing = {(program, its) for program, its, line in self._saved() if line.startswith(f":{chain} ")}
         for version, program in self._programs.items():
             mine = [rule for rule in rules if (":" in rule.split()[1]) == (version == 6)]
-            if not mine:
+            if not mine and (program, table) not in existing:
                 continue
             if not program:
                 raise AgentError(f"there is no {TABLES[version]} here; install iptables")
             if version == self._spared[0]:
                 mine = [*self._spared[1], *mine]
-            chain = f"LAILA-{name}"
-            lines = [f":{chain} - [0:0]", *(f"-A {chain} {rule}" for rule in mine)]
-            lines += [f"-I {hook} 1 -j {chain}" for hook in hooks]
+            lines = [f"-A {chain} {rule}" for rule in mine]
+            if (program, table) in existing:
+                lines = [f"-F {chain}", *lines]
+            else:
+                lines = [f":{chain} - [0:0]", *lines, *(f"-I {hook} 1 -j {chain}" for hook in hooks)]
             self._change(program, table, lines)
 
     def remove(self, name: str) -> bool:
@@ -257,7 +261,7 @@ class QueueProcess(subprocess.Popen[str]):
     """The child process that holds the packets of one kernel queue (NFQUEUE). The words are those of `hold`."""
 
     def __init__(self, *words: float) -> None:
-        pipe = subprocess.PIPE
+        self.words, pipe = words, subprocess.PIPE
         super().__init__(child("hold", *words), stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
         assert self.stdout is not None
         said = "no reason given"
@@ -690,9 +694,10 @@ class Agent(Probes):
                 raise
 
     def filter(self, fault: str, rules: list[str]) -> dict[str, Any]:
-        """Have these rules of iptables instead of earlier ones of this fault."""
+        """Have these rules of iptables instead of earlier ones of this fault. No packet slips through in between."""
         with self._changing(fault):
-            self._undo(fault)
+            if fault in self.holds:
+                self._undo(fault)
             self._tables.install(fault, "filter", ["INPUT", "OUTPUT"], rules)
         return {"rules": len(rules)}
 
@@ -706,9 +711,11 @@ class Agent(Probes):
         queue = 1 + zlib.crc32(fault.encode()) % 0xFFFE
         rules = [rule.replace(HOLD, f"{HOLD} --queue-num {queue} --queue-bypass") for rule in rules]
         with self._changing(fault):
-            self._undo(fault)
-            pace = 0.008 / kbit if kbit else 0.0
-            self.holds[fault] = QueueProcess(queue, ms / 1000, min(jitter_ms, ms) / 1000, pace)
+            words = (queue, ms / 1000, min(jitter_ms, ms) / 1000, 0.008 / kbit if kbit else 0.0)
+            holder = self.holds.get(fault)
+            if holder is None or holder.words != words or holder.poll() is not None:
+                self._undo(fault)
+                self.holds[fault] = QueueProcess(*words)
             self._tables.install(fault, "mangle", ["INPUT", "POSTROUTING"], rules)
             return {"holder": self.holds[fault].pid}
 

@@ -1,8 +1,8 @@
 """Faults: what their environment offers, and the base classes.
 
-A fault is injected, proven, healed, and proven to be healed. A fault without a measured effect is an error of the lab,
-never a pass. Each change is written to the journal before it is made, so that it can be undone even when this process
-is killed.
+A fault is injected, proven, proven again at its end, healed, and proven to be healed. A fault without a measured effect
+is an error of the lab, never a pass. Each change is written to the journal before it is made, so that it can be undone
+even when this process is killed.
 """
 
 from __future__ import annotations
@@ -184,9 +184,16 @@ class FaultRecord:
     """The nodes beside which no client can work while it lasts."""
     traffic: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """The result of `Fault.traffic`, when it was last counted."""
+    last_proof: str = ""
+    """What was measured at its end, and the restarts that it followed."""
+    lost: bool = False
+    """It could not be proven at its end."""
 
     def count_traffic(self) -> None:
         """Update `traffic` while the fault lasts. Raises LabError. A plain record has no fault to ask."""
+
+    def prove_again(self) -> None:
+        """Update `last_proof` while the fault lasts. Raises FaultHadNoEffect. A plain record has no fault to ask."""
 
     def to_dict(self, began: float) -> dict[str, Any]:
         """Convert to JSON for the report; times are seconds since the run began. A fault that is older than the run
@@ -198,7 +205,7 @@ class FaultRecord:
             "spec": self.spec,
             "what": self.kind,
             "nodes": list(self.nodes),
-            "proof": self.proof,
+            "proof": "; ".join(filter(None, (self.proof, self.last_proof))),
             "proof_of_healing": self.proof_of_healing,
             "traffic": [{"link": list(link), "count": count} for link, count in self.traffic.items()],
             **{key: round(max(0.0, (value or now) - began), 4) for key, value in times.items()},
@@ -206,8 +213,9 @@ class FaultRecord:
 
 
 class Fault(abc.ABC):
-    """One fault of one kind, injected once. The order of calls is inject, prove, heal, prove_healed. `heal` may be
-    called at any time, also twice; `undo` heals from another process.
+    """One fault of one kind, injected once. The order of calls is inject, prove, prove_again, heal, prove_healed.
+    `follow` may come between inject and heal, from another thread. `heal` may be called at any time, also twice; `undo`
+    heals from another process.
     """
 
     kind: ClassVar[str]
@@ -222,6 +230,10 @@ class Fault(abc.ABC):
     """The fault ends the client programs beside its nodes."""
     silences: ClassVar[bool] = False
     """Client programs beside its nodes do nothing while the fault lasts."""
+    damages_files: ClassVar[bool] = False
+    """A node that is down or paused meets the fault only when it runs again."""
+    masked_by: ClassVar[tuple[str, ...]] = ()
+    """The kinds of faults during which this one cannot be measured at the same node."""
     capability: ClassVar[FaultCapability | None] = None
     """The capability that the driver needs."""
     nodes: tuple[str, ...]
@@ -272,6 +284,18 @@ class Fault(abc.ABC):
         connections where a proxy carries the links. The lab's probes do not count. Empty for a fault of nodes.
         """
         return {}
+
+    def follow(self, restarted: Sequence[str]) -> Sequence[str]:
+        """Keep the fault in effect after nodes have exited or `restarted`, whether it affects them or not. Returns the
+        restarted nodes to which it had to be applied again: none for a fault that outlasts a restart. Raises LabError.
+        """
+        return ()
+
+    @abc.abstractmethod
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        """Measure that the effect is still there, and return how that is known; empty for a fault that is over as soon
+        as it is injected. `masked` has the nodes with a fault of `masked_by`, and that fault. Raises FaultHadNoEffect.
+        """
 
     def heal(self) -> None:
         """Undo the fault. Not an error when there is nothing left to undo."""
@@ -341,6 +365,7 @@ def chosen(context: FaultContext, spec: FaultSpec) -> tuple[str, ...]:
 class NodeFault(Fault):
     """A fault that does the same to each of its nodes, and is proven for each."""
 
+    masked_by: ClassVar[tuple[str, ...]] = ("pids",)  # proofs start programs beside the node
     sudden: ClassVar[bool] = False
     """The client programs beside its nodes are not ended first: they work until their node dies."""
 
@@ -375,6 +400,27 @@ class NodeFault(Fault):
 
     def prove(self) -> str:
         return "; ".join(self._proof(name) for name in self.nodes)
+
+    def follow(self, restarted: Sequence[str]) -> Sequence[str]:
+        return [name for name in restarted if name in self.nodes and self._strike_again(name)]
+
+    def _strike_again(self, name: str) -> bool:
+        """Affect a restarted node. Returns False if the fault outlasts a restart, as it does by default."""
+        return False
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        def proof(name: str) -> str:
+            if (state := self.driver.state(name)) is not NodeState.RUNNING:
+                return f"{name} is {state.value}, and is not measured"
+            if name in masked:
+                return f"{name} cannot be measured during {masked[name]}"
+            return self._proof_again(name)
+
+        return "; ".join(map(proof, self.nodes))
+
+    def _proof_again(self, name: str) -> str:
+        """Do for one running node what `prove_again` promises."""
+        return self._proof(name)
 
     def prove_healed(self) -> str:
         return "; ".join(self._proof_of_healing(name) for name in self.nodes)

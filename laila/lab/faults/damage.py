@@ -1,26 +1,28 @@
 """Damage files of a node: flip a bit, cut off the end, or put an older version back.
 
-Healing puts the good bytes back, unless the system has repaired, replaced or removed the damaged file.
+Healing puts the good bytes back, unless the system has changed or removed the damaged part.
 
 Programs that every base system has (sh, dd, sha256sum …) change the files in place: inode, owner and time stay the
-same, as after a disk error. A file is checked and written through the same descriptor, so a file that the system put in
-its place meanwhile is not changed. Copies are kept in the node's state directory, `.laila-lab-kept/FAULT/NUMBER/`:
-`good`, `bad`, and the `path`.
+same, as after a disk error. A file is read and written through one descriptor, so a file that the system put in its
+place meanwhile is not changed. The node need not run.
+
+Only a region of a file is compared, so that a log may grow meanwhile: `span` bytes from the offset `from`, or without
+`span` all up to the end. The damage begins at the offset `at`. The node's state directory has these numbers (`place`),
+the file's `path`, and the region before and after (`good`, `bad`) in `.laila-lab-kept/FAULT/NUMBER/`.
 """
 
 from __future__ import annotations
 
-import abc
-import hashlib
 import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from laila.errors import BadConfig, LabError
+from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option
 from laila.lab.faults.probes import ask
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.supervisor import until
 
 KEPT = ".laila-lab-kept"
 GONE = "gone"
@@ -28,13 +30,35 @@ GONE = "gone"
 
 _BEGIN = """
 cd "$1" && shift || exit 1
-print() { sha256sum <"$1" | cut -c 1-64; }
+umask 077
+file=/proc/self/fd/3
+digest() { sha256sum | cut -c 1-64; }
 size() { echo "$(($(wc -c <"$1")))"; }
+open() {
+    [ -f "$path" ] || return 1
+    command exec 3<"$path" || { [ -e "$path" ] && exit 1; return 1; }
+}
+bytes() { tail -c "+$(($2 + 1))" "$1" | if [ "$3" ]; then head -c "$3"; else cat; fi; }
+region() { bytes $file "$from" "$span"; }
+put() {
+    [ "$span" ] && touch -r $file "$1"
+    bytes "$1" $((at - from)) "${span:+1}" |
+        { dd bs=1 seek="$at" count=0 conv=notrunc 2>/dev/null && cat; } 1<>$file || exit 1
+    [ "$span" ] || truncate -s $((from + $(size "$1"))) $file || exit 1
+    touch -r "$1" $file
+}
+damaged() {
+    [ -f "$kept/place" ] && read -r from at span <"$kept/place" && path=$(cat "$kept/path") && open &&
+        [ "$(region | digest)" = "$(digest <"$kept/bad")" ]
+}
+"""
+"""Functions for all scripts. `put` writes a copy of the region into the file: one byte if the region has a span, and
+else all up to the end. Its `dd` only seeks.
 """
 _LIST = """
 IFS=
-for file in $1; do
-    [ -f "$file" ] && [ ! -L "$file" ] && [ -s "$file" ] && echo "$file"
+for path in $1; do
+    [ -f "$path" ] && [ ! -L "$path" ] && [ -s "$path" ] && echo "$path"
 done
 true
 """
@@ -42,66 +66,92 @@ _NEWEST = """
 IFS=
 ls -td $1 2>/dev/null | head -n "$2"
 """
-_DIGESTS = """
-for file; do
-    [ -f "$file" ] && print "$file" || echo gone
-done
+_OPEN = """
+path=$1 kept=$2 span=
+open && [ -s $file ] || exit 0
+rm -rf "$kept" && mkdir -p "$kept" || exit 1
+keep() { region >"$kept/good" && touch -r $file "$kept/good" || exit 1; }
 """
-_KEEP = """
-umask 077
-mkdir -p "$2" || exit 1
-cp -p "$1" "$2/good" 2>/dev/null || { [ -e "$1" ] || exit 0; cp -p "$1" "$2/good"; } || exit 1
-printf %s "$1" >"$2/path" && size "$2/good" && print "$2/good"
+_CHOOSE = """
+total=$(size $file)
+low=0 used=$total
+zeros() { [ $(bytes $file "$1" $((used - $1)) | tr -d '\\000' | head -c 1 | wc -c) -eq 0 ]; }
+if [ $total -gt 4096 ] && zeros $((total - 4096)); then
+    while [ $((used - low)) -gt 1 ]; do
+        middle=$(((low + used) / 2))
+        if zeros $middle; then used=$middle; else low=$middle; fi
+    done
+fi
+[ $used -gt 0 ] || exit 0
+at=$(($3 % used))
+from=$((at > 256 ? at - 256 : 0))
+"""
+"""Chooses an offset by the random number $3, before the zeros at the end. Logs are often preallocated, and damage to
+their unused part would show nothing.
 """
 _FLIP = """
-cp -p "$1/good" "$1/bad" || exit 1
-byte=$(dd if="$1/good" bs=1 skip="$2" count=1 2>/dev/null | od -An -tu1)
-printf "\\\\$(printf %03o $(($byte ^ $3)))" | dd of="$1/bad" bs=1 seek="$2" conv=notrunc 2>/dev/null || exit 1
-touch -r "$1/good" "$1/bad"
-print "$1/bad"
+span=$((at - from + 256 < used - from ? at - from + 256 : used - from))
+keep
+byte=$(bytes "$kept/good" $((at - from)) 1 | od -An -tu1)
+[ "$byte" ] || exit 0
+cp "$kept/good" "$kept/bad" || exit 1
+printf "\\\\$(printf %03o $(($byte ^ 1 << $4)))" |
+    dd of="$kept/bad" bs=1 seek=$((at - from)) conv=notrunc 2>/dev/null || exit 1
+what="bit $4 of byte $at of $total flipped"
 """
 _CUT = """
-cp -p "$1/good" "$1/bad" && truncate -s "$2" "$1/bad" && touch -r "$1/good" "$1/bad" && print "$1/bad"
+keep
+head -c $((at - from)) "$kept/good" >"$kept/bad" && touch -r $file "$kept/bad" || exit 1
+what="cut from $((from + $(size "$kept/good"))) bytes to $at"
 """
-_AGE = 'cp -p "$2" "$1/bad" && print "$1/bad"'
-_SWAP = """
-[ -f "$3" ] && [ -f "$1" ] || { echo gone; exit; }
-exec 3<>"$1" || exit 1
-[ "$(print /proc/self/fd/3)" = "$2" ] || { echo other; exit; }
-dd if="$3" of=/proc/self/fd/3 bs=1048576 conv=notrunc 2>/dev/null || exit 1
-truncate -s "$(size "$3")" /proc/self/fd/3 || exit 1
-touch -r "$3" /proc/self/fd/3
-[ "$1" -ef /proc/self/fd/3 ] && print /proc/self/fd/3 || echo other
+_AGE = """
+from=0 at=0
+keep
+cp -p "$3" "$kept/bad" || exit 1
+what="put back as it was $4 s before"
 """
-_STILL = """
-for kept in "$1"*/*/bad; do
-    [ -f "$kept" ] || continue
-    path=$(cat "${kept%/bad}/path")
-    [ -f "$path" ] && [ "$(print "$path")" = "$(print "$kept")" ] && echo "$path"
+_APPLY = """
+printf %s "$path" >"$kept/path" && echo "$from $at $span" >"$kept/place" || exit 1
+put "$kept/bad"
+length=$(size "$kept/good") good=$(digest <"$kept/good") bad=$(digest <"$kept/bad")
+[ "$path" -ef $file ] && [ $good != $bad ] || exit 0
+[ "$(region | digest)" = $bad ] || [ "$(bytes $file $from $length | digest)" != $good ] || exit 0
+printf '%s\\n' "$from" "$span" "$length" "$good" "$bad" "$what"
+"""
+"""Prints the fields of `FileEdit` if the file is damaged now. A log that was cut may have grown again already."""
+_LOOK = """
+while [ $# -gt 0 ]; do
+    path=$1 from=$2 span=$3
+    if open; then echo "$(region | digest) $(bytes $file "$from" "$4" | digest)"; else echo gone gone; fi
+    shift 4
 done
-true
 """
-_FORGET = 'rm -rf "$1"; rmdir "${1%/*}" 2>/dev/null; true'
+_STILL = 'for kept in "$1"*/*; do damaged && echo "$path"; done; true'
+_MEND = """
+for kept in "$1"/*; do damaged && put "$kept/good"; done
+rm -rf "$1"; rmdir "${1%/*}" 2>/dev/null; true
+"""
+_DIGESTS = "for path; do if open; then digest <$file; else echo gone; fi; done"
 _COPIES = """
-umask 077
 into=$1; shift
 mkdir -p "$into" || exit 1
 number=0
-for file; do
-    cp -p "$file" "$into/$number" 2>/dev/null && print "$into/$number" || echo gone
+for path; do
+    cp -p "$path" "$into/$number" 2>/dev/null && digest <"$into/$number" || echo gone
     number=$((number + 1))
 done
 """
 
 
 class FileEdit(NamedTuple):
-    """A file that is damaged, or will be. `path` and `kept` are relative to the node's state directory; `good` and
-    `bad` are digests. The journal has it as a list.
+    """A damaged region of a file, in the words of the scripts. `path` is relative to the node's state directory.
+    `length` is the size of the good region; `good` and `bad` are digests.
     """
 
-    node: str
     path: str
-    kept: str
+    offset: str
+    span: str
+    length: str
     good: str
     bad: str
     what: str
@@ -110,7 +160,9 @@ class FileEdit(NamedTuple):
 _FILES = "replica/*.maif"
 _WATCHED = 64
 """Maximum number of files of a node that are copied: the last changed ones, which will soon change again."""
-_TRIES = 10
+_APPEARS_WITHIN = 10.0
+"""Seconds to wait for a file of a running node. A segment of a log may exist only while the node is busy."""
+_DAMAGED, _INTACT, _CHANGED, _REMOVED = "damaged", "intact", "changed", "removed"
 
 
 class Damage(NodeFault):
@@ -118,169 +170,167 @@ class Damage(NodeFault):
 
     files = Option(_FILES, "which files may be damaged: a pattern below the node's state directory")
     count = Option(1, "how many of them on each node", "", 1, 10_000)
+    damages_files = True
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
-        self._hurt: list[FileEdit] = []
+        self._edits: dict[str, list[FileEdit]] = {name: [] for name in self.nodes}
+        self._not_started: set[str] = set()
+        """The nodes that have been down since they were damaged."""
         if self.files.startswith("/") or ".." in self.files.split("/"):
             raise BadConfig(f"{spec}: files={self.files} is not below the state directory of a node")
 
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         """See Fault.hindrance. Without a replica, the default files do not exist."""
-        topology = driver.topology
-        if spec is None or "files" in spec.options or any(node.replicas for node in topology.nodes):
+        if spec is None or "files" in spec.options or any(node.replicas for node in driver.topology.nodes):
             return ""
-        return f"the nodes of {topology.name} serve no replicas; say which files: {cls.kind}:files=PATTERN"
+        return f"the nodes serve no replicas of laila; say which files: {cls.kind}:files=PATTERN"
 
     def _facts(self) -> dict[str, Any]:
-        return {"fault": self.id, "hurt": []}
+        return {"fault": self.id}
 
     def _strike(self, name: str) -> None:
-        """Choose files, copy them, create damaged versions, and put these in their place."""
-        there = sorted(_ask(self.driver, name, _LIST, self.files))
-        if not there:
+        """Choose files and damage them; choose again if the system replaces or removes one at that moment."""
+        edits = self._edits[name]
+        if self.driver.state(name) is NodeState.EXITED:
+            self._not_started.add(name)
+
+        def done() -> bool:
+            listed = self._before.pop(name, None) or self._look(name)
+            there = sorted(set(listed) - {edit.path for edit in edits})
+            chosen = self.context.chance.sample(there, min(len(there), self.count - len(edits)))
+            return all([self._damage(name, path, *self._script()) for path in chosen])
+
+        self.until(done, FaultHadNoEffect, f"a file {self.files} of {name} to stay long enough to be damaged")
+
+    def _script(self) -> Sequence[str]:
+        """The script that makes `good` and `bad` of a file, and its arguments from $3 on. Subclasses have this, or a
+        `_strike` of their own.
+        """
+        raise NotImplementedError
+
+    def _look(self, name: str) -> list[str]:
+        """The files that may be damaged. Raises FaultHadNoEffect when there is none, also while clients hurry."""
+        found = _ask(self.driver, name, _LIST, self.files)
+        if not found and self.driver.state(name) is NodeState.RUNNING:
+            self.context.hurry(True)
+            try:
+                within = min(self.context.within, _APPEARS_WITHIN)
+                found = until(lambda: _ask(self.driver, name, _LIST, self.files), within, every=0.1)
+            finally:
+                self.context.hurry(False)
+        if not found:
             raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be damaged")
-        chosen = self.context.chance.sample(there, min(len(there), self.count))
-        for number, path in enumerate(chosen):
-            self._hurt_one(name, path, f"{KEPT}/{self.id}/{number}")
+        return found
 
-    def _hurt_one(self, name: str, path: str, kept: str, older: str = "") -> None:
-        """Damage one file; try again if it is replaced meanwhile. Raises FaultHadNoEffect if it does not change."""
-        for _ in range(_TRIES):
-            # A node may move the file of the last try to quarantine at once, and then gets it from a peer again.
-            size, good = self.until(
-                lambda: _ask(self.driver, name, _KEEP, path, kept),
-                FaultHadNoEffect,
-                f"{path} of {name} to be there",
-            )
-            (bad,), what = self._spoil(name, kept, int(size), older)
-            self._hurt.append(FileEdit(name, path, kept, good, bad, what))
-            self.remember(hurt=list(self._hurt))
-            if good != bad and _ask(self.driver, name, _SWAP, path, good, f"{kept}/bad") == [bad]:
-                return
-            self._hurt.pop()
-        now = "is the same as before" if good == bad else "was replaced at that very moment"
-        raise FaultHadNoEffect(f"{self.spec}: {path} of {name} {now}, {_TRIES} times")
+    def _damage(self, name: str, path: str, script: str, *words: str) -> bool:
+        """Damage one file. Returns False if it was replaced or removed meanwhile, or did not change."""
+        edits = self._edits[name]
+        kept = f"{KEPT}/{self.id}/{len(edits)}"
+        if fields := _ask(self.driver, name, _OPEN + script + _APPLY, path, kept, *words):
+            edits.append(FileEdit(path, *fields))
+        return bool(fields)
 
-    @abc.abstractmethod
-    def _spoil(self, name: str, kept: str, size: int, older: str) -> tuple[list[str], str]:
-        """Create `kept/bad` beside `kept/good`. Returns the line with its digest, and what is wrong with it."""
-
-    def _of(self, name: str) -> list[FileEdit]:
-        return [hurt for hurt in self._hurt if hurt.node == name]
+    def _states(self, name: str) -> list[tuple[FileEdit, str]]:
+        """Each damaged region of a node, and its state now."""
+        edits, found = self._edits[name], []
+        words = [word for edit in edits for word in (edit.path, edit.offset, edit.span, edit.length)]
+        for edit, line in zip(edits, _ask(self.driver, name, _LOOK, *words), strict=True):
+            region, same_length = line.split()
+            other = _INTACT if same_length == edit.good else _CHANGED
+            found.append((edit, {edit.bad: _DAMAGED, GONE: _REMOVED}.get(region, other)))
+        return found
 
     def _proof(self, name: str) -> str:
         """Report each file, and whether it is still damaged. `inject` has checked that each file changed."""
-        if not (mine := self._of(name)):
+        if not self._edits[name]:
             raise FaultHadNoEffect(f"{self.spec}: no file of {name} was touched")
-        found = []
-        for hurt, now in zip(mine, digests(self.driver, name, [hurt.path for hurt in mine]), strict=True):
-            since = "" if now == hurt.bad else ", removed since" if now == GONE else ", replaced since"
-            found.append(f"{hurt.path} of {name}: {hurt.what}, {hurt.good[:8]} became {hurt.bad[:8]}{since}")
-        return "; ".join(found)
+        return "; ".join(
+            f"{edit.path} of {name}: {edit.what}, {edit.good[:8]} became {edit.bad[:8]}"
+            + {_DAMAGED: "", _INTACT: ", repaired since"}.get(state, f", {state} since")
+            for edit, state in self._states(name)
+        )
+
+    def follow(self, restarted: Sequence[str]) -> Sequence[str]:
+        self._not_started -= set(restarted)
+        return ()
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        """Report each file. A repair by the system is no error: it shows that the damage was noticed."""
+
+        def proof(name: str) -> str:
+            if name in masked:
+                return f"{name} cannot be measured during {masked[name]}"
+            states = ", ".join(f"{edit.path} of {name} is {state}" for edit, state in self._states(name))
+            return states + f", but {name} was down all the time" * (name in self._not_started)
+
+        return "; ".join(map(proof, self.nodes))
 
     def _proof_of_healing(self, name: str) -> str:
         """Check that no file has the bad bytes, of this fault or, when it was not injected here, of any."""
-        mine = self._of(name)
-        bad = _ask(self.driver, name, _STILL, f"{KEPT}/{self.id if self._hurt else ''}")
-        now = digests(self.driver, name, [hurt.path for hurt in mine]) if mine else []
-        bad += [hurt.path for hurt, digest in zip(mine, now, strict=True) if digest == hurt.bad]
-        if bad:
+        states = self._states(name) if self._edits[name] else []
+        bad = [edit.path for edit, state in states if state == _DAMAGED]
+        if bad := bad if states else _ask(self.driver, name, _STILL, f"{KEPT}/"):
             raise NotHealed(f"{self.spec}: {', '.join(sorted(set(bad)))} of {name}: still damaged")
-        _forget(self.driver, name, self.id)  # not possible in `heal` while a node is down
-        said = []
-        for hurt, digest in zip(mine, now, strict=True):
-            by_system = "was removed by the system" if digest == GONE else "was replaced by the system"
-            said.append(
-                f"{hurt.path} of {name} {f'is {digest[:8]} again' if digest == hurt.good else by_system}"
-            )
+        said = [
+            f"{edit.path} of {name} "
+            + (f"is {edit.good[:8]} again" if state == _INTACT else f"was {state} by the system")
+            for edit, state in states
+        ]
         return "; ".join(said) or f"{name} has 0 damaged files"
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Put the good bytes back into files that still have the bad ones."""
-        for record in facts.get("hurt", ()):
-            _mend(driver, FileEdit(*record))
+        """Put the good bytes back into files that still have the bad ones, and remove the copies."""
         for name in facts.get("nodes", ()):
-            _forget(driver, name, facts["fault"])
+            if driver.state(name) is not NodeState.ABSENT:
+                _ask(driver, name, _MEND, f"{KEPT}/{facts['fault']}")
 
 
 class Flip(Damage, kind="flip"):
     """A bit of a node's file is flipped."""
 
-    def _spoil(self, name: str, kept: str, size: int, older: str) -> tuple[list[str], str]:
-        at, bit = self.context.chance.randrange(size), self.context.chance.randrange(8)
-        bad = _ask(self.driver, name, _FLIP, kept, str(at), str(1 << bit))
-        return bad, f"bit {bit} of byte {at} of {size} flipped"
+    def _script(self) -> Sequence[str]:
+        chance = self.context.chance
+        return _CHOOSE + _FLIP, str(chance.getrandbits(60)), str(chance.randrange(8))
 
 
 class Truncate(Damage, kind="truncate"):
     """The end of a node's file is cut off."""
 
-    def _spoil(self, name: str, kept: str, size: int, older: str) -> tuple[list[str], str]:
-        left = self.context.chance.randrange(size)
-        return _ask(self.driver, name, _CUT, kept, str(left)), f"cut from {size} bytes to {left}"
+    def _script(self) -> Sequence[str]:
+        return _CHOOSE + _CUT, str(self.context.chance.getrandbits(60))
 
 
 class Rollback(Damage, kind="rollback"):
     """An older version of a node's file is put back."""
 
     after = Option(1.0, "how old the version is at least", " s", 0.0, 3600)
-    _age = 0.0
 
     def _strike(self, name: str) -> None:
         """Copy files, wait, and put back old versions of files that have changed since."""
         watched = sorted(_ask(self.driver, name, _NEWEST, self.files, str(_WATCHED)))
-        old = f"{KEPT}/{self.id}/old"
+        old, edits = f"{KEPT}/{self.id}/old", self._edits[name]
         began = time.monotonic()
-        were = _ask(self.driver, name, _COPIES, old, *watched) if watched else []
+        were = _ask(self.driver, name, _COPIES, old, *watched)
         time.sleep(self.after)
-        changed: list[int] = []
 
-        def enough() -> bool:
-            now = digests(self.driver, name, watched) if watched else []
-            pairs = enumerate(zip(were, now, strict=True))
-            changed[:] = [n for n, (was, is_) in pairs if GONE not in (was, is_) and was != is_]
-            return len(changed) >= self.count
+        def done() -> bool:
+            pairs = enumerate(zip(were, _ask(self.driver, name, _DIGESTS, *watched), strict=True))
+            changed = [number for number, (was, now) in pairs if GONE not in (was, now) and was != now]
+            changed = [number for number in changed if watched[number] not in {edit.path for edit in edits}]
+            if len(changed) >= (missing := self.count - len(edits)):
+                for number in self.context.chance.sample(changed, missing):
+                    age = f"{time.monotonic() - began:.1f}"
+                    self._damage(name, watched[number], _AGE, f"{old}/{number}", age)
+            return len(edits) == self.count
 
         what = f"{self.count} of the {len(watched)} files {self.files} of {name} to change"
-        self.until(enough, FaultHadNoEffect, what)
-        for number in self.context.chance.sample(changed, self.count):
-            self._age = time.monotonic() - began
-            self._hurt_one(name, watched[number], f"{KEPT}/{self.id}/{number}", f"{old}/{number}")
-
-    def _spoil(self, name: str, kept: str, size: int, older: str) -> tuple[list[str], str]:
-        return _ask(self.driver, name, _AGE, kept, older), f"put back as it was {self._age:.1f} s before"
-
-
-def digests(driver: Driver, node: str, paths: Sequence[str]) -> list[str]:
-    """The SHA-256 of each file, GONE for missing ones. Works also when the node does not run."""
-    if driver.state(node) is NodeState.RUNNING:
-        return _ask(driver, node, _DIGESTS, *paths)
-    found = []
-    for path in paths:
-        try:
-            found.append(hashlib.sha256(driver.read(node, path)).hexdigest())
-        except LabError:
-            found.append(GONE)
-    return found
-
-
-def _mend(driver: Driver, hurt: FileEdit) -> None:
-    """Write the good bytes into the file if it is the bad one. When the node does not run, the file is written anew."""
-    if driver.state(hurt.node) is NodeState.RUNNING:
-        _ask(driver, hurt.node, _SWAP, hurt.path, hurt.bad, f"{hurt.kept}/good")
-    elif digests(driver, hurt.node, [hurt.path]) == [hurt.bad]:
-        driver.write(hurt.node, hurt.path, driver.read(hurt.node, f"{hurt.kept}/good"))
-
-
-def _forget(driver: Driver, node: str, fault: str) -> None:
-    """Remove the copies of a fault. Does nothing when the node does not run."""
-    if driver.state(node) is NodeState.RUNNING:
-        _ask(driver, node, _FORGET, f"{KEPT}/{fault}")
+        self.until(done, FaultHadNoEffect, what)
 
 
 def _ask(driver: Driver, node: str, script: str, *words: str) -> list[str]:
-    """Run a script in the node's state directory and return its lines. Raises LabError with the reason."""
-    return ask(driver, node, "work on files", _BEGIN + script, driver.state_path(node), *words)
+    """Run a script in the state directory of a node, running or not, and return its lines. Raises LabError."""
+    place = driver.state_path(node)
+    return ask(driver, node, "work on files", _BEGIN + script, place, *words, at_state=True)

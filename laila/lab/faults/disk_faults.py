@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
+from laila.lab.client_connection import AgentClient
 from laila.lab.drivers import disks, volume_mounts
-from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState
+from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, undo_by_agents
 from laila.lab.faults.probes import ask, free_kib, fsync_seconds, reason, shell, written
 from laila.lab.faults.schedule import FaultSpec
@@ -43,12 +44,15 @@ _KIB = 64
 _WORTH = 2.0
 """Seconds that the write of a proof takes on the slow disk."""
 _SLOW, _QUICK = 0.6 * _WORTH, 0.5 * _WORTH
+_REFUSE_WRITES = ("pids", "disk-full", "read-only", "volume-gone")
+"""The kinds of faults during which the write of a proof fails."""
 
 
 class _WriteFault(NodeFault):
     """A fault that refuses writes to the nodes' own disks, or to a volume."""
 
     volume = Option("", "this volume instead of the nodes' own disks")
+    masked_by = _REFUSE_WRITES
 
     def _place(self, name: str) -> str:
         """The directory, as programs beside the node see it."""
@@ -125,6 +129,17 @@ class DiskFull(_WriteFault, kind="disk-full"):
 
         self.until(full, FaultHadNoEffect, f"a write beside {name} to get ENOSPC")
         return f"beside {name} a write of {_KIB} KiB in {self._place(name)} gets ENOSPC, {self._look(name)}"
+
+    def _strike_again(self, name: str) -> bool:
+        """Fill the disk again if it has room: a tmpfs is new after a restart, and a node may clean up at its start."""
+        if name not in self._ballast or self._write(name):
+            return False
+        self._fill(name)
+        return True
+
+    def _proof_again(self, name: str) -> str:
+        freed = "" if self._write(name) else f"{name} had freed space, which was filled again; "
+        return freed + self._proof(name)
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
@@ -210,6 +225,7 @@ class _MountFault(_WriteFault):
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
+        self._mounted_by: dict[str, AgentClient] = {}
         volume = self.volume
         for name in self.nodes if volume else ():
             others = [one for one in self.driver.topology.names if one != name]
@@ -235,9 +251,18 @@ class _MountFault(_WriteFault):
     def _strike(self, name: str) -> None:
         path = self._place(name)
         if self.driver.capabilities.isolated:
-            self.context.agent(name).must(self.act, fault=self.id, path=path)
+            agent = self.context.agent(name)
+            agent.must(self.act, fault=self.id, path=path)
+            self._mounted_by[name] = agent
         elif why := volume_mounts.cover(Path(path), empty=self.act == "cover"):
             raise LabError(f"{self.spec}: nothing can be mounted over {path}: {why}")
+
+    def _strike_again(self, name: str) -> bool:
+        """Mount again in a restarted container, which has another agent. The mounts of a machine outlast its node."""
+        if not self.driver.capabilities.isolated or self.context.agent(name) is self._mounted_by.get(name):
+            return False
+        self._strike(name)
+        return True
 
     def _proof(self, name: str) -> str:
         """Check that a write gets EROFS, and that a covered directory is empty and another one."""
@@ -298,6 +323,7 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
     """
 
     kib = Option(128, "how much the disk writes in a second", " KiB", least=4, most=1 << 20)
+    masked_by = _REFUSE_WRITES
     capability = FaultCapability.SLOW_DISK
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
@@ -306,6 +332,10 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
 
     def _strike(self, name: str) -> None:
         self.driver.slow_disk(name, self.kib << 10)
+
+    def _strike_again(self, name: str) -> bool:
+        self._strike(name)
+        return True
 
     def _proof(self, name: str) -> str:
         """Check that a real fsync beside the node takes as long as expected."""
@@ -324,10 +354,8 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        """Remove the limits. The control group of a node that does not run is gone, or limits no process."""
         for name in facts.get("nodes", ()):
-            if driver.state(name) in ALIVE:
-                driver.slow_disk(name, 0)
+            driver.slow_disk(name, 0)
 
     def _look(self, name: str) -> float:
         return fsync_seconds(self.driver, name, self.driver.state_path(name), self._amount)

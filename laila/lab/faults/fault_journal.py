@@ -12,6 +12,7 @@ import json
 import os
 import secrets
 import time
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -26,6 +27,10 @@ from laila.lab.run_registry import Run
 _FOLDER = "faults"
 _LATE = 60.0
 """Seconds after its end time from which a fault counts as orphaned."""
+KEEP_DOWN = ("kill", "power-loss", "oom")
+"""The kinds of faults whose nodes stay down until they are healed."""
+KEEP_UNREADY = (*KEEP_DOWN, "pause", "pids", "nofile")
+"""The kinds of faults under which a restarted node does not become ready. Their healing waits for their nodes."""
 
 
 @dataclass(slots=True)
@@ -101,6 +106,12 @@ def open_entries(run: Run) -> list[JournalEntry]:
             fields["nodes"] = tuple(fields["nodes"])
             found.append((written, path, JournalEntry(path, **fields)))
     return [entry for _, _, entry in sorted(found, key=lambda one: one[:2])]
+
+
+def affected(run: Run, kinds: Collection[str], but: str = "") -> dict[str, str]:
+    """The nodes that a fault of these kinds affects now, each with that fault. `but` is the id of an entry to skip."""
+    entries = [entry for entry in open_entries(run) if entry.kind in kinds and entry.id != but]
+    return {node: entry.spec for entry in entries for node in entry.nodes}
 
 
 def orphans(run: Run) -> list[JournalEntry]:

@@ -163,6 +163,9 @@ class KillClient(Fault, kind="kill-client"):
             f"{self._looked - len(self._victims)} others had finished in time"
         )
 
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return ""
+
     def heal(self) -> None:
         """Close the shells, and start the nodes that died. The part that runs the clients starts new ones."""
         for signals in self._signals.values():

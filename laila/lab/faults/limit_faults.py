@@ -21,14 +21,15 @@ from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.drivers.cgroups import Usage
 from laila.lab.faults.base import (
+    FaultContext,
     FaultHadNoEffect,
     NotHealed,
     Option,
     at_once,
-    start_fallen,
 )
 from laila.lab.faults.probes import KILLED, ask, died, family, incarnation, reason, shell
 from laila.lab.faults.process_faults import ProcessFault
+from laila.lab.faults.schedule import FaultSpec
 
 _MIB = 1 << 20
 _EAT = """
@@ -118,6 +119,13 @@ class OutOfMemory(_NodeLimit, kind="oom"):
         code = "" if ending.code is None else f" with {ending.code}"
         return f"{name} was killed by the kernel for lack of memory{code}; {used}"
 
+    def _strike_again(self, name: str) -> bool:
+        self._strike(name)
+        return True
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return self.prove()
+
     def _proof_of_healing(self, name: str) -> str:
         """Check that the node runs, and that the lowered memory limit is gone."""
         self._until_it_runs(name)
@@ -133,13 +141,28 @@ class NoProcesses(_NodeLimit, kind="pids"):
 
     restored = ("pids",)
 
+    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
+        super().__init__(context, spec)
+        self._limits: dict[str, int] = {}
+
     def _strike(self, name: str) -> None:
         """Set the limit to the current number."""
         counts = []
         for _ in range(_COUNTS):
             counts.append(self.driver.usage(name).pids)
             time.sleep(0.1)
-        self.driver.limit(name, pids=max(1, min(counts)))
+        self._limits[name] = max(1, min(counts))
+        self.driver.limit(name, pids=self._limits[name])
+
+    def _strike_again(self, name: str) -> bool:
+        self.driver.limit(name, pids=self._limits[name])
+        return True
+
+    def _proof_again(self, name: str) -> str:
+        """Check that the limit is still there first, because `_proof` would set it again."""
+        if not 0 < self.driver.usage(name).pids_limit <= self._limits[name]:
+            raise FaultHadNoEffect(f"{self.spec}: the limit of {name} is gone")
+        return self._proof(name)
 
     def _proof(self, name: str) -> str:
         """Check that a program beside the node, under the same limit, cannot start another one."""
@@ -215,6 +238,18 @@ class NoFiles(ProcessFault, kind="nofile"):
                 return
             _limit_files(self.driver, name, [(one, one.lowest) for one in loose])
 
+    def _strike_again(self, name: str) -> bool:
+        self._ports.pop(name, None)  # the node may have another address now
+        self._strike(name)
+        return True
+
+    def _proof_again(self, name: str) -> str:
+        """Check that the limit is still there first, because `_proof` would set it again."""
+        if files(self.driver, name)[0].soft >= self._before[name][0].soft:
+            raise FaultHadNoEffect(f"{self.spec}: the limit of {name} is gone")
+        self._strike(name)  # files may have been closed meanwhile
+        return self._proof(name)
+
     def _proof(self, name: str) -> str:
         """Check that no descriptor is free, and that the node's port does not answer, because an answer needs one."""
         if name not in self._before:
@@ -252,7 +287,8 @@ class NoFiles(ProcessFault, kind="nofile"):
         """Restore the limits. Children that were started meanwhile have inherited a low limit: they get the former
         limit of the main process.
         """
-        fallen = start_fallen(driver, facts.get("nodes", ()))
+        fallen = [name for name in facts.get("nodes", ()) if driver.state(name) is NodeState.EXITED]
+        super().undo(driver, facts)
         for name, was in facts.get("limits", {}).items():
             if name not in fallen:
                 main = next(iter(was.values()))

@@ -61,20 +61,37 @@ class NetworkFault(Fault):
     """The feature that the agent must support."""
     links_cannot: ClassVar[str] = ""
     """Why a program that carries links cannot inject the fault."""
+    cuts: ClassVar[bool] = True
+    """The proof is that nothing gets through, which another fault on the same link cannot spoil."""
     standing = False
     """The proof uses connections that were open before the injection."""
 
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
+        if why := self.no_links(context.driver):
+            raise BadConfig(f"{spec}: {why}")
         self.sides: LinkSelection = self._choose()
         self.nodes = self.sides.nodes
         self._before: dict[Way, Dial] = {}
 
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
+        if why := cls.no_links(driver):
+            return why
         if not (why := driver.lever(FaultCapability.PACKETS)):
             return driver.lacks(cls.needs)
         return why if driver.lever(FaultCapability.LINKS) else cls.links_cannot
+
+    @staticmethod
+    def no_links(driver: Driver) -> str:
+        """Why there is no link to break, and what to do about it; empty when there are two nodes or more."""
+        first, *others = driver.topology.names
+        if others:
+            return ""
+        return (
+            f"a network fault acts between two nodes, and {first} is the only one; make the program that talks to it "
+            f"a node too, or use pause@{first} to make it stop answering its clients"
+        )
 
     @cached_property
     def wires(self) -> PacketControl | ProxyControl:
@@ -125,6 +142,27 @@ class NetworkFault(Fault):
         affected = f"{count} {self.wires.unit} affected; {own} of the system's own met the fault so far"
         return f"{seen}, {affected}; others: {others}"
 
+    def follow(self, restarted: Sequence[str]) -> Sequence[str]:
+        """See Fault.follow. Any node may have got the address of another one. A proxy's rules name nodes, and stay."""
+        if self._effect().once or isinstance(self.wires, ProxyControl):
+            return ()
+        self.wires.require_rules(but=restarted)  # new rules must not hide that
+        self.wires.impose(self.sides.struck, self._effect())
+        return [name for name in restarted if name in self.sides.ends]
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        if self._effect().once:
+            return ""
+        self.wires.require_rules()
+        shared = set() if self.cuts else self._links_of_other_faults()
+        if ways := self._some(way for way in self.sides.struck if (min(way), max(way)) not in shared):
+            return self._seen_again(ways)
+        return "its rules are in place; each of its links has another fault or a node that does not run"
+
+    def _seen_again(self, ways: Sequence[Way]) -> str:
+        """Measure the effect on these ways between running nodes. Connections from before the fault may be gone."""
+        return f"{shown(ways)} cut: {self._cut(ways=ways)}"
+
     def traffic(self) -> dict[Way, int]:
         counted = self.wires.traffic()
         return {link: counted[link] + counted[link[::-1]] for link in self.sides.links}
@@ -155,11 +193,16 @@ class NetworkFault(Fault):
 
     def _others(self, most: int = _MOST) -> list[Way]:
         """Both directions between nodes whose link is not affected, by this fault or another one."""
-        open_ = fault_journal.open_entries(self.driver.run)
-        links = {tuple(link) for entry in open_ for link in entry.facts.get("links", ())}
+        links = self._links_of_other_faults()
         return self._some(
             link_selection.both(link for link in self.sides.free_links if link not in links), most
         )
+
+    def _links_of_other_faults(self) -> set[Way]:
+        others = [
+            one for one in fault_journal.open_entries(self.driver.run) if one.facts.get("id") != self.id
+        ]
+        return {tuple(link) for entry in others for link in entry.facts.get("links", ())}
 
     def _until_all(
         self,
@@ -196,12 +239,13 @@ class NetworkFault(Fault):
         free = self._others()
         return f"{shown(free)}: {self._connect(free)}" if free else "there are none"
 
-    def _cut(self, wanted: Sequence[str] = ()) -> str:
-        """Wait until no affected way connects, and each attempt ends with one of `wanted`, if given. Returns how they
-        ended. While the nodes are down, packets to them must meet the fault. Raises FaultHadNoEffect.
+    def _cut(self, wanted: Sequence[str] = (), ways: Sequence[Way] = ()) -> str:
+        """Wait until none of the ways connects, by default the affected ones, and each attempt ends with one of
+        `wanted`, if given. Returns how they ended. While the nodes are down, packets to them must meet the fault.
+        Raises FaultHadNoEffect.
         """
         struck, state = self.sides.struck, self.driver.state
-        there = self._some(struck)
+        there = ways or self._some(struck)
         found = self._until_all(
             there or [way for way in struck if state(way[0]) is NodeState.RUNNING][:_MOST],
             partial(self.wires.dial, patience=QUICK),
@@ -292,6 +336,11 @@ class OneWay(NetworkFault, kind="one-way"):
         lost = self._arrive(ways, (0, 0))
         return f"messages arrive: {lost}, the other way {self._arrive(back, _ALL)}"
 
+    def _seen_again(self, ways: Sequence[Way]) -> str:
+        if self.standing:
+            return super()._seen_again(ways)
+        return f"messages arrive: {self._arrive(self._some(ways, _MEASURED), (0, 0))}"
+
     def prove_healed(self) -> str:
         arrived = self._arrive(self._some(self.sides.struck, _MEASURED), _ALL, NotHealed)
         return f"{super().prove_healed()}, messages arrive: {arrived}"
@@ -328,6 +377,7 @@ class Refuse(NetworkFault, kind="refuse"):
     """New connections are refused, and standing ones go on."""
 
     needs = "reject"
+    cuts = False
     standing = True
 
     def _effect(self) -> Effect:
@@ -336,10 +386,14 @@ class Refuse(NetworkFault, kind="refuse"):
     def _seen(self) -> str:
         return f"new connections within {QUICK:g} s: {self._cut((REFUSED,))}, {self._talk(ANSWERED)}"
 
+    def _seen_again(self, ways: Sequence[Way]) -> str:
+        return f"new connections: {self._cut((REFUSED,), ways)}"
+
 
 class _MeasuredFault(NetworkFault):
     """A fault that is proven by a number for each way: it has other bounds while the fault lasts."""
 
+    cuts = False
     unit: ClassVar[str]
     what: ClassVar[str]
     """The numbers, for proofs."""
@@ -358,7 +412,10 @@ class _MeasuredFault(NetworkFault):
         )
 
     def _seen(self) -> str:
-        return f"{self.what}: {self._numbers(self._some(self.sides.struck, _MEASURED), True)}"
+        return self._seen_again(self.sides.struck)
+
+    def _seen_again(self, ways: Sequence[Way]) -> str:
+        return f"{self.what}: {self._numbers(self._some(ways, _MEASURED), True)}"
 
     def _others_work(self) -> str:
         return self._numbers(self._others(_MEASURED), False)

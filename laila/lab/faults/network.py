@@ -3,9 +3,9 @@
 Faults use both controls in the same way, and proofs make their own connections.
 
 `PacketControl` works where an agent runs in each node's network. Packets are dropped, refused or reset at both ends:
-a node that is killed and started again meanwhile has a new network without rules, and the rules at the other end still
-cut it off. Loss and delay are applied where packets arrive, bandwidth limits where they leave. `packet_rules` has the
-rules, also those for paths through published ports.
+a node that is killed and started again meanwhile has a new network without rules, and until it has them again, the
+rules at the other end cut it off. Loss and delay are applied where packets arrive, bandwidth limits where they leave.
+`packet_rules` has the rules, also those for paths through published ports.
 
 `ProxyControl` works on the links of a driver that carries them by a program of its own.
 """
@@ -17,7 +17,7 @@ import statistics
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Any, ClassVar
 
@@ -75,33 +75,67 @@ class PacketControl:
         self._ips: dict[str, list[str]] = {}
         self._good: dict[Way, str] = {}
         self._ways: set[Way] = set()
+        self._last_addresses: dict[str, Addresses] = {}
+        self._seen_ips: set[str] = set()
+        self._rules: dict[str, tuple[AgentClient, list[str]]] = {}
+        """The rules of each node, and the agent that has installed them."""
         self._counters: dict[str, Counter[str]] = defaultdict(Counter)
         """The last counters of each node's present rules. They are kept because a node takes its rules with it."""
         self._replaced: list[Counter[str]] = []
         """The counters of earlier rules."""
 
     def impose(self, ways: Sequence[Way], effect: Effect) -> None:
-        """Apply an effect to these ways, under the fault's name. Raises LabError."""
+        """Apply an effect to these ways, under the fault's name. After restarts, call it again: it replaces the rules
+        that are out of date. Raises LabError.
+        """
         nodes = self._alive(name for way in ways for name in way)
         self._touched |= nodes
-        at_once(nodes, self._context.agent)  # before anything is changed
-        addresses = {name: Addresses.of(self._context.driver, name) for name in nodes}
+        agents = at_once(nodes, self._context.agent)  # before anything is changed
+        addresses = self._expected_addresses(nodes)
         self._ips |= {name: list(addresses[name].ips) for name in nodes}
-        live = [way for way in ways if {*way} <= nodes]
-        if self._ways:  # new rules count from zero
-            self.traffic()
         self._ways.update(ways)
 
         def change(node: str) -> None:
             if effect.once:
-                matches = self._open_connections(node, live, addresses)
+                matches = self._open_connections(node, ways, addresses)
             else:
-                matches = packet_rules.at_node(node, live, effect.ends, addresses)
-            if rules := [rule for match in matches for rule in match.rules(effect.rule, effect.tcp_flags)]:
+                matches = packet_rules.at_node(node, ways, effect.ends, addresses)
+            rules = [rule for match in matches for rule in match.rules(effect.rule, effect.tcp_flags)]
+            agent, installed = self._rules.get(node, (None, []))
+            if rules == (installed if agent is agents[node] else []):
+                return
+            if agent is agents[node]:  # new rules count from zero
+                self._read_counters(node)
+            if rules:
                 self._tell(node, "hold" if effect.hold else "filter", rules=rules, **effect.hold)
-                self._replaced.append(self._counters.pop(node, Counter()))
+            else:
+                self._tell(node, "clear")
+            self._rules[node] = agents[node], rules
+            self._replaced.append(self._counters.pop(node, Counter()))
 
         at_once(nodes, change)
+
+    def _expected_addresses(self, ends: Iterable[str]) -> dict[str, Addresses]:
+        """The addresses of all nodes. One that is down gets those that nodes have had and none has now, because an
+        engine gives them out again. So the rules usually match its very first packet after a restart.
+        """
+        names, driver = self._context.names, self._context.driver
+        running = {name: Addresses.of(driver, name) for name in {*ends, *self._alive(names)}}
+        taken = {ip for one in running.values() for ip in one.ips}
+        self._last_addresses |= running
+        self._seen_ips |= taken
+        free = sorted(self._seen_ips - taken)
+        return {
+            name: replace(self._last_addresses.get(name, Addresses(())), ips=free) for name in names
+        } | running
+
+    def require_rules(self, but: Sequence[str] = ()) -> None:
+        """Raise LabError if a node that has a network now, other than those in `but`, has lost the fault's rules."""
+        having = [node for node, (_, rules) in self._rules.copy().items() if rules and node not in but]
+        nodes = sorted(self._alive(having))
+        left = at_once(nodes, lambda node: self._context.agent(node).must("left", timeout=30)["faults"])
+        if lost := [node for node in nodes if self._fault not in left[node]]:
+            raise LabError(f"its rules are gone from the network of {', '.join(lost)}")
 
     def lift(self) -> None:
         """Undo everything of the fault. Not an error when there is nothing to undo."""
@@ -251,6 +285,9 @@ class ProxyControl:
             self._traffic = self.traffic()
             self._met = self.hits()
             self.lift()
+
+    def require_rules(self) -> None:
+        self._links.connections(self._fault)
 
     def lift(self) -> None:
         self._links.clear(self._fault)

@@ -109,6 +109,9 @@ class PowerLoss(ProcessFault, kind="power-loss"):
             f"fsync right before are there, {kib} written without are gone, {kib} overwritten without are as before"
         ) + "".join(f"; not struck: {text}" for text in self._spared)
 
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return self._still_down()
+
     def _difference(self, place: Path) -> str:
         """How the test files differ from what a power loss leaves; empty when they do not."""
         found = {file.suffix: file.read_bytes() for file in place.glob(f"{_WITNESS}.*")}

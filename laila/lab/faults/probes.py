@@ -44,12 +44,21 @@ _EVERY_STAT = (
 
 def shell(driver: Driver, node: str, script: str, *words: str, timeout: float = PATIENCE) -> Output:
     """Run a shell script beside the node, with messages in English; `words` are $1, $2 …"""
-    return driver.exec(node, ["env", "LC_ALL=C", "sh", "-c", script, "sh", *words], timeout=timeout)
+    return driver.exec(node, _shell_argv(script, words), timeout=timeout)
 
 
-def ask(driver: Driver, node: str, doing: str, script: str, *words: str) -> list[str]:
-    """Run a script that may wait for a disk, and return its lines. Raises LabError with what it was `doing`."""
-    output = shell(driver, node, script, *words, timeout=DISK_PATIENCE)
+def _shell_argv(script: str, words: Sequence[str]) -> list[str]:
+    return ["env", "LC_ALL=C", "sh", "-c", script, "sh", *words]
+
+
+def ask(driver: Driver, node: str, doing: str, script: str, *words: str, at_state: bool = False) -> list[str]:
+    """Run a script that may wait for a disk, and return its lines. Raises LabError with what it was `doing`.
+
+    `at_state`: the script needs only the state directory, so the node may be paused or down.
+    """
+    stopped = at_state and driver.state(node) is not NodeState.RUNNING
+    run = driver.exec_at_state if stopped else driver.exec
+    output = run(node, _shell_argv(script, words), timeout=DISK_PATIENCE)
     if output.code:
         raise LabError(f"cannot {doing} beside {node}: {reason(output)}")
     return output.stdout.decode("utf-8", "surrogateescape").splitlines()

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState
 from laila.lab.drivers.kubernetes.placing import Pod
+from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, start_fallen
 from laila.lab.faults.probes import KILLED, PeerProbe, died, incarnation
 from laila.lab.faults.schedule import FaultSpec
@@ -70,6 +71,17 @@ class ProcessFault(NodeFault):
         if (now := self.driver.state(name)) is not state:
             raise FaultHadNoEffect(f"{self.spec}: {name} is {now.value}")
 
+    def _still_down(self) -> str:
+        """Check that nothing has started the nodes. Their ports show nothing now: other nodes may have their addresses.
+        Raises FaultHadNoEffect.
+        """
+        if started := [name for name in self.nodes if self.driver.state(name) in ALIVE]:
+            raise FaultHadNoEffect(
+                f"{self.spec}: something started {', '.join(started)} before the fault was over; end the fault "
+                "instead, with for= or at the end of its block"
+            )
+        return f"{', '.join(self.nodes)} still down"
+
     def _unanswered(self, name: str) -> str:
         """Check that the port does not answer any more. Raises FaultHadNoEffect."""
         if (port := self._ports.get(name)) is None:
@@ -102,7 +114,10 @@ class ProcessFault(NodeFault):
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        start_fallen(driver, facts.get("nodes", ()))
+        """Start the nodes that have exited, except those that another fault keeps down."""
+        kinds = () if cls.kind in fault_journal.KEEP_DOWN else fault_journal.KEEP_DOWN
+        kept_down = fault_journal.affected(driver.run, kinds)
+        start_fallen(driver, [name for name in facts.get("nodes", ()) if name not in kept_down])
 
 
 class Kill(ProcessFault, kind="kill"):
@@ -122,6 +137,9 @@ class Kill(ProcessFault, kind="kill"):
         was = f" (was {self._were[name]})" if self._were.get(name) else ""
         return f"{died(self.driver, name)}{was}; {self._unanswered(name)}"
 
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return self._still_down()
+
 
 class Pause(ProcessFault, kind="pause"):
     """Nodes are paused, and resumed later."""
@@ -136,6 +154,19 @@ class Pause(ProcessFault, kind="pause"):
         """Check that the driver reports the node as paused, and that its port does not answer."""
         self._must_be(NodeState.PAUSED, name)
         return f"{name} is paused; {self._unanswered(name)}"
+
+    def _strike_again(self, name: str) -> bool:
+        if self.driver.state(name) is NodeState.RUNNING:
+            self._strike(name)
+        return True
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        states = {name: self.driver.state(name) for name in self.nodes}
+        if resumed := [name for name, state in states.items() if state is NodeState.RUNNING]:
+            raise FaultHadNoEffect(
+                f"{self.spec}: something resumed {', '.join(resumed)} before the fault was over"
+            )
+        return ", ".join(f"{name} is {state.value}" for name, state in states.items())
 
     def _proof_of_healing(self, name: str) -> str:
         return self._back(name)
@@ -190,6 +221,9 @@ class Restart(ProcessFault, kind="restart"):
         new = f"it ran as {was} and runs as {now}" if was and now else "it was started again"
         return f"{name} ended with {code}; {new}"
 
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return ""
+
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """See Fault.undo. A node that was asked to end may still be about to do so: the restart is completed."""
@@ -216,7 +250,8 @@ class PodFault(ProcessFault):
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if not driver.capabilities.pods:
-            return f"nodes of the {driver.name} driver are no pods; use --driver kubernetes"
+            advice = "only laila's own nodes can be" if driver.topology.foreign else "use --driver kubernetes"
+            return f"nodes of the {driver.name} driver are no pods; {advice}"
         return str(driver.placement.hindrance())
 
     def inject(self) -> None:
@@ -241,6 +276,9 @@ class PodFault(ProcessFault):
         if was is None or (now is not None and now.uid == was.uid):
             raise FaultHadNoEffect(f"{self.spec}: {name} still has the pod {now}, as before")
         return f"{name} ran in pod {was}, now {'it has none' if now is None else f'in {now}'}"
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return ""
 
     def _proof_of_healing(self, name: str) -> str:
         return f"{super()._proof_of_healing(name)}, in pod {self.driver.placement.pod(name)}"
@@ -326,6 +364,9 @@ class Drain(PodFault, kind="drain"):
         if not closed:
             raise FaultHadNoEffect(f"{self.spec}: no machine is cordoned by it")
         return f"{', '.join(closed)} cordoned; {super().prove()}"
+
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return self.prove()
 
     def _proof(self, name: str) -> str:
         text, now = super()._proof(name), self.driver.placement.pod(name)

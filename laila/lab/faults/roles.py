@@ -178,6 +178,9 @@ class Hook(NodeFault, kind=HOOK):
         said = self._said[name]
         return f"{self.name} ran on {name}" + (f" ({said})" if said else "")
 
+    def prove_again(self, masked: Mapping[str, str]) -> str:
+        return ""
+
     def _proof_of_healing(self, name: str) -> str:
         return f"the changes on {name} stay"
 

@@ -4,6 +4,8 @@ One thread does everything, in the order in which it is due, so that no proof ru
 time is a least time. Faults that are due together are all injected before the first is proven. The healing of a fault
 is proven as soon as nothing of the turn is broken: another fault may still cut the same links. Only then must a
 restarted node of another system be ready, because its health check may need a quorum.
+
+While a fault lasts it follows its nodes through restarts (`restarts`), and it is proven again before it is healed.
 """
 
 from __future__ import annotations
@@ -17,9 +19,21 @@ from functools import partial
 
 from laila.errors import LabError, LailaError
 from laila.lab.faults import fault_journal, make
-from laila.lab.faults.base import Fault, FaultContext, FaultRecord, Unrecovered
+from laila.lab.faults.base import (
+    Fault,
+    FaultContext,
+    FaultHadNoEffect,
+    FaultRecord,
+    NodeFault,
+    Unrecovered,
+    start_fallen,
+)
+from laila.lab.faults.restarts import Follower, RestartWatch, start_ids
 from laila.lab.faults.roles import NEW, POLL, Roles, timeout_of
 from laila.lab.faults.schedule import HEALED, HOOK, FaultSpec
+
+_PROOF_ATTEMPTS = 3
+"""How often the last proof of a fault is tried, if nodes exit or restart during it."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -27,6 +41,8 @@ class ScheduledFault(FaultRecord):
     """The record of one fault of a turn, with the fault itself and its entry in the journal."""
 
     fault: Fault
+    follower: Follower
+    watch: RestartWatch
     entry: fault_journal.JournalEntry | None = None
 
     def count_traffic(self) -> None:
@@ -37,6 +53,32 @@ class ScheduledFault(FaultRecord):
         except LabError:
             if not self.healing:  # else another thread has just counted and healed it
                 raise
+
+    def prove_again(self) -> None:
+        if self.entry is None or not self.proof or self.healing:
+            return
+        try:
+            measured = self._measure(self.entry)
+        except LabError as error:
+            why = str(error).removeprefix(f"{self.fault.spec}: ")
+            self.lost, self.last_proof = True, f"NOT PROVEN at its end: {why}"
+            raise FaultHadNoEffect(f"{self.spec} could not be proven again at its end: {why}") from error
+        if not self.lost:
+            parts = (self.follower.summary(), measured and f"at its end: {measured}")
+            self.last_proof = "; ".join(filter(None, parts))
+
+    def _measure(self, entry: fault_journal.JournalEntry, attempts: int = _PROOF_ATTEMPTS) -> str:
+        driver, names = self.fault.driver, self.fault.context.names
+        starts = start_ids(driver, names)
+        try:
+            self.watch.update()
+            if (error := self.follower.error) is not None:
+                raise LabError(f"it could not be applied again after a restart: {error}")
+            return self.fault.prove_again(fault_journal.affected(driver.run, self.fault.masked_by, entry.id))
+        except LabError:
+            if attempts == 1 or start_ids(driver, names) == starts:
+                raise
+        return self._measure(entry, attempts - 1)
 
 
 @contextmanager
@@ -54,13 +96,15 @@ def broken(
     healed, even after an error. Raises FaultHadNoEffect, NotHealed, Unrecovered when an event does not come, and
     LabError when a hook fails or something could not be undone.
     """
-    turn = _Turn(context, struck, duration, worked, Roles(context))
+    watch = RestartWatch(context.driver, context.names)
+    turn = _Turn(context, struck, duration, worked, Roles(context), watch)
     try:
-        turn.begin([spec for spec in specs if spec.timing.when != HEALED])
-        yield turn.records
-        turn.finish()
-        turn.begin([spec for spec in specs if spec.timing.when == HEALED])
-        turn.finish()
+        with watch.watching():
+            turn.begin([spec for spec in specs if spec.timing.when != HEALED])
+            yield turn.records
+            turn.finish()
+            turn.begin([spec for spec in specs if spec.timing.when == HEALED])
+            turn.finish()
     except BaseException as problem:
         for trouble in turn.undo(turn.lasting):
             problem.add_note(f"could not undo a fault: {trouble}")
@@ -94,6 +138,7 @@ class _Turn:
     duration: float
     worked: Callable[[Sequence[ScheduledFault]], None]
     roles: Roles
+    watch: RestartWatch
     records: list[ScheduledFault] = field(default_factory=list)
     _waits: list[_Wait] = field(default_factory=list)
     _started: list[str] = field(default_factory=list)
@@ -226,11 +271,16 @@ class _Turn:
 
     def _strike(self, text: str, spec: FaultSpec) -> ScheduledFault:
         fault = make(replace(self.context, ready=self._started.append), spec)
-        self.records.append(record := ScheduledFault(text, fault.kind, fault.nodes, fault=fault))
+        follower = Follower(fault, start_ids(self.context.driver, self.context.names))
+        record = ScheduledFault(
+            text, fault.kind, fault.nodes, fault=fault, follower=follower, watch=self.watch
+        )
+        self.records.append(record)
         self.context.tell(f"{text} strikes {', '.join(fault.nodes)}")
         record.injecting = time.monotonic()
         try:
             record.entry = fault_journal.inject(fault)
+            self.watch.add(follower)
         finally:  # some faults choose their nodes only then
             record.nodes = fault.nodes
             record.idle = fault.nodes if fault.breaks_clients or fault.silences else ()
@@ -248,9 +298,15 @@ class _Turn:
                 again.since = time.monotonic()
 
     def _heal(self, records: Sequence[ScheduledFault]) -> None:
+        damaged = {node for record in records if record.fault.damages_files for node in record.nodes}
+        if first := [record for record in records if damaged & set(record.idle)]:
+            self._heal(first)  # else these nodes would never run on their damaged files
+            time.sleep(self.duration or self.context.driver.topology.durations[0])
+            records = [record for record in records if not record.healing]
         if faults := [record for record in records if record.kind != HOOK]:
             self.worked(faults)
         for record in faults:
+            record.prove_again()
             record.count_traffic()
         if troubles := self.undo(records):
             raise LabError(f"could not undo a fault: {troubles[0]}") from troubles[0]
@@ -260,19 +316,36 @@ class _Turn:
     def undo(self, records: Sequence[ScheduledFault]) -> list[LailaError]:
         """Heal all these faults, even when some fail, and wait for the nodes that this starts. Returns the errors."""
         troubles: list[LailaError] = []
+        for record in records:  # first: the healing of one may start a node of another
+            self.watch.discard(record.follower)
         for record in reversed(records):
             record.healing = time.monotonic()
             if record.entry is not None:
                 _attempt(partial(fault_journal.heal, record.fault, record.entry), troubles)
         later = self._affected and self.context.driver.topology.foreign and len(self.context.names) > 1
         if not later:
+            unready = fault_journal.affected(self.context.driver.run, fault_journal.KEEP_UNREADY)
             for node in dict.fromkeys(self._started):
-                _attempt(partial(self.context.ready, node), troubles)
+                if node not in unready:
+                    _attempt(partial(self._wait_ready, node), troubles)
             self._started.clear()
         healed = time.monotonic()
         for record in records:
             record.healed = healed
         return troubles
+
+    def _wait_ready(self, node: str) -> None:
+        """Wait for a node. One that was restarted under a fault of its own may die of that just after the healing, so
+        it is started once more.
+        """
+        try:
+            self.context.ready(node)
+        except LailaError:
+            healed = [one for one in self.records if one.healing and isinstance(one.fault, NodeFault)]
+            hindered = any(name == node for one in healed for name, _ in one.follower.gaps)
+            if not (hindered and start_fallen(self.context.driver, [node])):
+                raise
+            self.context.ready(node)
 
 
 def _attempt(step: Callable[[], None], troubles: list[LailaError]) -> None:

@@ -45,6 +45,8 @@ def chosen(topology: Topology, wanted: Sequence[str]) -> dict[str, str]:
     """Return the subject of each wanted workload (see `parse`); without any, of all offered. Raises BadConfig."""
     if topology.client is not None:
         return dict.fromkeys(parse(wanted or topology.client.workloads), "")
+    if topology.foreign and not (topology.compose or topology.attach):
+        raise BadConfig("adopted containers need a client in Python: lab.run('register', client=Client)")
     if topology.foreign:
         raise BadConfig(
             f"the nodes of {topology.name!r} are not laila's, and nothing says how they are worked on: give it "

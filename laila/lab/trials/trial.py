@@ -24,7 +24,7 @@ from laila.lab.checkers.operations import FAIL, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
 from laila.lab.client_errors import in_code
-from laila.lab.faults.base import FaultContext, FaultRecord, NotServed, Unrecovered
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultRecord, NotServed, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Schedule
 from laila.lab.faults.turns import broken
 from laila.lab.history import History
@@ -125,6 +125,8 @@ class Trial:
                 self._open()
                 with in_threads({one.who.name: one.run for one in self._players}, self._over):
                     self._break_things()
+                    for record in self.lasting:  # faults by hand that outlast the trial
+                        record.prove_again()
                 self._end()
                 self._count_traffic()
         finally:
@@ -134,6 +136,8 @@ class Trial:
             self._judge()
         if self._stuck:
             raise self._stuck
+        if lost := [record for record in self.records if record.lost]:
+            raise FaultHadNoEffect(f"{lost[0].spec}: {lost[0].last_proof}")
         self._check_clients()
         self._check_traffic()
 

@@ -164,8 +164,9 @@ class KubernetesDriver(SupervisedDriver):
             claimed = bool(self.run.facts.get("claimed"))
             self.cluster.create(objects.stateful_set(self.run, self.topology, name, claimed=claimed))
         self._wait_pod(name)
-        if self._ask(name, "state")["state"] != NodeState.RUNNING.value:  # a new pod starts its node itself
-            self._ask(name, "start", environment={})
+        with self._starting():
+            if NodeState(self._ask(name, "state")["state"]) in DOWN:  # a new pod starts its node itself
+                self._ask(name, "start", environment={})
 
     def _wait_pod(self, name: str) -> None:
         """Wait until the pod's container runs. Raises LabError with the reason when it does not start."""

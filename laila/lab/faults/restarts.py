@@ -1,0 +1,125 @@
+"""Faults follow their nodes through restarts.
+
+A restarted container has a new network, perhaps another address, new mounts and a new control group, and a restarted
+process is neither paused nor limited. So a fault that lasts is applied again: at once when this process starts the
+node, and else as soon as the restart is noticed. The node runs without the fault meanwhile; the proof says how long.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+
+from laila.errors import LabError, LailaError
+from laila.lab.drivers.base import ALIVE, Driver
+from laila.lab.faults.base import Fault
+from laila.lab.polling import in_threads
+
+EVERY = 0.5
+"""Seconds between two checks for restarts that this process did not make."""
+
+
+def start_ids(driver: Driver, names: Sequence[str]) -> dict[str, str]:
+    """For each node, a string that changes when it restarts; empty while it is down. Raises LabError."""
+    return {name: _start_id(driver, name) for name in names}
+
+
+def _start_id(driver: Driver, name: str) -> str:
+    if driver.state(name) in ALIVE:
+        with suppress(LabError):  # it has just exited
+            pod = driver.placement.pod(name) if driver.capabilities.pods else ""
+            return f"{pod}{driver.started_at(name) or driver.main_pid(name)}"
+    return ""
+
+
+@dataclass(slots=True, eq=False)
+class Follower:
+    """Keeps one fault in effect. Create it before the injection, so that it misses no restart."""
+
+    fault: Fault
+    starts: dict[str, str]
+    """The `start_ids` to which the fault is applied."""
+    checked: float = field(default_factory=time.monotonic)
+    """When they were last known to be current."""
+    gaps: list[tuple[str, float]] = field(default_factory=list)
+    """For each restart, the node and the most seconds for which it ran without the fault."""
+    error: LailaError | None = None
+    """Why the fault could not be applied after the last restart."""
+
+    def update(self, starts: dict[str, str], asked: float) -> None:
+        """Apply the fault again if `starts`, which were read after the time `asked`, are new. An error is kept."""
+        if starts != self.starts:
+            restarted = [name for name, start in starts.items() if start and start != self.starts[name]]
+            try:
+                applied = self.fault.follow(restarted)
+            except LailaError as error:  # the next update tries again
+                self.error = error
+                return
+            self.gaps += [(name, time.monotonic() - self.checked) for name in applied]
+        self.starts, self.checked, self.error = starts, asked, None
+
+    def summary(self) -> str:
+        """The restarts after which the fault was applied again, for its proof; empty without any."""
+        if not self.gaps:
+            return ""
+        names = ", ".join(sorted({name for name, _ in self.gaps}))
+        restarts = "a restart" if len(self.gaps) == 1 else f"each of {len(self.gaps)} restarts"
+        return f"applied again within {max(gap for _, gap in self.gaps):.1f} s of {restarts} of {names}"
+
+
+class RestartWatch:
+    """Updates the followers of the faults that last. Safe under threads."""
+
+    def __init__(self, driver: Driver, names: Sequence[str]) -> None:
+        self._driver = driver
+        self._names = names
+        self._followers: list[Follower] = []
+        self._lock = threading.RLock()
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Follow restarts during the block."""
+        over = threading.Event()
+
+        def poll() -> None:
+            while not over.wait(EVERY):
+                with suppress(LailaError):  # the last update before a fault is healed raises it
+                    self.update()
+
+        self._driver.around_start.append(self._starting)
+        try:
+            with in_threads({"restarts": poll}, over):
+                yield
+        finally:
+            self._driver.around_start.remove(self._starting)
+
+    def add(self, follower: Follower) -> None:
+        with self._lock:
+            self._followers.append(follower)
+
+    def discard(self, follower: Follower) -> None:
+        """Stop following. Returns when the fault is not being applied, so that it can be healed."""
+        with self._lock:
+            self._followers = [one for one in self._followers if one is not follower]
+
+    def update(self) -> None:
+        """Apply the faults again where nodes have restarted. Raises LabError when the nodes cannot be asked."""
+        with self._lock:
+            if self._followers:
+                asked, starts = time.monotonic(), start_ids(self._driver, self._names)
+                # A pause comes last, because other faults run programs beside the node.
+                for follower in sorted(self._followers, key=lambda one: one.fault.silences):
+                    follower.update(starts, asked)
+
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
+        """Update before a start too: the rules of the other nodes then expect the node at any free address."""
+        with self._lock:
+            with suppress(LailaError):
+                self.update()
+            yield
+            with suppress(LailaError):
+                self.update()
