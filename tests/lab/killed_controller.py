@@ -35,7 +35,7 @@ UNFINISHED = """
 import time
 from laila.cli.main import program
 from laila.lab.faults.fault_journal import JournalEntry
-JournalEntry.hand_over = lambda entry: time.sleep(600)
+JournalEntry.hand_over = lambda *_: time.sleep(600)
 program()
 """
 """`laila`, whose `fault inject` waits before its last step. Else it ends as soon as the fault is proven."""

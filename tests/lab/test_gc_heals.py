@@ -144,7 +144,7 @@ def test_only_what_nobody_means_any_more_is_an_orphan(tmp_path: Path) -> None:
         assert [one.orphaned for one in (entry, late, soon)] == [False, True, False]
         doer.kill()
     assert entry.orphaned
-    entry.hand_over()
+    entry.hand_over("", 0, {})
     assert not entry.orphaned
     assert "by" in json.loads(entry.path.read_text())
 

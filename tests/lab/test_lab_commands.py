@@ -424,6 +424,15 @@ def test_a_fault_by_hand_bites_until_it_is_healed() -> None:
 
 
 @pytest.mark.usefixtures("standing")
+def test_a_fault_by_hand_follows_a_restart_by_another_command() -> None:
+    (node,) = told(lab("fault", "inject", "pause", "--json"))["nodes"]
+    kill = told(lab("fault", "inject", f"kill@{node}", "--json"))
+    assert lab("fault", "heal", kill["id"]).returncode == 0
+    assert state_of(node) == "paused"
+    assert [(one["fault"], one["restarted"]) for one in broken()] == [("pause", [])]
+
+
+@pytest.mark.usefixtures("standing")
 def test_a_fault_for_some_seconds_ends_by_itself() -> None:
     done = lab("fault", "inject", "pause@node3", "--for", "8")
     assert done.returncode == 0, done.stderr

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 from compose_support import need_engine, write
+from lab_support import lab as laila_lab
 from lab_support import until
 
 from laila.lab.drivers.base import FaultCapability
@@ -118,6 +119,24 @@ class TestContainers:
             lab.manual.context.agent("a").close()
             restart(lab, "b")
         assert "NOT PROVEN at its end" in last_proof(lab)
+
+    @pytest.mark.thorough
+    def test_the_commands_of_a_lab_that_stays_apply_earlier_faults_again(self, lab: Lab) -> None:
+        def command(*words: str) -> str:
+            done = laila_lab("fault", *words, "--run", lab.driver.run.run_id)
+            assert done.returncode == 0, done.stderr
+            return done.stdout
+
+        for fault in ("partition@a/b", "latency:ms=600@a/c", "restart@a.b"):
+            command("inject", fault)
+        assert not self.reaches(lab, "a", "b")
+        assert not self.reaches(lab, "a", "c")
+        assert "may be gone" not in command("list")
+        lab.driver.kill("a")
+        lab.driver.start("a")
+        assert "may be gone, because a restarted" in command("list")
+        command("heal")
+        until(lambda: self.reaches(lab, "a", "b") and self.reaches(lab, "a", "c"), "the links to be healed")
 
     @pytest.mark.thorough
     def test_a_restart_by_a_policy_is_followed(self, lab: Lab) -> None:

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import argparse
 import random
+import secrets
 import subprocess
 import sys
 import time
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from typing import Any
 
@@ -21,9 +24,11 @@ from laila.lab import (
     persistent_labs,
     run_registry,
 )
+from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.fault_journal import JournalEntry
+from laila.lab.faults.restarts import Follower, RestartWatch, restarted, start_ids
 from laila.lab.faults.roles import Roles
 from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec
 from laila.lab.signals import interruptible
@@ -97,10 +102,10 @@ def inject(options: argparse.Namespace) -> None:
         raise BadConfig(f"{spec} has a duration already; leave out --for")
     seconds = options.seconds or spec.timing.lasts or None
     with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver, interruptible():
-        chance = random.Random(options.seed)  # noqa: S311  repeatable on purpose
-        context = FaultContext(driver, driver.topology.names, chance, ready=driver.wait_ready)
-        faults.well_written(context, spec)
-        entry, proof = _inject_to_stay(context, Roles(context).resolved(spec), seconds)
+        seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
+        faults.well_written(context := _context(driver, seed), spec)
+        with _following(driver):
+            entry, proof = _inject_to_stay(driver, seed, Roles(context).resolved(spec), seconds)
     until = (
         f" for {seconds:g} s" if seconds else "; heal it with `laila lab fault heal`" * (spec.kind != HOOK)
     )
@@ -108,8 +113,53 @@ def inject(options: argparse.Namespace) -> None:
     tell(options, told, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
 
 
+def _context(driver: Driver, seed: int, until: float = 0.0) -> FaultContext:
+    chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+    return FaultContext(driver, driver.topology.names, chance, ready=driver.wait_ready, until=until)
+
+
+@contextmanager
+def _following(driver: Driver, but: Collection[str] = ()) -> Iterator[None]:
+    """Let the faults of earlier commands follow the restarts since then, and those in the block. `but` has the ids of
+    faults that the block heals. Raises LabError when a fault cannot be applied again.
+    """
+    watch = RestartWatch(driver, driver.topology.names)
+    with ExitStack() as stack:
+        for entry in fault_journal.open_entries(driver.run):
+            if entry.starts and entry.id not in but:
+                fault = faults.make(_context(driver, entry.seed, entry.until), FaultSpec.parse(entry.spec))
+                fault.id, fault.facts = entry.fault_id, entry.facts
+                watch.add(follower := Follower(fault, entry.starts))
+                stack.callback(_hand_over_again, follower, entry)
+        with watch.watching():
+            watch.update()
+            yield
+            watch.update()
+
+
+def _hand_over_again(follower: Follower, entry: JournalEntry) -> None:
+    """Let what a follower has applied outlast this command; undo it if the fault was healed meanwhile."""
+    context = follower.fault.context
+    try:
+        if follower.gaps and not entry.path.exists():
+            follower.fault.undo(context.driver, entry.facts)
+        elif follower.starts != entry.starts and entry.path.exists():
+            _detach_agents(context)
+            entry.hand_over(entry.fault_id, entry.seed, follower.starts)
+    finally:
+        context.dismiss()
+    if follower.error is not None:
+        raise LabError(f"{entry.spec} could not be applied again after a restart; heal it: {follower.error}")
+
+
+def _detach_agents(context: FaultContext) -> None:
+    for agent in context.agents.values():
+        if not agent.stale:
+            agent.must("detach", seconds=max(0.0, context.until - time.time()))
+
+
 def _inject_to_stay(
-    context: FaultContext, spec: FaultSpec, seconds: float | None
+    driver: Driver, seed: int, spec: FaultSpec, seconds: float | None
 ) -> tuple[JournalEntry, str]:
     """Inject a fault that outlasts this command, until it is healed or its time is over, and prove it.
 
@@ -117,16 +167,15 @@ def _inject_to_stay(
     injected here.
     """
     lasts = min(seconds or LONGEST, LONGEST)
-    context.until = time.time() + lasts
+    context = _context(driver, seed, time.time() + lasts)
     fault = faults.make(context, spec)
     if why := fault.hindrance(context.driver, spec):
         raise LabError(f"{spec.kind} cannot be done here: {why}")
     entry = fault_journal.inject(fault, context.until)
     try:
         proof = fault.prove()
-        for agent in context.agents.values():
-            agent.must("detach", seconds=lasts)
-        entry.hand_over()
+        _detach_agents(context)
+        entry.hand_over(fault.id, seed, start_ids(driver, context.names))
     except BaseException:
         fault_journal.heal(fault, entry)
         raise
@@ -159,7 +208,7 @@ def heal(options: argparse.Namespace) -> None:
     known = {entry.id: entry for entry in fault_journal.open_entries(run)}
     if unknown := [one for one in options.ids if one not in known]:
         raise BadConfig(f"no fault {unknown[0]!r} is in effect; there are {', '.join(known) or 'none'}")
-    with persistent_labs.attached(run) as driver:
+    with persistent_labs.attached(run) as driver, _following(driver, but=options.ids or known):
         left = healing.heal_all(driver, options.ids or None)
     if left:
         raise LabError(f"could not undo {'; '.join(left)}")
@@ -177,10 +226,17 @@ def list_faults(options: argparse.Namespace) -> None:
     if run is not None:
         with persistent_labs.attached(run) as driver:
             hindrances = {name: fault.hindrance(driver) for name, fault in faults.KINDS.items()}
+            starts = start_ids(driver, driver.topology.names)
         for entry in fault_journal.open_entries(run):
             seconds = round(entry.until - time.time(), 1) if entry.until else None
             broken.append(
-                {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "seconds_left": seconds}
+                {
+                    "id": entry.id,
+                    "fault": entry.spec,
+                    "nodes": entry.nodes,
+                    "seconds_left": seconds,
+                    "restarted": restarted(entry.starts, starts),
+                }
             )
     kinds, rows = [], []
     for name, fault in faults.KINDS.items():
@@ -191,6 +247,8 @@ def list_faults(options: argparse.Namespace) -> None:
     lines = [table(["fault", "what breaks", "options", "" if run is None else "can be done here"], rows)]
     for one in broken:
         left = f", {one['seconds_left']} s left" if one["seconds_left"] else ""
+        if one["restarted"]:
+            left += f"; it may be gone, because {', '.join(one['restarted'])} restarted since the last inject or heal"
         lines.append(f"broken now: {one['id']} {one['fault']} on {', '.join(one['nodes'])}{left}")
     told = {"run_id": run.run_id if run else None, "kinds": kinds, "broken": broken}
     tell(options, told, "\n".join(lines))

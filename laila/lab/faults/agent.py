@@ -708,7 +708,8 @@ class Agent(Probes):
         flow keeps its order. With `kbit`, hold them so that each pair of addresses gets so many kbit/s: a sender that
         still owns the held packets waits, as for a slow device.
         """
-        queue = 1 + zlib.crc32(fault.encode()) % 0xFFFE
+        # Another agent may still have the queue with which it began this fault.
+        queue = 1 + zlib.crc32(f"{fault} {os.getpid()}".encode()) % 0xFFFE
         rules = [rule.replace(HOLD, f"{HOLD} --queue-num {queue} --queue-bypass") for rule in rules]
         with self._changing(fault):
             words = (queue, ms / 1000, min(jitter_ms, ms) / 1000, 0.008 / kbit if kbit else 0.0)

@@ -48,6 +48,11 @@ class JournalEntry:
     """The process that injected the fault, as text. Empty after `hand_over`: the fault lasts until it is healed or its
     time is over.
     """
+    fault_id: str = ""
+    seed: int = 0
+    """After `hand_over`: the id of the fault and the seed that chose its nodes, for a process that follows it."""
+    starts: dict[str, str] = field(default_factory=dict)
+    """After `hand_over`: the `restarts.start_ids` to which the fault is applied."""
 
     @property
     def id(self) -> str:
@@ -60,9 +65,9 @@ class JournalEntry:
         dead = doer is not None and doer.here and not doer.alive
         return dead or 0 < self.until < time.time() - _LATE
 
-    def hand_over(self) -> None:
+    def hand_over(self, fault_id: str, seed: int, starts: dict[str, str]) -> None:
         """Let the fault last without the process that injected it."""
-        self.by = ""
+        self.by, self.fault_id, self.seed, self.starts = "", fault_id, seed, starts
         self.save()
 
     def save(self) -> None:

@@ -21,7 +21,6 @@ from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.drivers.cgroups import Usage
 from laila.lab.faults.base import (
-    FaultContext,
     FaultHadNoEffect,
     NotHealed,
     Option,
@@ -29,7 +28,6 @@ from laila.lab.faults.base import (
 )
 from laila.lab.faults.probes import KILLED, ask, died, family, incarnation, reason, shell
 from laila.lab.faults.process_faults import ProcessFault
-from laila.lab.faults.schedule import FaultSpec
 
 _MIB = 1 << 20
 _EAT = """
@@ -100,7 +98,7 @@ class OutOfMemory(_NodeLimit, kind="oom"):
 
     def _strike(self, name: str) -> None:
         """Lower the memory limit, and take what is left."""
-        was = self._before[name]
+        was = self._before.get(name) or self._look(name)  # another process may have injected the fault
         least = was.memory + self.mib * _MIB
         pids = [str(process.pid) for process in family(self.driver, name)]
         self.driver.limit(name, memory=min(least, was.memory_limit or least))
@@ -141,26 +139,22 @@ class NoProcesses(_NodeLimit, kind="pids"):
 
     restored = ("pids",)
 
-    def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
-        super().__init__(context, spec)
-        self._limits: dict[str, int] = {}
-
     def _strike(self, name: str) -> None:
         """Set the limit to the current number."""
         counts = []
         for _ in range(_COUNTS):
             counts.append(self.driver.usage(name).pids)
             time.sleep(0.1)
-        self._limits[name] = max(1, min(counts))
-        self.driver.limit(name, pids=self._limits[name])
+        self.remember(lowered={**self.facts.get("lowered", {}), name: max(1, min(counts))})
+        self._strike_again(name)
 
     def _strike_again(self, name: str) -> bool:
-        self.driver.limit(name, pids=self._limits[name])
+        self.driver.limit(name, pids=self.facts["lowered"][name])
         return True
 
     def _proof_again(self, name: str) -> str:
         """Check that the limit is still there first, because `_proof` would set it again."""
-        if not 0 < self.driver.usage(name).pids_limit <= self._limits[name]:
+        if not 0 < self.driver.usage(name).pids_limit <= self.facts["lowered"][name]:
             raise FaultHadNoEffect(f"{self.spec}: the limit of {name} is gone")
         return self._proof(name)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
@@ -25,6 +25,11 @@ EVERY = 0.5
 def start_ids(driver: Driver, names: Sequence[str]) -> dict[str, str]:
     """For each node, a string that changes when it restarts; empty while it is down. Raises LabError."""
     return {name: _start_id(driver, name) for name in names}
+
+
+def restarted(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    """The nodes that have started between two results of `start_ids`, and are not down again."""
+    return [name for name, start in before.items() if now[name] not in ("", start)]
 
 
 def _start_id(driver: Driver, name: str) -> str:
@@ -52,9 +57,8 @@ class Follower:
     def update(self, starts: dict[str, str], asked: float) -> None:
         """Apply the fault again if `starts`, which were read after the time `asked`, are new. An error is kept."""
         if starts != self.starts:
-            restarted = [name for name, start in starts.items() if start and start != self.starts[name]]
             try:
-                applied = self.fault.follow(restarted)
+                applied = self.fault.follow(restarted(self.starts, starts))
             except LailaError as error:  # the next update tries again
                 self.error = error
                 return
