@@ -149,6 +149,10 @@ class _Laila(ModuleType):
     def active_policy(self, policy: MemoryApi) -> None:
         _policy().activate_policy(policy)
 
+    def __reduce__(self) -> tuple[object, tuple[str]]:
+        # cloudpickle sends a plain module by its name, but not one with a class of its own.
+        return import_module, (__name__,)
+
     memory = property(
         lambda _: _policy().local().memory, doc="The pools of this process's policy, by nickname."
     )

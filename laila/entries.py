@@ -261,6 +261,34 @@ class Entry(_Fields, Wrapper):
         return f"<{self.kind.value}{name} {self.global_id}{step}>"
 
 
+class _WithoutPayload(Entry):
+    """A remembered entry whose memory the future's `data` has handed out. All but its payload can be read."""
+
+    __slots__ = ()
+
+    @property
+    def record(self) -> Encoded:  # type: ignore[override]  # an entry's record cannot be assigned either
+        raise BadValue(
+            "the future's `.data` has handed out this large value, which its holder may have changed since; use that "
+            "value, call `.wait()` or `.result` before `.data`, or remember the entry again"
+        )
+
+    @property
+    def scopes(self) -> list[str]:
+        return ["ENTRY"]
+
+    def _assign(self, other: Entry) -> None:
+        object.__setattr__(self, "__class__", Entry)
+        self._assign(other)
+
+
+def entry_without_payload(reference: str, head: bytes) -> Entry:
+    """The entry with this head of a record. Using its payload raises BadValue. Raises Corrupt."""
+    entry = Entry.from_record(split_reference(reference)[0], Encoded(head, ()))
+    object.__setattr__(entry, "__class__", _WithoutPayload)
+    return entry
+
+
 def constant(
     data: Any, *, nickname: str | None = None, global_id: str | None = None, copy: bool = True
 ) -> Entry:

@@ -18,6 +18,7 @@ from typing import Any, Protocol, Self
 
 from .common import progress
 from .common.display import Facts
+from .common.forks import unlocked_in_child
 from .common.formatting import plain
 from .common.mutex import new_mutex
 from .common.progress import Transfer
@@ -367,7 +368,7 @@ class FutureGroup(Sequence[Future], Waitable):
 # ---- guarantee ----
 
 
-_making = new_mutex()
+_making = unlocked_in_child(new_mutex())
 """Held while an event is made, so that two threads that wait for one future share one event."""
 _collector: ContextVar[tuple[list[Future], Any] | None] = ContextVar("laila_guarantee", default=None)
 """The futures of the innermost guarantee block, and the value for the block around it."""

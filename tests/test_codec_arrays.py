@@ -192,3 +192,13 @@ def test_the_codec_does_not_import_numpy() -> None:
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
+
+
+def test_every_dtype_of_ml_dtypes_is_refused_with_advice() -> None:
+    ml_dtypes = pytest.importorskip("ml_dtypes")
+    for kind in (
+        one for one in vars(ml_dtypes).values() if type(one) is type and issubclass(one, np.generic)
+    ):
+        for value in (np.zeros(3, kind), np.zeros(3, kind)[0], np.zeros(3, [("field", kind)])):
+            with pytest.raises(UnsupportedType, match="has no codec"):
+                encode(value)

@@ -198,7 +198,7 @@ def test_a_cancel_scope_ends_the_wait_and_not_the_call(backend: str) -> None:
 
 
 def test_a_guarantee_does_not_take_the_result_of_a_call() -> None:
-    """`result` is refused after `data` has handed out a large value."""
+    """Taking it would cost `data` a copy of each large value."""
 
     async def main() -> None:
         async with laila.guarantee_async:

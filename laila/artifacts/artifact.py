@@ -448,3 +448,9 @@ class Artifact(ItemList, Versioned):
         self._drafts = self._drafts[added:]
         self._next = None if self._next is asked else self._next
         self._findings, self._written_sound = None, False
+
+
+def require_artifact(method: str, value: object) -> None:
+    """Raise BadValue unless the value that was given to this method of a store is an artifact."""
+    if not isinstance(value, Artifact):
+        raise BadValue(f"{method} takes an artifact, such as create_maif() makes, not {type(value).__name__}")

@@ -23,6 +23,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from ..common.forks import unlocked_in_child
 from ..common.ids import node_id
 from ..common.secret import SECRETS_DIR, check_secret
 from ..errors import BadConfig, BadValue
@@ -47,7 +48,7 @@ class KeyCertificates:
     """A collection of certificates by public key. Safe under threads."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = unlocked_in_child(threading.Lock())
         self._pairs: dict[bytes, tuple[bytes, ...]] = {}
         self._count = 0
 

@@ -66,7 +66,10 @@ def describe_dtype(dtype: Any) -> str | bytes:
     if dtype.hasobject:
         raise _refuse(dtype, "has no codec")
     description = _describe(dtype, 0)
-    again = _build(numpy(), description, 0)
+    try:
+        again = _build(numpy(), description, 0)
+    except (TypeError, ValueError):  # float8_e5m2 of ml_dtypes calls itself `<f1`, which numpy does not have
+        raise _refuse(dtype, "has no codec") from None
     if again != dtype or again.type is not dtype.type:
         raise _refuse(dtype, "has no codec")
     return description if isinstance(description, str) else msgpack_head.pack(description)

@@ -1,7 +1,7 @@
 """The base class of objects that a `with` block closes."""
 
 from abc import ABC, abstractmethod
-from typing import Self
+from typing import NoReturn, Self
 
 
 class Closable(ABC):
@@ -15,3 +15,9 @@ class Closable(ABC):
 
     def __exit__(self, *error: object) -> None:
         self.close()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            f"a {type(self).__name__} belongs to the process that opened it, and cannot be pickled or copied; "
+            "send its address or path to the task, and open it there"
+        )

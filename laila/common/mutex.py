@@ -10,7 +10,8 @@ import _thread
 import contextlib
 import sys
 import threading
-from collections.abc import Callable
+
+from .green_threads import threads_are_green
 
 
 class _Guarded(_thread.RLock):  # type: ignore[misc]  # the stubs call it final, Python does not
@@ -27,7 +28,7 @@ class _Guarded(_thread.RLock):  # type: ignore[misc]  # the stubs call it final,
             raise
 
 
-new_mutex: Callable[[], contextlib.AbstractContextManager[object]] = (
-    _Guarded if sys.version_info[:2] == (3, 14) else threading.Lock
-)
-"""Make a lock for `with` statements. A thread must not take it twice."""
+def new_mutex() -> contextlib.AbstractContextManager[object]:
+    """Make a lock for `with` statements. A thread must not take it twice."""
+    # `threading.Lock` is looked up each time, because gevent may replace it after laila was imported.
+    return _Guarded() if sys.version_info[:2] == (3, 14) and not threads_are_green() else threading.Lock()

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from ..errors import BadConfig
 from . import forks
+from .green_threads import require_poll
 from .server_address import ServerAddress
 
 if TYPE_CHECKING:
@@ -108,6 +109,7 @@ class PostgresSession:
     def __init__(self, parameters: dict[str, Any], timeout: float, first: tuple[str, ...]) -> None:
         import psycopg
 
+        require_poll("a connection to PostgreSQL")
         self.broken = False
         """Whether the connection must be closed, not used again."""
         self.held = False

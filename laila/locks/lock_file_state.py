@@ -6,6 +6,7 @@ that comes back quickly, and every reader, looks at the gate file first (waiters
 and lets them go first.
 2. A waiter is visible at the gate file, and blocks in the kernel: without a timeout by itself, else through a helper
 thread. All requests are in the kernel's own queue, so a process that was stopped there, or died, blocks no other.
+Under gevent and eventlet a waiter polls instead.
 3. With a timeout, a waiter also tries by itself every PATIENCE seconds: some file systems wake blocked requests late.
 4. A reader also waits, for at most READER_WAIT seconds, while a writer is waiting and others read. Otherwise readers
 with overlapping holds would keep a writer out for ever.
@@ -18,12 +19,14 @@ import contextlib
 import errno
 import os
 import socket
+import threading
 import time
 from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 from time import monotonic
 
 from laila.common.durable_files import fdatasync
+from laila.common.green_threads import threads_are_green
 from laila.errors import LockUnavailable
 
 from .callers import Deadline, Holder, told
@@ -69,6 +72,7 @@ READER_WAIT = 1.0
 """Maximum seconds that a reader waits for a writer that came before."""
 READER_BACKOFF = 30.0
 """Seconds in which readers do not wait for writers, after such a wait was in vain: that writer may be stopped."""
+_FIRST_POLL, _LONGEST_POLL = 0.001, 0.02  # seconds between two tries under gevent and eventlet
 _EXCLUSIVE_NOW = LOCK_EX | LOCK_NB
 _SHARED_NOW = LOCK_SH | LOCK_NB
 _REPLACED = 100  # attempts when the lock file is removed or replaced each time
@@ -218,11 +222,23 @@ class LockFileState:
 
     def block(self, shared: bool) -> LockFile:
         """Return the locked file, however long that takes. Raises LockUnavailable."""
+        if threads_are_green():
+            return self._poll(shared)
         file = self._descriptor(shared)
         try:
             flock(file.fd, LOCK_SH if shared else LOCK_EX)
         except OSError as error:
             raise self._failed(file, error) from error
+        return file
+
+    def _poll(self, shared: bool) -> LockFile:
+        """Do what `block` does by trying repeatedly: a wait in the kernel would stop all greenlets, the holder too."""
+        pause, never = _FIRST_POLL, threading.Event()  # it yields also where `time` was not patched
+        while (file := self._try(shared)) is None:
+            if self.closed:
+                raise LockUnavailable(f"the service of the lock {self.name!r} was closed; connect again")
+            never.wait(pause)
+            pause = min(2 * pause, _LONGEST_POLL)
         return file
 
     # --- while it is held

@@ -1,8 +1,8 @@
 """The peers that a node dials: static ones always, the addresses of a `dns:` name while the name has them.
 
 One thread looks up the names in turn. Each address gets a dialer, which retries by itself. An address that is no longer
-in the answer keeps its dialer while the link is up, because DNS often drops a node that still runs. An address of this
-node itself is not dialed again while the name contains it. When a lookup fails, the known addresses stay.
+in the answer keeps its dialer while the link is up, because DNS often drops a node that still runs. An address that
+leads to this node itself is not listed as a peer. When a lookup fails, the known addresses stay.
 """
 
 from __future__ import annotations
@@ -51,7 +51,6 @@ class Discovery:
         self._resolve = resolve
         self._targets: dict[tuple[PeerSource, ListenAddress], Dialer] = {}
         """The dialer of each address, and the item of `peers` that the address comes from."""
-        self._selves: dict[PeerSource, set[ListenAddress]] = {}
         self._logged: dict[PeerSource, str] = {}
         """The last failure of each name that is in the log."""
         self._unresolved: dict[PeerSource, str] = {}
@@ -65,7 +64,7 @@ class Discovery:
         for source in self._sources:
             if not source.dns:
                 self._add(source, source.address)
-        if self._sources:
+        if any(source.dns for source in self._sources):
             self._thread = threading.Thread(target=self._run, name="laila-discovery", daemon=True)
             self._thread.start()
 
@@ -114,6 +113,7 @@ class Discovery:
                 "last_error": None if dialer.last_error is None else str(dialer.last_error),
             }
             for (source, address), dialer in targets.items()
+            if dialer.state is not DialerState.SELF
         ]
         for source, reason in unresolved.items():
             found.append({"peer": str(source), "address": None, "state": "unresolved", "last_error": reason})
@@ -128,7 +128,6 @@ class Discovery:
 
     def turn(self) -> None:
         """Look up every name once and adjust the dialers."""
-        self._drop_self()
         for source in self._sources:
             if source.dns and not self._stop.is_set():
                 self._refresh(source)
@@ -147,11 +146,9 @@ class Discovery:
                 "too many addresses", extra={"peer": str(source), "found": len(hosts), "kept": MAX_ADDRESSES}
             )
         wanted = {ListenAddress(host, source.address.port) for host in hosts[:MAX_ADDRESSES]}
-        own = self._selves.setdefault(source, set())
-        own &= wanted
         with self._lock:
             known = {address for at, address in self._targets if at == source}
-        for address in sorted(wanted - known - own, key=str):
+        for address in sorted(wanted - known, key=str):
             self._add(source, address)
         for address in known - wanted:
             self._vanished(source, address)
@@ -181,13 +178,3 @@ class Discovery:
             del self._targets[source, address]
         self._forget(dialer)
         log.info("address vanished", extra={"peer": str(source), "address": str(address)})
-
-    def _drop_self(self) -> None:
-        with self._lock:
-            own = {at: dialer for at, dialer in self._targets.items() if dialer.state is DialerState.SELF}
-            for at in own:
-                del self._targets[at]
-        for (source, address), dialer in own.items():
-            self._selves.setdefault(source, set()).add(address)
-            self._forget(dialer)
-            log.debug("this address is this node", extra={"peer": str(source), "address": str(address)})

@@ -15,8 +15,8 @@ from typing import Any
 from ..codec import Buffer, Encoded
 from ..common import buffers
 from ..common.ids import split_reference
-from ..entries import Entry, payload, require_content
-from ..errors import BadValue, EntryNotFound, LailaError, ProtocolError
+from ..entries import Entry, entry_without_payload, payload, require_content
+from ..errors import EntryNotFound, LailaError, ProtocolError
 from ..futures import Future
 from .wire.messages import (
     EXISTS,
@@ -91,7 +91,10 @@ class CallFuture(Future):
         "abandon answered answered_in_batch entries failed ids keep named op persist plural progressed progressed_at "
         "read stored"
     )
-    __slots__ = ("_progressed_at", "entries", "ids", "keep", "named", "op", "persist", "plural")
+    __slots__ = ("_left_over", "_progressed_at", "entries", "ids", "keep", "named", "op", "persist", "plural")
+
+    _left_over: list[Encoded | bytes]
+    """After `data` has handed out the answer's memory: each small record, and the head of each large one."""
 
     def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
         Future.__init__(self, "", len(ids) if plural else 1)
@@ -209,6 +212,7 @@ class CallFuture(Future):
                     value = list(map(buffers.private, value))
                 else:
                     self._value = None
+                    self._left_over = [record.head if record.buffers else record for record in value]
             try:
                 return list(map(payload, value)) if self.plural else payload(value[0])
             except BaseException:
@@ -223,12 +227,12 @@ class CallFuture(Future):
     def _to_result(self, value: Any) -> Any:
         if self.op is not REMEMBER:
             return self.data
-        if not self.entries:
-            if value is None:
-                raise BadValue(
-                    "`.data` has handed out the large values of this answer, which its holder may have changed since; "
-                    "call `.wait()` or `.result` before `.data`, or remember the entry again"
-                )
+        if not self.entries and value is None:
+            self.entries = [
+                Entry.from_record(id, left) if isinstance(left, Encoded) else entry_without_payload(id, left)
+                for id, left in zip(self.ids, self._left_over, strict=True)
+            ]
+        elif not self.entries:
             self.entries = [Entry.from_record(*pair) for pair in zip(self.ids, value, strict=True)]
         return list(self.entries) if self.plural else self.entries[0]
 

@@ -288,6 +288,8 @@ class Communication(Listed):
     def abandon(self) -> None:
         """Release all links in a forked child: it has no I/O thread, and the links belong to the parent."""
         self._closed = self.forked = True
+        if self._reactor is not None:
+            self._reactor.stopping = True  # under gevent the thread is a greenlet, which the child has too
         self._reactor = None
         for listener in self._listeners.values():
             listener.abandon()

@@ -27,6 +27,8 @@ _AGAIN = 5
 """Number of retries of a first connection that the other side drops in the handshake, as a busy node may."""
 _REDIAL = 0.1
 """Minimum seconds between a failed attempt and one that a caller asks for."""
+_RARER = 6
+"""The longest pause for an address that leads to this node, as a multiple of `reconnect_most`."""
 _DROPPED = {"closed", "broken"}
 """Reasons for the end of a link that do not show an error of this node."""
 
@@ -36,7 +38,7 @@ class DialerState(Enum):
     UP = "up"
     WAITING = "waiting"
     SELF = "self"
-    """The address is that of this node."""
+    """The address has led only to this node so far. It is still dialed: a load balancer may choose another node."""
     CLOSED = "closed"
 
 
@@ -126,7 +128,8 @@ class Dialer:
         if self.peer_id and self._communication.is_connected(self.peer_id):
             self.state = DialerState.UP  # the peer has dialed this node in the meantime
             return
-        self.state = DialerState.CONNECTING
+        if self.state is not DialerState.SELF:
+            self.state = DialerState.CONNECTING
         self.attempts += 1
         if is_literal(self.host):
             self._resolved(resolve(self.host, self.port))
@@ -142,6 +145,8 @@ class Dialer:
         self._communication.reactor.call_soon(then)
 
     def _resolved(self, addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]]) -> None:
+        if isinstance(self.last_error, SelfPeer):  # the name may have the addresses of other nodes too
+            random.shuffle(addresses)
         self._addresses = addresses
         self._next_address(Unreachable(f"{self.address} has no address"))
 
@@ -201,15 +206,18 @@ class Dialer:
             self._communication.forget_dialer(self)
             first.reject(error)
             return
-        self.state = DialerState.SELF if isinstance(error, SelfPeer) else DialerState.WAITING
-        self._communication.events.tell(
-            "dial_failed", address=self.address, kind=type(error).__name__, error=error.message
-        )
-        if self.state is DialerState.SELF:
-            return
+        # An address that has led to this node is still its own while it cannot be reached, unless it led elsewhere too.
+        was_self = self.state is DialerState.SELF
+        is_self = isinstance(error, SelfPeer) or (was_self and isinstance(error, Unreachable))
+        self.state = DialerState.SELF if is_self and not self.peer_id else DialerState.WAITING
+        if not (was_self and is_self):
+            self._communication.events.tell(
+                "dial_failed", address=self.address, kind=type(error).__name__, error=error.message
+            )
         pause = self._pause * random.uniform(0.5, 1.5)  # noqa: S311  # jitter, not a secret
         self._attempt_later(pause)
-        self._pause = min(self._communication.limits.reconnect_most, self._pause * 2)
+        longest = self._communication.limits.reconnect_most
+        self._pause = min(longest * _RARER if self.state is DialerState.SELF else longest, self._pause * 2)
 
     def _attempt_later(self, seconds: float) -> None:
         with contextlib.suppress(Closed):  # this node is closing

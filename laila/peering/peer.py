@@ -8,7 +8,7 @@ import traceback
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from dataclasses import asdict, dataclass
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from ..codec import Buffer, Encoded
 from ..common.display import Facts, Shown
@@ -18,6 +18,7 @@ from ..common.limits import Limits
 from ..common.mutex import new_mutex
 from ..errors import (
     BadValue,
+    Closed,
     DuplicateNode,
     PeerLost,
     ProtocolError,
@@ -123,6 +124,12 @@ class RemoteMemory(MemoryApi):
     def _route(self) -> tuple[Link, list[str] | None]:
         """The link, and the route for the request's envelope. Raises PeerLost."""
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a peer belongs to the process that has its link, and cannot be pickled or copied; "
+            "send its address to the task, and call laila.add_peer(address, secret) there"
+        )
+
     def _check_pool(self, pool: object) -> None:
         raise UnsupportedType(
             f"a pool of another node is named by its nickname or id there, not by {pool!r}; "
@@ -139,7 +146,7 @@ class RemoteMemory(MemoryApi):
         if route is None and len(future.ids) == 1 and link.collect(future, pool, arguments):
             return
         if self.communication.forked:
-            raise PeerLost(FORKED, executed="no")
+            raise Closed(FORKED)
         if future.op is MEMORIZE:
             heads, counts, buffers = split_records(arguments[1])
             arguments = (future.ids, heads, counts)
@@ -275,6 +282,8 @@ class Peer(RemoteMemory):
     def _route(self) -> tuple[Link, list[str] | None]:
         link = self.link if self.replaced is None else self.link_for_calls
         if link is None:
+            if self.communication.forked:
+                raise Closed(FORKED)
             raise PeerLost(
                 f"{self.name or self.global_id} is not connected; the call was not sent{self._successor()}",
                 executed="no",

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 import warnings
 import weakref
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
@@ -24,8 +25,10 @@ from ..codec import Encoded
 from ..common.buffers import copy
 from ..common.closable import Closable
 from ..common.display import Facts
+from ..common.forks import unlocked_in_child
 from ..common.ids import has_name, ids_meant
 from ..errors import BadValue, Closed, EntryNotFound, UnknownPeer
+from ..futures import Future
 from .call_future import CallFuture, at_exit, left_to_parent, tell_unread
 from .memory_api import FORKED, MemoryApi
 from .pool_operations import Put, may_block, perform, persist
@@ -72,7 +75,8 @@ class DefaultPolicy(MemoryApi, Closable):
         self._identity: Identity | None = None
         self._communication: Communication | None = None
         self._lanes: KeyedExecutor | None = None
-        self._making = threading.RLock()
+        self._worker_calls = _WorkerCalls()
+        self._making = unlocked_in_child(threading.RLock())
         self._closed = ""
         """Why the policy cannot be used any more."""
         self._was_active = False
@@ -80,7 +84,7 @@ class DefaultPolicy(MemoryApi, Closable):
             self.identity  # noqa: B018  # an unusable state directory must fail here, not at the first peer
         with _lock:
             _policies.append(self)
-            if _active is None:
+            if _active is None or _is_inherited(_active):
                 _active, _why_new, self._was_active = self, "", True
 
     @property
@@ -197,6 +201,7 @@ class DefaultPolicy(MemoryApi, Closable):
     def abandon(self) -> None:
         """Release the parent's policy in a forked child. The links belong to the parent and stay open."""
         self._closed = FORKED
+        self._worker_calls.forked = True
         if self._communication is not None:
             self._communication.abandon()
 
@@ -263,6 +268,7 @@ class DefaultPolicy(MemoryApi, Closable):
             keys = [("", store.global_id, key) for key in ids]
             grouped = store.commits_groups and future.op is Opcode.MEMORIZE and len(keys) == 1
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None
+            future.driver = self._worker_calls
             self.lanes().submit(lambda: self._run(future, store, nickname, arguments), keys, put)
         else:
             self._run(future, store, nickname, arguments)
@@ -282,6 +288,18 @@ class DefaultPolicy(MemoryApi, Closable):
             future.reject(error)
         else:
             future.resolve(value)
+
+
+class _WorkerCalls:
+    """The driver of the futures that worker threads complete. A forked child has the futures, but not the threads."""
+
+    forked = False
+
+    def drive(self, future: Future, deadline: float | None) -> None:
+        if self.forked:
+            future.reject(Closed(f"{future.what}: this process was forked; the answer goes to the parent"))
+        elif deadline is None or deadline > time.monotonic():
+            future.block(deadline)
 
 
 class Command:
@@ -318,7 +336,11 @@ _blocks: dict[object, set[threading.Thread]] = {}
 
 
 def _forked() -> None:
-    """Start a forked child without a policy: it must not write to the links of its parent."""
+    """Start a forked child without a policy: it must not write to the links of its parent.
+
+    An active peer, or a policy whose default pool is outside of its memory, stays active and refuses all calls. With
+    a new, empty memory in its place, a `memorize` would succeed, and its entry would be lost with the child.
+    """
     global _active, _lock, _why_new
     _lock = threading.RLock()
     _why_new = FORKED if _policies else _why_new
@@ -327,7 +349,15 @@ def _forked() -> None:
         for policy in _policies:
             policy.abandon()
     _policies.clear()
-    _active = None
+    if isinstance(_active, DefaultPolicy) and not may_block(_active.alpha_pool):
+        _active = None
+
+
+def _is_inherited(chosen: MemoryApi) -> bool:
+    """Whether this is a policy or a peer of the process from which this one was forked."""
+    if isinstance(chosen, DefaultPolicy):
+        return chosen._closed == FORKED
+    return bool(getattr(getattr(chosen, "communication", None), "forked", False))
 
 
 if hasattr(os, "register_at_fork"):
@@ -402,7 +432,15 @@ def _outside_blocks() -> MemoryApi:
 
 def local() -> DefaultPolicy:
     """The active policy itself if it belongs to this process, else the local policy that the active peer belongs to."""
+    global _active
     chosen = get(setting_up=True)
+    if _is_inherited(chosen):
+        with _lock:
+            if not _policies:
+                active = _active
+                DefaultPolicy()
+                _active = active or _active  # only the program can say where its entries go from now on
+            return _policies[0]
     if isinstance(chosen, DefaultPolicy):
         return chosen
     for policy in policies():

@@ -31,6 +31,7 @@ from laila.codec import Encoded
 from laila.common.buffers import readonly
 from laila.common.closable import Closable
 from laila.common.display import Facts, Shown
+from laila.common.forks import unlocked_in_child
 from laila.common.formatting import size
 from laila.common.home import expanded
 from laila.common.ids import split_reference
@@ -44,7 +45,9 @@ MAX_KEY_BYTES = 65_536
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 """A name that is valid in every server and file system."""
 
-_linking = threading.Lock()  # one for all pools: the check for a cycle and the link are one step
+_linking = unlocked_in_child(
+    threading.Lock()
+)  # one for all pools: the check for a cycle and the link are one step
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,6 +46,7 @@ from laila.common.durable_files import (
     share,
     sync_directory,
 )
+from laila.common.forks import unlocked_in_child
 from laila.common.mounts import Disk, remember, require_mounted
 from laila.errors import LailaError, StorageError
 from laila.pools.base import PoolCapabilities, StoredPool, check_key, chosen_path
@@ -79,7 +80,7 @@ class FilesystemPool(StoredPool):
         super().__init__(nickname)
         self.path = chosen_path(path, nickname)
         self._where = str(self.path)
-        self._opening = threading.Lock()
+        self._opening = unlocked_in_child(threading.Lock())
         self._alive: BinaryIO | None = None
         """The empty file of this writer, made at the first write."""
         self._process = 0
@@ -330,7 +331,12 @@ class FilesystemPool(StoredPool):
             return
         with closing(descriptor):
             _lock_within(descriptor, fcntl.LOCK_EX if alone else fcntl.LOCK_SH, self.path)
-            yield
+            try:
+                yield
+            finally:
+                # Closing is not enough: a child that was forked meanwhile has the descriptor too, and with it the lock.
+                with contextlib.suppress(OSError):
+                    fcntl.flock(descriptor, fcntl.LOCK_UN)
 
     def _make_shards(self, shards: set[str]) -> None:
         """Create directories, and also fsync those that another process has just created but not yet fsynced."""

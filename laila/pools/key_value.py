@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 
 from laila.codec import Encoded
 from laila.common.buffers import same
+from laila.common.forks import unlocked_in_child
 from laila.errors import BadConfig, LailaError, StorageError
 from laila.pools.base import Pool, PoolCapabilities, check_key
 from laila.pools.record_format import pack, unpack
@@ -32,7 +33,7 @@ class KeyValuePool(Pool):
 
     def __init__(self, *, nickname: str | None = None, **settings: Any) -> None:
         super().__init__(nickname)
-        self.__lock = threading.RLock()
+        self.__lock = unlocked_in_child(threading.RLock())
         own = [cls for cls in type(self).__mro__ if cls not in KeyValuePool.__mro__]
         for name in {name for cls in own for name in inspect.get_annotations(cls)}:
             declared: Any = getattr(type(self), name, None)

@@ -15,6 +15,7 @@ from typing import ClassVar
 
 from laila.codec import Encoded
 from laila.common.buffers import readonly, same
+from laila.common.forks import unlocked_in_child
 from laila.common.mutex import new_mutex
 from laila.errors import LimitExceeded
 from laila.pools.base import Pool, PoolCapabilities, check_key
@@ -52,7 +53,7 @@ class MemoryPool(Pool):
         self.max_bytes = max_bytes
         self._records: dict[str, Encoded] = {}
         self._nbytes = 0
-        self._writing = new_mutex()
+        self._writing = unlocked_in_child(new_mutex())
 
     def get(self, key: str) -> Encoded | None:
         record = self._records.get(key)

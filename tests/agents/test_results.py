@@ -516,3 +516,12 @@ def test_a_file_in_the_way(make: Make, shared: Path) -> None:
     (shared / "results").write_text("")
     with pytest.raises(StorageError):
         agent.publish_result("task-1", {})
+
+
+def test_keys_that_become_the_same_json_text_are_refused(tmp_path: Path) -> None:
+    with DistributedAgent("worker", tmp_path) as agent:
+        with pytest.raises(BadValue, match="twice"):
+            agent.register(metadata={"counts": {1: 5, "1": 7}})
+        with pytest.raises(BadValue, match="twice"):
+            agent.publish_result("task", {"counts": {1: 5, "1": 7}})
+        assert agent.get_result("task") is None

@@ -86,29 +86,18 @@ def test_vanished_address_is_kept_while_its_link_is_up() -> None:
     assert world.open() == []
 
 
-def test_own_address_is_left_alone_while_the_name_contains_it() -> None:
-    """The node finds itself behind the name once, not every few seconds; a reused address is tried again."""
-    world = World("dns:nodes:7400")
-    world.names["nodes"] = ["10.0.0.1", "10.0.0.2"]
+@pytest.mark.parametrize("peer", ["10.0.0.1:7400", "dns:nodes:7400"])
+def test_own_address_is_not_listed_but_keeps_its_dialer(peer: str) -> None:
+    """All nodes may have the same list of peers, and a load balancer may lead to another node the next time."""
+    world = World(peer)
+    world.names["nodes"] = ["10.0.0.1"]
     world.discovery.turn()
-    world.dialers[0].state = DialerState.SELF
-    for _ in range(3):
-        world.discovery.turn()
-    assert (world.open(), len(world.dialers)) == (["10.0.0.2:7400"], 2)
-    world.names["nodes"] = ["10.0.0.2"]
-    world.discovery.turn()
-    world.names["nodes"] = ["10.0.0.1", "10.0.0.2"]
-    world.discovery.turn()
-    assert world.open() == ["10.0.0.2:7400", "10.0.0.1:7400"]
-
-
-def test_static_peer_that_is_this_node_is_dropped() -> None:
-    """All nodes may have the same list of peers."""
-    world = World("n1:7400", "n2:7400")
     world.discovery.start()
     world.dialers[0].state = DialerState.SELF
     world.discovery.turn()
-    assert world.open() == ["n2:7400"]
+    assert (world.open(), world.discovery.view()) == (["10.0.0.1:7400"], [])
+    world.dialers[0].state = DialerState.UP
+    assert [one["state"] for one in world.discovery.view()] == ["up"]
     world.discovery.close()
 
 

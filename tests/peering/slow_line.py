@@ -19,7 +19,7 @@ class SlowLine:
         self.up: float | None = None
         self.down: float | None = None
         self.forwarded = {"up": 0, "down": 0}
-        self._target = target
+        self.target = target
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self._sockets = [self._listener]
@@ -36,7 +36,7 @@ class SlowLine:
             while True:
                 near = self._listener.accept()[0]
                 self._sockets.append(near)
-                far = socket.create_connection(("127.0.0.1", self._target))
+                far = socket.create_connection(("127.0.0.1", self.target))
                 self._sockets.append(far)
                 for direction, source, sink in (("up", near, far), ("down", far, near)):
                     buffer = queue.SimpleQueue[bytes]()

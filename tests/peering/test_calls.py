@@ -450,7 +450,20 @@ def test_data_and_result_never_share_what_can_be_written(peer: Peer) -> None:
     second = peer.remember(nickname="big", pool_nickname="store")
     second.data[0] = 99
     with pytest.raises(BadValue, match="`.result` before `.data`"):
-        _ = second.result
+        _ = second.result.data
+
+
+def test_wait_after_data_gives_the_entries_and_withholds_only_what_was_handed_out(peer: Peer) -> None:
+    large, small = laila.variable(np.zeros(100_000), nickname="large"), laila.constant(7)
+    peer.memorize([large, small], pool_nickname="store").wait()
+    future = peer.remember([large.global_id, small.global_id], pool_nickname="store")
+    future.data[0][0] = 99
+    first, second = future.wait()
+    assert (first.global_id, first.nickname, second) == (large.global_id, "large", small)
+    with pytest.raises(BadValue, match="handed out"):
+        peer.memorize(first, pool_nickname="store").wait()
+    first.data = 1
+    assert (first.data, first.evolution) == (1, 1)
 
 
 def test_a_dataclass_that_computes_in_post_init_comes_back_as_it_was(poller: str) -> None:

@@ -20,10 +20,12 @@ from laila.common.secret import new_secret
 from laila.errors import LinkError
 from laila.macros.defaults import DefaultPolicy
 from laila.peering import communication
+from laila.peering.dialer import DialerState
 from laila.peering.transport import tls
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.reactor import Patrol, Reactor
 from laila.peering.wire.messages import Hello
+from tests.peering.slow_line import slow_line
 from tests.peering.support import FAST, SECRET, node, until
 
 
@@ -185,3 +187,15 @@ def test_an_error_in_a_patrol_does_not_end_the_io_thread() -> None:
         assert done.wait(30)
     finally:
         reactor.close()
+
+
+def test_a_balanced_address_that_led_to_the_node_itself_is_dialed_again() -> None:
+    with node("a") as (a, at_a), node("b") as (b, at_b), slow_line(at_a.port) as balancer:
+        events: list[str] = []
+        a.communication.events.subscribe(lambda kind, _: events.append(kind))
+        dialer = a.communication.maintain("127.0.0.1", balancer.port, SECRET)
+        until(lambda: dialer.attempts >= 3)
+        assert dialer.state is DialerState.SELF
+        balancer.target = at_b.port
+        until(lambda: "link_up" in events)
+        assert (dialer.peer_id, events) == (b.global_id, ["dial_failed", "link_up"])

@@ -15,7 +15,7 @@ from support import FAST, IMPATIENT, SECRET, child, node, until
 
 import laila
 from laila.common.limits import Limits
-from laila.errors import DeadlineExceeded, PeerLost
+from laila.errors import Closed, DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
 from tests.ports import free_port
 
@@ -202,7 +202,7 @@ def test_a_forked_child_leaves_its_parents_links_alone() -> None:
         if pid == 0:
             code = 1
             try:
-                with pytest.raises(PeerLost):
+                with pytest.raises(Closed):
                     peer.keys("store").wait(60)
                 with DefaultPolicy(limits=FAST) as own:
                     again = own.peers[own.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]

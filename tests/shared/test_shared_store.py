@@ -486,3 +486,10 @@ def test_bad_options_are_refused(shared: Path) -> None:
         SharedArtifactStore(shared, cache_bytes=-1)
     with pytest.raises(BadValue, match="timeout"):
         SharedArtifactStore(shared, timeout=-1)
+
+
+def test_put_refuses_what_is_not_an_artifact(tmp_path: Path) -> None:
+    with SharedArtifactStore(tmp_path) as store:
+        with pytest.raises(BadValue, match="put takes an artifact, .* not list"):
+            store.put("name", [1.0, 2.0])
+        assert store.names() == []

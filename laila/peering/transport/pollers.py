@@ -14,6 +14,7 @@ import socket
 import time
 
 from ...common import forks
+from ...common.green_threads import require_poll
 from ...common.mutex import new_mutex
 from ...errors import BadConfig
 
@@ -40,6 +41,7 @@ def forced() -> bool:
 
 def new_poller() -> EpollPoller | SelectorPoller:
     """Make the fastest poller that this system has. Raises BadConfig."""
+    require_poll("a link between nodes")
     fast = not forced() and hasattr(select, "epoll") and hasattr(os, "eventfd")
     return EpollPoller() if fast else SelectorPoller()
 

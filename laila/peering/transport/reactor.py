@@ -168,7 +168,10 @@ class Reactor:
     def _run(self) -> None:
         busy = False
         while not self.stopping:
-            busy = self._handle(self._wait(busy))
+            events = self._wait(busy)
+            if self.stopping:  # in a forked child under gevent, the sockets are closed by now
+                break
+            busy = self._handle(events)
             if self._calls:
                 self._run_calls()
         for _ in range(_LAST_ROUNDS):

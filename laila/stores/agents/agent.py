@@ -34,6 +34,7 @@ from ...artifacts.trust import further_secrets, known_secret
 from ...common.clock import SYSTEM, Clock
 from ...common.closable import Closable
 from ...common.durable_files import reported
+from ...common.forks import unlocked_in_child
 from ...common.name_rules import check_name
 from ...errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
 from ...peering.transport.identity import Identity
@@ -238,7 +239,10 @@ class DistributedAgent(AgentDirectory, Closable):
         locking = StoreLocks(self._files, locks, timeout=self.timeout, node=node)
         self._files.may_write(identity, locking, self._clock.now)
         self._registry.own_beat = weakref.WeakMethod(self._beat_if_registered)
-        self._entering, self._mutex = threading.Lock(), threading.RLock()
+        self._entering, self._mutex = (
+            unlocked_in_child(threading.Lock()),
+            unlocked_in_child(threading.RLock()),
+        )
         self._beat = Heartbeat(uuid.uuid4().hex, 0, 0)
         self._registered = False
         self._heart: HeartbeatThread | None = None

@@ -37,6 +37,7 @@ from pathlib import Path
 
 from ...common.clock import Clock
 from ...common.durable_files import closing, make_directory, open_shared, reported, told
+from ...common.forks import unlocked_in_child
 from ...errors import ArtifactNotFound, Denied, LailaError
 
 GRAIN = 50
@@ -58,7 +59,7 @@ class VolumeClock:
         self._clock = clock
         self.wall = clock.wall
         self._one_clock = one_clock
-        self._mutex = threading.Lock()
+        self._mutex = unlocked_in_child(threading.Lock())
         self._first = True
         self._top = 0
         """The highest value that was ever seen on the volume."""

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from ...artifacts.canonical import json_bytes
+from ...artifacts.canonical import check_keys, json_bytes
 from ...common.name_rules import check_name
 from ...common.tables import build
 from ...errors import BadValue, LimitExceeded, UnsupportedType
@@ -111,6 +111,7 @@ def as_json(what: str, value: Mapping[str, Any], limit: str, most: int) -> dict[
     data = json_bytes(what, dict(value), ensure_ascii=False)
     if len(data) > most:
         raise _over(f"{what}, {len(data)} bytes as JSON,", limit, most, len(data))
+    check_keys(data)
     kept: dict[str, Any] = json.loads(data)
     return kept
 

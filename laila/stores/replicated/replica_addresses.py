@@ -27,10 +27,12 @@ from urllib.parse import quote, unquote
 
 from ...artifacts import TrustSet
 from ...artifacts.trust import further_secrets, known_secret
+from ...common import forks
 from ...common.home import expanded
 from ...common.host_port import format_address, split_address
 from ...common.name_rules import check_name
 from ...errors import BadConfig, LailaError, UnknownPeer, Unreachable
+from ...peering.call_future import left_to_parent
 from ...pools import Pool
 from .peer_replica import OwnNode, PeerReplica, Unavailable
 from .replica import Replica
@@ -126,6 +128,7 @@ class ReplicaAddresses:
         self._lock = threading.Lock()
         self._own: Communication | None = None
         self._undo = contextlib.ExitStack()
+        forks.connected.add(self)
 
     def open(self, place: ReplicaPlace) -> Replica:
         """Open the replica at a place; it is not called yet. Raises BadConfig, StorageError."""
@@ -149,6 +152,12 @@ class ReplicaAddresses:
         with self._lock:
             self._own, undo = None, self._undo.pop_all()
         undo.close()
+
+    def leave_to_parent(self) -> None:
+        """Close a forked child's copies of the sockets, so that the nodes notice when the parent ends."""
+        if self._own is not None:
+            with left_to_parent():
+                self._own.abandon()
 
     def _peer(self, where: str) -> Replica:
         node, _, store = where.removeprefix(SCHEME).partition("/")

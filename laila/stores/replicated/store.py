@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from ...artifacts import Artifact, Signer, TrustSet, Version, default_identity
+from ...artifacts.artifact import require_artifact
 from ...artifacts.trust import known_secret
 from ...common.clock import RateLimit
 from ...common.closable import Closable
@@ -148,6 +149,7 @@ class ReplicatedStore(Closable):
         self._lock = threading.Lock()
         self._anti_entropy: AntiEntropyWorker | None = None
         self._closed = False
+        self._pid = os.getpid()
         self._locations = ReplicaAddresses(
             self._trust,
             policy=policy or next(iter(policies()), None),
@@ -184,10 +186,7 @@ class ReplicatedStore(Closable):
         StorageError.
         """
         with self._call(name) as limit:
-            if not isinstance(artifact, Artifact):
-                raise BadValue(
-                    f"save takes an artifact, such as create_maif() makes, not {type(artifact).__name__}"
-                )
+            require_artifact("save", artifact)
             newest = self._register.newest(name, limit)
             try:
                 follow(name, artifact, newest, self._signer)
@@ -413,6 +412,7 @@ class ReplicatedStore(Closable):
     @property
     def anti_entropy(self) -> AntiEntropyWorker:
         """The anti-entropy worker, which repairs replicas in the background; started at the first use."""
+        self._check()  # before the lock, which a forked child may find held for ever
         with self._lock:
             self._check()
             if self._anti_entropy is None:
@@ -511,6 +511,8 @@ class ReplicatedStore(Closable):
 
     def close(self) -> None:
         """Wait for running calls, then release everything. Idempotent; loaded artifacts stay usable."""
+        if os.getpid() != self._pid:  # its threads and links are the parent's
+            return
         with self._lock:
             if self._closed:
                 return
@@ -530,6 +532,11 @@ class ReplicatedStore(Closable):
 
     def _check(self, *names: str) -> None:
         """Raise Closed when the store is closed, and BadName for a name that no artifact can have."""
+        if os.getpid() != self._pid:
+            raise Closed(
+                "this process was forked, and the threads and links of this replicated store stay with its parent; "
+                "open the store again here"
+            )
         if self._closed:
             raise Closed("this replicated store was closed; open it again")
         for name in names:

@@ -32,6 +32,7 @@ from pathlib import Path
 from ...artifacts import Artifact, Head, TrustSet, read_head
 from ...artifacts.layout import FOOTER
 from ...common.durable_files import AtomicWrite, remove_unlocked, reported, sweep, told
+from ...common.forks import unlocked_in_child
 from ...errors import ArtifactCorrupt, ArtifactError, StorageError
 from .store_directory import SETTLED, Fingerprint
 
@@ -80,7 +81,7 @@ class Cache:
         `damaged` (changed copies that were found and removed), `evicted`.
         """
         self._copies, self._used, self._new = (directory / part for part in ("artifacts", "used", "new"))
-        self._mutex = threading.Lock()
+        self._mutex = unlocked_in_child(threading.Lock())
         self._verified: OrderedDict[str, tuple[Head, Fingerprint]] = OrderedDict()
         self._lent: weakref.WeakKeyDictionary[Artifact, str] = weakref.WeakKeyDictionary()
         self._touched: dict[str, float] = {}

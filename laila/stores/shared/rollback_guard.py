@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...common.durable_files import reported, storage_error
+from ...common.forks import unlocked_in_child
 from ...common.macos import IS_MACOS
 from ...errors import RolledBack, StorageError
 
@@ -41,7 +42,7 @@ class RollbackGuard:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._highest: dict[str, HighWaterMark] = {}
-        self._mutex = threading.Lock()
+        self._mutex = unlocked_in_child(threading.Lock())
         self._told = False
 
     def highest(self, name: str) -> HighWaterMark | None:

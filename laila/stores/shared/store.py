@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...artifacts import Artifact, Signer, TrustSet, create_maif, default_identity
+from ...artifacts.artifact import require_artifact
 from ...artifacts.signing import agent_id_of
 from ...artifacts.trust import known_secret
 from ...common.closable import Closable
@@ -127,9 +128,10 @@ class SharedArtifactStore(Publisher, Closable):
         """Publish an artifact as the next version of `name` and return its path.
 
         Raises AlreadyPublished when the artifact was loaded from a version that is no longer the newest, BadValue for
-        a version of another name, and as `create`.
+        a version of another name or a value that is not an artifact, and as `create`.
         """
         path = self._path(name)
+        require_artifact("put", artifact)
         self._sweep()
         with self._turn(name, "publishing") as (hold, base):
             if exclusive and base.there is not None:

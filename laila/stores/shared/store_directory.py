@@ -26,6 +26,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from ...common.durable_files import identity, make_directory, refuse_links, told
+from ...common.forks import unlocked_in_child
 from ...common.mounts import Mount, mount_of, remember, require_mounted
 from ...common.name_rules import check_name, is_name
 from ...errors import StorageError, UnsafeVolume
@@ -159,7 +160,7 @@ class Fingerprint:
 
 
 _warned: set[tuple[str, ...]] = set()
-_mutex = threading.Lock()
+_mutex = unlocked_in_child(threading.Lock())
 
 
 class UnprobedVolume(UserWarning):

@@ -1,0 +1,25 @@
+"""Programs whose threads gevent or eventlet has replaced by greenlets. A system call that blocks stops all of them."""
+
+from __future__ import annotations
+
+import select
+import sys
+
+from ..errors import BadConfig
+
+
+def threads_are_green() -> bool:
+    """Return whether gevent or eventlet has patched the `threading` module."""
+    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    return bool(
+        (gevent is not None and gevent.is_module_patched("threading"))
+        or (eventlet is not None and eventlet.is_monkey_patched("thread"))
+    )
+
+
+def require_poll(what: str) -> None:
+    """Raise BadConfig if `select.poll` is missing. `what` needs it, such as "a link"."""
+    if not hasattr(select, "poll"):
+        raise BadConfig(
+            f"{what} needs select.poll, which eventlet's monkey_patch() removes; use gevent or ordinary threads"
+        )
