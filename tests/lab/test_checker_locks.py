@@ -339,6 +339,19 @@ def test_a_late_write_of_one_who_died_is_a_fault_only_where_the_store_asks_for_t
     assert kind_of(counted(late, counting(2, 0.5, 1.2, 2, "node2/0", "1:late"), fenced=True)) == "unknown"
 
 
+def test_an_unanswered_write_that_was_read_fences_older_ones() -> None:
+    ops = [
+        acquire(0, 1, "a/0", 1),
+        write("old", 2, None, "a/0"),
+        acquire(3, 4, "b/0", 2),
+        write("new", 5, None, "b/0"),
+    ]
+    assert (
+        kind_of(counted(ops, [read("new", 6, 7), read("old", 8, 9)], fenced=True))
+        == critical_section.OVERTAKEN
+    )
+
+
 def test_a_counter_that_nobody_compared_is_unknown() -> None:
     assert counted(COUNTED[0]).verdict is Verdict.UNKNOWN
     twice = [*COUNTED[0], write("1:node1/0", 5, 6, "node4/0", "count")]

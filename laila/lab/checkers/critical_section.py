@@ -57,18 +57,22 @@ def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) 
 
 
 def _overtaken(ops: Sequence[Op], tokens: Mapping[int, Any]) -> list[Explanation]:
-    """Return a fault for each read of a write with unknown outcome, after one with a greater token was acknowledged."""
+    """Return a fault for each read of a write with unknown outcome, after one with a greater token had taken effect."""
     found, writes = [], [op for op in ops if op.op == atomic.WRITE and tokens.get(id(op)) is not None]
     unknown = {plain(op.value): op for op in writes if op.outcome == UNKNOWN}
-    for read in (op for op in ops if op.op == atomic.READ and op.outcome == OK):
-        if (write := unknown.get(plain(read.result))) is not None:
-            old, done = tokens[id(write)], [op for op in writes if op.outcome == OK and op.end < read.start]
-            if newer := [op for op in done if tokens[id(op)] > old]:
-                last = max(newer, key=lambda op: op.end)
-                text = (
-                    f"{said(read)}, which had token {old}, after {said(last)} with token {tokens[id(last)]}"
-                )
-                found.append(Explanation(OVERTAKEN, f"{text} was acknowledged", (write, last, read), read))
+    reads = (op for op in ops if op.op == atomic.READ and op.outcome == OK)
+    seen = [(read, write) for read in reads if (write := unknown.get(plain(read.result))) is not None]
+    # each write that took effect, after the operation that shows it
+    proofs = [*((op, op) for op in writes if op.outcome == OK), *seen]
+    for read, write in seen:
+        old = tokens[id(write)]
+        if newer := [(proof, op) for proof, op in proofs if proof.end < read.start and tokens[id(op)] > old]:
+            proof, last = max(newer, key=lambda pair: pair[0].end)
+            how = "was acknowledged" if proof is last else "had been read"
+            text = (
+                f"{said(read)}, which had token {old}, after {said(last)} with token {tokens[id(last)]} {how}"
+            )
+            found.append(Explanation.of(OVERTAKEN, text, (write, last, proof, read), read))
     return found
 
 
