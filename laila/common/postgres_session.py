@@ -5,6 +5,9 @@ Strategy: psycopg's own `execute` waits without a limit. So statements are sent,
 When an answer did not come, or was cancelled, the session is broken: the server may still be working on the statement.
 Closing the connection makes the server end the transaction and release the locks.
 
+A proxy may send a SELECT to a standby, which lags behind and has its own locks. Every statement tells pgpool-II not to
+do that, and `read` refuses the answer of a standby behind any other proxy.
+
 A forked child never uses its parent's connections: they are kept unused, and the child opens its own.
 """
 
@@ -13,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import secrets
 import select
 import time
 from collections.abc import Callable
@@ -21,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from ..errors import BadConfig
 from . import forks
 from .green_threads import require_poll
-from .server_address import ServerAddress
+from .server_address import ServerAddress, UnsuitableServerError
 
 if TYPE_CHECKING:
     from psycopg.abc import Transformer
@@ -34,6 +38,17 @@ MAX_TRIES = 5
 EXAMPLE = "postgresql://user:password@host:5432/database"
 _BEGIN_AGAIN = ("40001", "40P01")
 """The server ended a transaction because of another one."""
+SYNCHRONOUS_COMMIT = (
+    "set_config('synchronous_commit', "
+    "coalesce(nullif(current_setting('synchronous_commit'), 'off'), 'on'), true)"
+)
+"""An SQL expression that makes the commit of its transaction wait for the disk, and keeps stricter settings.
+
+It is part of each transaction, because a reload changes open sessions and a pooler exchanges them.
+"""
+_USE_PRIMARY = "connect to the primary; behind a proxy, turn off load balancing for this user"
+_TO_PRIMARY = b"/*NO LOAD BALANCE*/ "
+"""pgpool-II sends a statement that starts with this comment to the primary."""
 
 Result = TypeVar("Result")
 
@@ -101,12 +116,9 @@ def keepalives(silence: float) -> tuple[int, int]:
 
 
 class PostgresSession:
-    """One connection, for one thread at a time. `first` is a statement, with its values, for every new connection.
+    """One connection, for one thread at a time. Raises Failed, or UnsuitableServerError for a standby."""
 
-    Raises Failed.
-    """
-
-    def __init__(self, parameters: dict[str, Any], timeout: float, first: tuple[str, ...]) -> None:
+    def __init__(self, parameters: dict[str, Any], timeout: float) -> None:
         import psycopg
 
         require_poll("a connection to PostgreSQL")
@@ -114,24 +126,39 @@ class PostgresSession:
         """Whether the connection must be closed, not used again."""
         self.held = False
         """Whether a lock of the session outlives the operation that took it."""
+        self.id = secrets.token_hex(16)
+        """A random name, with which the session can mark its backend at the server."""
         self._timeout = timeout
         self._failures = (psycopg.Error, OSError)
         try:
             self._connection = psycopg.connect(**parameters, autocommit=True)
         except self._failures as error:
+            if "session is read-only" in str(error):  # libpq's answer to `target_session_attrs`
+                raise UnsuitableServerError(str(error), _USE_PRIMARY, "EROFS") from None
             raise Failed(error, getattr(error, "sqlstate", "") or "") from error
         self._pg = self._connection.pgconn
         forks.connected.add(self)
-        try:
-            self.ask(*first)
-        except BaseException:
-            self.close()
-            raise
 
     @property
-    def backend(self) -> int:
-        """The process id at the server."""
+    def announced_pid(self) -> int:
+        """The process id that the other end announced at login. A pooler announces one of its own invention."""
         return self._pg.backend_pid
+
+    def read(self, sql: str, *values: str | bytes | int, **options: Any) -> list[tuple[Any, ...]]:
+        """Return the rows of a SELECT whose first column is never null. `options` are those of `ask`.
+
+        Raises UnsuitableServerError if a standby answered.
+        """
+        # One statement, because a proxy chooses the server for each. The join gives a row even if `sql` gives none.
+        checked = f"SELECT * FROM pg_is_in_recovery() AS standby LEFT JOIN ({sql}) AS result ON true"  # noqa: S608 - ours
+        rows = self.ask(checked, *values, **options).rows
+        if rows and rows[0][0]:
+            raise UnsuitableServerError(
+                "a standby answered, and its data may be stale",
+                _USE_PRIMARY,
+                "EROFS",
+            )
+        return [row[1:] for row in rows if row[1] is not None]
 
     def ask(
         self,
@@ -150,12 +177,13 @@ class PostgresSession:
         from psycopg.pq import Format
 
         adapter = Transformer(self._connection)
+        statement = _TO_PRIMARY + sql.encode()
         try:
             if values:  # the results are binary too, because bytes as text are twice as long
                 raw = adapter.dump_sequence(values, [PyFormat.AUTO] * len(values))
-                self._pg.send_query_params(sql.encode(), raw, adapter.types, adapter.formats, Format.BINARY)
+                self._pg.send_query_params(statement, raw, adapter.types, adapter.formats, Format.BINARY)
             else:
-                self._pg.send_query(sql.encode())
+                self._pg.send_query(statement)
             results = self._results(self._timeout if most is None else most, stop)
             return _answer(adapter, results, allowed)
         except self._failures as error:
@@ -236,16 +264,22 @@ class PostgresSessions:
     """The sessions of a lock service or a pool, opened as needed; at most `most` idle ones are kept. Thread-safe.
 
     A statement may take `timeout` seconds without progress. Keep-alives detect a server that is dead for about
-    `silence` seconds. Raises BadConfig.
+    `silence` seconds. `prepare` is called with each new session. Raises BadConfig.
     """
 
     def __init__(
-        self, url: str, first: tuple[str, ...], *, timeout: float, silence: float, most: float = math.inf
+        self,
+        url: str,
+        *,
+        timeout: float,
+        silence: float,
+        most: float = math.inf,
+        prepare: Callable[[PostgresSession], None] = lambda session: None,
     ) -> None:
         self._parameters = _parameters(url, timeout, silence)
         self.server = _server(self._parameters)
         self._timeout = timeout
-        self._first = first
+        self._prepare = prepare
         self._most = most
         self._idle: list[PostgresSession] = []
 
@@ -284,7 +318,17 @@ class PostgresSessions:
                 if session.alive():
                     return session
                 session.close()
-        return PostgresSession(self._parameters, self._timeout, self._first)
+        session = self.connect()
+        try:
+            self._prepare(session)
+        except BaseException:
+            session.close()
+            raise
+        return session
+
+    def connect(self) -> PostgresSession:
+        """Return a new session that is not prepared; the caller closes it. Raises Failed."""
+        return PostgresSession(self._parameters, self._timeout)
 
     def back(self, session: PostgresSession) -> None:
         """Take back a session: keep it for the next operation if it is usable, else close it."""

@@ -1,5 +1,4 @@
-"""Addresses of database and storage servers (`scheme://user:secret@host/path?options`), their error messages, and the
-clients of Redis.
+"""Addresses of database and storage servers (`scheme://user:secret@host/path?options`), and their error messages.
 
 No message, representation or cause of an error shows a password.
 """
@@ -13,14 +12,12 @@ import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import quote, unquote_plus, unquote_to_bytes
 
 from ..errors import BadConfig, LailaError, LockUnavailable
 
-if TYPE_CHECKING:
-    import redis
-
+SEE_LOGIN = "see that it runs and lets this user in"
 _HIDDEN = "***"
 Raised = TypeVar("Raised", bound=LailaError)
 _HOST = r"(?:\[[^]@/?#]*\]|[^]:@/?#,[]*)(?::\d*)?"
@@ -106,6 +103,19 @@ def split(
     return options, before + (mark + "&".join(kept) if any(kept) else "")
 
 
+class UnsuitableServerError(Exception):
+    """The server answers, but it cannot keep laila's guarantees. Locks and pools raise an error of laila instead.
+
+    `reason` is an errno name, and `executed` says whether the server ran the request nevertheless.
+    """
+
+    def __init__(self, problem: str, advice: str, reason: str = "ENOTSUP", *, executed: bool = False) -> None:
+        super().__init__(problem)
+        self.advice = advice
+        self.reason = reason
+        self.executed = executed
+
+
 @dataclass(frozen=True, slots=True)
 class ServerAddress:
     """A server. `kind` is its name for people, `where` its address without user and password."""
@@ -134,9 +144,9 @@ class ServerAddress:
         found.__suppress_context__ = True
         return found
 
-    def cannot_lock(self, error: BaseException, reason: str = "") -> LockUnavailable:
+    def cannot_lock(self, error: BaseException, reason: str = "", advice: str = SEE_LOGIN) -> LockUnavailable:
         """Return the error to raise for a failed request of a lock service. `reason` replaces the error's own text."""
-        text = f"{self} cannot lock now: {self.said(reason or error)}; see that it runs and lets this user in"
+        text = f"{self} cannot lock now: {self.said(reason or error)}; {advice}"
         return self.caused(LockUnavailable(text), error)
 
 
@@ -154,38 +164,3 @@ def client_library(needed_by: str, module: str, extra: str) -> ModuleType:
             f"{needed_by} needs {module.partition('.')[0]}, which is not installed; run: pip install "
             f"'laila-kit[{extra}]'"
         ) from error
-
-
-def redis_client(url: str, timeout: float, *, text: bool, retries: int = 1) -> redis.Redis:
-    """A client of Redis or Valkey that connects when first used. `text`: answers are text, not bytes. Raises BadConfig.
-
-    A request is repeated `retries` times when the idle connection had ended. One that timed out is not repeated.
-    """
-    import redis
-    from redis.backoff import NoBackoff
-    from redis.retry import Retry
-
-    try:
-        found: redis.Redis = redis.Redis.from_url(
-            url,
-            socket_timeout=timeout,
-            socket_connect_timeout=timeout,
-            **({} if url.startswith("unix:") else {"socket_keepalive": True}),
-            decode_responses=text,
-            protocol=2,
-            retry=Retry(NoBackoff(), retries, supported_errors=(redis.ConnectionError,)),
-        )
-        pool = found.connection_pool
-        pool.connection_class(**pool.connection_kwargs)  # opens no connection; raises for unknown options
-    except (ValueError, TypeError, AttributeError):
-        raise BadConfig(
-            "the Redis address cannot be used; write it as redis://user:password@host:6379/0"
-        ) from None
-    return found
-
-
-def redis_server(client: redis.Redis) -> ServerAddress:
-    """Return the server of a client for messages."""
-    kept = client.connection_pool.connection_kwargs
-    where = kept.get("path") or f"{kept.get('host', 'localhost')}:{kept.get('port', 6379)}"
-    return ServerAddress("Redis", where, kept.get("password") or "")

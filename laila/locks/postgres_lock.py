@@ -9,15 +9,19 @@ Rules
   max_connections); a few are kept for the next ones.
 - Two names with the same hash (one chance in 10^19 for a pair) exclude each other; this causes needless waits only.
 - A wait lasts at most as long as its caller allows, plus one request.
+- A lock belongs to a backend, the server's process for one connection. A pooler in transaction mode shares backends
+  between clients, and each of them would get the same lock again. So a session claims its backend by a setting, is
+  refused if another session has claimed it, and locks only in a statement that finds its own claim there.
+- Tokens come from a row, not from a sequence: after a crash `nextval` can return a number a second time.
 
 Limit: a hold lasts as long as its connection. A holder that is stopped keeps it. A holder whose machine failed, or was
 cut off, loses it after about `ttl` seconds (TCP keep-alives on both sides), and its next `lost` or `check` reports
-that. After a failover the new server does not have the locks; the tokens are in a table, and still rise. Session locks
-do not work behind a pooler that shares connections between transactions: connect to the server itself.
+that. After a failover the new server does not have the locks; the tokens are in a table, and still rise.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import math
 import threading
@@ -27,8 +31,15 @@ from typing import Any, TypeVar
 
 from laila.errors import LockUnavailable
 
-from ..common.postgres_session import SLICE, Failed, PostgresSession, PostgresSessions, keepalives
-from ..common.server_address import client_library
+from ..common.postgres_session import (
+    SLICE,
+    SYNCHRONOUS_COMMIT,
+    Failed,
+    PostgresSession,
+    PostgresSessions,
+    keepalives,
+)
+from ..common.server_address import UnsuitableServerError, client_library
 from .base import Deadline, Hold, Holder, Lock, LockCapabilities
 from .callers import told
 from .served import ServedLockService
@@ -37,6 +48,12 @@ IDLE = 4
 """Maximum number of idle connections that are kept for the next hold."""
 NO_TABLE = "42P01"
 TIMED_OUT = "55P03"
+POOLER_WAIT = 1.0
+"""Seconds that the test of a pooler waits for a second backend."""
+_CLAIMED_BY = "current_setting('laila.session', true)"
+_CLAIM = (
+    f"SELECT set_config('laila.session', $1, false), pg_backend_pid() WHERE coalesce({_CLAIMED_BY}, '') = ''"
+)
 _SETTINGS = """
 SELECT set_config(name, value, false) FROM pg_settings JOIN (VALUES
   ('statement_timeout', '0'), ('idle_session_timeout', '0'), ('idle_in_transaction_session_timeout', '0'),
@@ -51,15 +68,15 @@ CREATE TABLE IF NOT EXISTS laila_locks (
   name text PRIMARY KEY, token bigint NOT NULL, node text NOT NULL, host text NOT NULL, pid bigint NOT NULL,
   since double precision NOT NULL, purpose text NOT NULL, backend integer NOT NULL)
 """
-_SEAL = """
+_SEAL = f"""
 INSERT INTO laila_locks AS old (name, token, node, host, pid, since, purpose, backend)
 VALUES ($1, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, $2, $3, $4::bigint, $5::float8, $6,
         pg_backend_pid())
 ON CONFLICT (name) DO UPDATE SET token = greatest(old.token + 1, excluded.token), node = excluded.node,
   host = excluded.host, pid = excluded.pid, since = excluded.since, purpose = excluded.purpose,
   backend = excluded.backend
-RETURNING token
-"""
+RETURNING token, {SYNCHRONOUS_COMMIT}
+"""  # noqa: S608  # it has no values
 _LOCKS = """
   l.locktype = 'advisory' AND l.granted AND l.objsubid = 1 AND l.classid = $1::bigint::oid AND l.objid = $2::bigint::oid
   AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -79,6 +96,8 @@ class PostgresService(ServedLockService):
     Options, also in the address as `?ttl=5`: `ttl` seconds after which the lock of a holder whose machine failed is
     released, `timeout` of one request, `prefix` of the names. Creates the table `laila_locks` where it is missing; all
     nodes need the same database and schema. Raises BadConfig; connects when first used.
+
+    A pooler must be in session mode; in transaction mode, acquiring a lock raises LockUnavailable. See docs/servers.md.
     """
 
     kind = "postgresql"
@@ -88,10 +107,30 @@ class PostgresService(ServedLockService):
     def _configure(self, address: str) -> None:
         client_library("the postgresql lock service", "psycopg", "postgres")
         ttl, timeout = self.settings.ttl, self.settings.timeout
-        milliseconds = str(int(ttl * 1000))
-        first = (_SETTINGS, milliseconds, milliseconds, *map(str, keepalives(ttl)))
-        self.sessions = PostgresSessions(address, first, timeout=timeout, silence=ttl, most=IDLE)
+        self.sessions = PostgresSessions(
+            address, timeout=timeout, silence=ttl, most=IDLE, prepare=self._prepare
+        )
         self.server = self.sessions.server
+        self._pooler_tested = False
+
+    def _prepare(self, session: PostgresSession) -> None:
+        """Claim the backend of a new session; only then change its settings, which a pooler would pass on to others."""
+        if _claim_backend(session) != session.announced_pid and not self._pooler_tested:
+            self._test_pooler(session)
+            self._pooler_tested = True
+        milliseconds = str(int(self.settings.ttl * 1000))
+        session.ask(_SETTINGS, milliseconds, milliseconds, *map(str, keepalives(self.settings.ttl)))
+
+    def _test_pooler(self, session: PostgresSession) -> None:
+        """Refuse a pooler in transaction mode before the first lock, which might never be released there.
+
+        Such a pooler gives the idle backend of `session` to a second client, or gives `session` another one.
+        """
+        # A pooler in session mode may have no room for a second client, so a failure says nothing against it.
+        with contextlib.suppress(Failed), contextlib.closing(self.sessions.connect()) as second:
+            _claim_backend(second, POOLER_WAIT)
+        for _ in range(2):  # with round robin, every other statement may reach the right backend
+            _on_own_backend(session, "true")
 
     def _place(self, name: str) -> str:
         """Return the name's row in the table."""
@@ -101,6 +140,8 @@ class PostgresService(ServedLockService):
         """Return the result of `operation`, which has a connection for itself. Raises LockUnavailable."""
         try:
             return self.sessions.use(operation)
+        except UnsuitableServerError as error:
+            failure = self.server.cannot_lock(error, advice=error.advice)
         except Failed as failed:
             failure = self.unavailable(failed)
         raise failure
@@ -134,21 +175,22 @@ class PostgresService(ServedLockService):
     def _locked(self, session: PostgresSession, row: str, wait: Deadline, shared: bool) -> bool:
         """Try to get the lock; return whether the session has it."""
         form = "_shared" if shared else ""
-        answer = session.ask(f"SELECT pg_try_advisory_lock{form}({number(row)})")
-        if answer.rows[0][0]:
+        if _on_own_backend(session, f"pg_try_advisory_lock{form}({number(row)})"):
             return True
         if wait.over:
             return False
         left = None if wait.timeout is None else wait.left(wait.timeout)
         milliseconds = 0 if left is None else max(1, min(math.ceil(left * 1000), 2**31 - 1))
-        answer = session.ask(
-            f"SET lock_timeout = {milliseconds}; SELECT pg_advisory_lock{form}({number(row)})",
+        granted = _on_own_backend(
+            session,
+            f"pg_advisory_lock{form}({number(row)}) IS NOT NULL",
+            before=f"SET LOCAL lock_timeout = {milliseconds}; ",
             allowed=(TIMED_OUT,),
             most=math.inf if left is None else left + self.settings.timeout,
             stop=lambda: wait.given_up or self.closed,
         )
         self._require_open()
-        return bool(answer.rows)
+        return granted
 
     def _seal(self, session: PostgresSession, row: str, since: float, purpose: str) -> int:
         """Write the next token and the holder's record into the row; return the token."""
@@ -160,19 +202,46 @@ class PostgresService(ServedLockService):
         return int(answer.rows[0][0])
 
     def _last(self, session: PostgresSession, row: str) -> int:
-        answer = session.ask("SELECT token FROM laila_locks WHERE name = $1", row, allowed=(NO_TABLE,))
-        return int(answer.rows[0][0]) if answer.rows else 0
+        rows = session.read("SELECT token FROM laila_locks WHERE name = $1", row, allowed=(NO_TABLE,))
+        return int(rows[0][0]) if rows else 0
 
     def _look(self, lock: Lock) -> tuple[Holder | None, str]:
         halves = number(lock.place) >> 32 & 0xFFFFFFFF, number(lock.place) & 0xFFFFFFFF
 
         def asked(sql: str, *values: str | int) -> list[tuple[Any, ...]]:
-            return self.use(lambda session: session.ask(sql, *values, allowed=(NO_TABLE,)).rows)
+            return self.use(lambda session: session.read(sql, *values, allowed=(NO_TABLE,)))
 
         if rows := asked(_HOLDER, *halves, lock.place):
             return Holder(*rows[0]), ""
         readers = asked(_READERS, *halves)[0][0]
         return None, f"{readers} shared holders" if readers else ""
+
+
+def _claim_backend(session: PostgresSession, timeout: float | None = None) -> int:
+    """Mark the session's backend as its own, and return the backend's process id. Raises UnsuitableServerError."""
+    rows = session.read(_CLAIM, session.id, most=timeout)
+    if not rows:
+        raise _shared_backend()
+    return int(rows[0][1])
+
+
+def _on_own_backend(session: PostgresSession, condition: str, before: str = "", **options: Any) -> bool:
+    """Evaluate an SQL condition only on the backend that the session claimed. Raises UnsuitableServerError elsewhere.
+
+    `before` is SQL for the same transaction. `options` are those of `session.ask`; without an answer it is false.
+    """
+    sql = f"{before}SELECT CASE WHEN {_CLAIMED_BY} = '{session.id}' THEN {condition} END"
+    rows = session.ask(sql, **options).rows
+    if rows == [(None,)]:
+        raise _shared_backend()
+    return rows == [(True,)]
+
+
+def _shared_backend() -> UnsuitableServerError:
+    return UnsuitableServerError(
+        "a pooler shares its sessions between clients, so two of them could hold one lock",
+        "connect to the server itself, or set pool_mode = session and keep the default server_reset_query",
+    )
 
 
 def number(text: str) -> int:
@@ -195,7 +264,7 @@ class PostgresHold(Hold):
                 return "it was released"
             try:
                 answer = self._session.ask(
-                    "SELECT pg_backend_pid(), (SELECT token FROM laila_locks WHERE name = $1)",
+                    f"SELECT {_CLAIMED_BY}, (SELECT token FROM laila_locks WHERE name = $1)",  # noqa: S608  # no values
                     self._lock.place,
                     allowed=(NO_TABLE,),
                 )
@@ -204,8 +273,8 @@ class PostgresHold(Hold):
                 return f"its connection ended ({self._service.unavailable(failed)})"
             if not answer.rows:
                 return ""
-            backend, token = answer.rows[0]
-            if backend != self._session.backend:
+            claim, token = answer.rows[0]
+            if claim != self._session.id:
                 return "a pooler gave its connection to another client"
             return "another client took it since" if (token or 0) > self.token else ""
 
@@ -215,8 +284,9 @@ class PostgresHold(Hold):
         form = "_shared" if self.shared else ""
         if not session.broken:
             try:
-                answer = session.ask(f"SELECT pg_advisory_unlock{form}({number(self._lock.place)})")
-                session.broken = answer.rows != [(True,)]
-            except Failed:
+                session.broken = not _on_own_backend(
+                    session, f"pg_advisory_unlock{form}({number(self._lock.place)})"
+                )
+            except (Failed, UnsuitableServerError):
                 session.broken = True
         self._service.sessions.back(session)

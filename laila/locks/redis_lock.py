@@ -18,10 +18,12 @@ Waiters are served in order of arrival. Readers get the lock together, but never
 client that leaves wakes those that have their turn, through their bells. A dead holder wakes no waiter; the next
 attempt of the waiters finds that the lock is free.
 
+A server that may evict keys is refused at each acquisition, since it could drop a held lock and grant it again.
+
 Limit: a lock is as durable as the server's data. The locks are lost when a server restarts without persistence, fails
-over to a replica that lags, evicts keys or is flushed. Then two processes can hold a lock at once, until the first one
-asks (`lost`, `check`) or renews, which happens three times in a lease. Fencing tokens still rise, as long as the
-server's wall clock does. Only one server is used; there is no quorum of several.
+over to a replica that lags, or is flushed. Then two processes can hold a lock at once, until the first one asks
+(`lost`, `check`) or renews, which happens three times in a lease. Fencing tokens still rise, as long as the server's
+wall clock does. Only one server is used; there is no quorum of several.
 """
 
 from __future__ import annotations
@@ -29,18 +31,15 @@ from __future__ import annotations
 import json
 import secrets
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
-from ..common.server_address import client_library, redis_client, redis_server
+from ..common.redis_client import Command, RedisClient, RedisReply
+from ..common.server_address import UnsuitableServerError, client_library
+from ..errors import LockUnavailable
 from .base import Deadline, Holder, Lock
 from .callers import told
 from .served import BEATS, LeasedHold, LeasedLockService, now
 
-if TYPE_CHECKING:
-    import redis
-
-T = TypeVar("T")
 _HEAD = """
 local X, R, Q, W, T = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
 local who, ttl = ARGV[1], tonumber(ARGV[2])
@@ -188,13 +187,9 @@ class RedisHold(LeasedHold):
     def doze(self, wait: Deadline) -> None:
         """Wait until the server wakes `who`, it is time to ask again, the wait is over or the service is closed."""
         service = self.service
-
-        def listen(client: redis.Redis) -> Any:
-            rest = min(self._asks_again - now(), service.slice)
-            return client.blpop([f"{self.keys[-1]}:{self.who}"], max(0.01, wait.left(rest)))
-
         while not (wait.over or service.closed or now() >= self._asks_again):
-            if service.ask(listen) is not None:
+            seconds = max(0.01, wait.left(min(self._asks_again - now(), service.slice)))
+            if service.ask(("BLPOP", f"{self.keys[-1]}:{self.who}", seconds)).results[0] is not None:
                 return
 
     def ask_loss(self, timeout: float) -> str:
@@ -202,7 +197,7 @@ class RedisHold(LeasedHold):
         return self.term.loss
 
     def remove(self, timeout: float) -> None:
-        self.service.run(LEAVE, self.keys, self.who, timeout=timeout)
+        self.service.ask(self.service.script(LEAVE, self.keys, self.who), timeout=timeout)
 
 
 class RedisService(LeasedLockService):
@@ -210,6 +205,9 @@ class RedisService(LeasedLockService):
 
     Options, also in the address as `?ttl=5`: `ttl` seconds of a lease, `timeout` of one request, `prefix` of the keys.
     The address may contain options of redis-py, such as `ssl_ca_certs`. Raises BadConfig; connects when first used.
+
+    The server must be a primary with `maxmemory-policy noeviction`, or without `maxmemory`; otherwise acquiring a lock
+    raises LockUnavailable. See docs/servers.md.
     """
 
     kind = "redis"
@@ -221,35 +219,36 @@ class RedisService(LeasedLockService):
 
     def _after_fork(self) -> None:
         super()._after_fork()
-        self._clients: dict[float, redis.Redis] = {}
         self._milliseconds = int(self.ttl * 1000)
         self._longest = max(self.settings.timeout, self.slice * 2)
-        self._client(self._longest)
+        self._client = RedisClient(self._url, self._longest)
+        self.server = self._client.server
 
-    def _client(self, timeout: float) -> redis.Redis:
-        """Return a client whose requests take at most `timeout` seconds."""
-        with self._mutex:
-            if timeout not in self._clients:
-                self._clients[timeout] = client = redis_client(self._url, timeout, text=True)
-                self.server = redis_server(client)
-            return self._clients[timeout]
-
-    def ask(self, work: Callable[[redis.Redis], T], timeout: float | None = None) -> T:
-        """Return the result of `work`. Raises LockUnavailable, naming the server, when it fails or takes too long."""
+    def ask(self, *commands: Command, timeout: float | None = None) -> RedisReply:
+        """Run the commands. Raises LockUnavailable, naming the server, when that fails or takes too long."""
         from redis import RedisError
 
         try:
-            return work(self._client(timeout or self._longest))
+            return self._client.execute(*commands, timeout=timeout or self._longest)
+        except UnsuitableServerError as error:
+            failure = self.server.cannot_lock(error, advice=error.advice)
         except (RedisError, OSError) as error:
             failure = self.server.cannot_lock(error)
         raise failure
 
-    def run(
-        self, script: str, keys: list[str], who: str = "", *others: str, timeout: float | None = None
-    ) -> Any:
-        """Return the answer of a script. Raises LockUnavailable."""
-        arguments: list[str | int] = [who, self._milliseconds, *others]
-        return self.ask(lambda client: client.register_script(_HEAD + script)(keys, arguments), timeout)
+    def script(self, body: str, keys: list[str], who: str = "", *others: str) -> Command:
+        """Return the command that runs a script. It contains the text, so a new primary needs no preparation."""
+        return ("EVAL", _HEAD + body, len(keys), *keys, who, self._milliseconds, *others)
+
+    def run(self, body: str, keys: list[str], *arguments: str) -> Any:
+        """Return the answer of a script that relies on all keys of a lock being there. Raises LockUnavailable."""
+        reply = self.ask(self.script(body, keys, *arguments))
+        if reply.eviction:
+            raise LockUnavailable(
+                f"{self.server} has maxmemory-policy {reply.eviction}, so it may evict a held lock and grant it to a "
+                "second client; set maxmemory-policy to noeviction, or keep the locks in another server"
+            )
+        return reply.results[0]
 
     def keys(self, name: str) -> list[str]:
         """Return the keys of a lock in the order that the scripts need; the braces keep them in one cluster slot."""
@@ -264,16 +263,9 @@ class RedisService(LeasedLockService):
         holds = [each for each in requests if each.held]
         if not holds:
             return
-
-        def work(client: redis.Redis) -> list[Any]:
-            script = client.register_script(_HEAD + RENEW)
-            with client.pipeline(transaction=False) as pipe:  # one round trip
-                for hold in holds:
-                    script(keys=hold.keys, args=[hold.who, self._milliseconds], client=pipe)
-                return pipe.execute()
-
+        renewals = [self.script(RENEW, hold.keys, hold.who) for hold in holds]
         sent = now()
-        for hold, answer in zip(holds, self.ask(work, timeout), strict=True):
+        for hold, answer in zip(holds, self.ask(*renewals, timeout=timeout).results, strict=True):
             if answer == 1:
                 hold.term.renewed(sent)
             else:
@@ -281,6 +273,4 @@ class RedisService(LeasedLockService):
 
     def _shut(self) -> None:
         super()._shut()
-        for client in self._clients.values():
-            client.close()
-            client.connection_pool.disconnect()
+        self._client.close()

@@ -21,12 +21,12 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Encoded
 from laila.common import buffers, forks
-from laila.common.postgres_session import Failed, PostgresSession, PostgresSessions
-from laila.common.server_address import ServerAddress
+from laila.common.postgres_session import SYNCHRONOUS_COMMIT, Failed, PostgresSession, PostgresSessions
+from laila.common.server_address import SEE_LOGIN, ServerAddress, UnsuitableServerError
 from laila.errors import Corrupt
 from laila.pools.base import PoolCapabilities
 from laila.pools.record_format import pack, unpack
-from laila.pools.server import SEE_LOGIN, ServerPool, system_reason
+from laila.pools.server import ServerPool, system_reason
 
 CHUNK = 16 << 20
 """Bytes of an entry in one row."""
@@ -69,9 +69,8 @@ _FIRST_CHUNK = (
     "WHERE pool = $1 AND id = $2) FROM laila_records WHERE pool = $1 AND id = $2"
 )
 _GROUP = 500  # entries per SELECT statement
-_ALWAYS_SYNC = (
-    "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"
-)
+_PROBE = "SELECT current_setting('fsync') WHERE NOT EXISTS (SELECT FROM laila_records WHERE false)"
+_DURABILITY = f"SELECT current_setting('fsync'), {SYNCHRONOUS_COMMIT}"
 _REASONS = {
     "53100": "ENOSPC", "53200": "ENOMEM", "53300": "EAGAIN", "25006": "EROFS", "42501": "EACCES", "57014": "ETIMEDOUT",
     "55P03": "EBUSY", "40001": "EBUSY", "40P01": "EBUSY", "58030": "EIO", "3D000": "ENOENT", "42P01": "ENOENT",
@@ -90,9 +89,10 @@ class PostgresPool(ServerPool):
     tables `laila_records` and `laila_chunks` are created when they are missing. Connects when first used, and again
     after a lost connection. With only a nickname it takes `POSTGRES_URL`, else libpq's defaults, such as `PGHOST`.
 
-    Durable: `synchronous_commit` is never off, so an acknowledged write is in the server's log on its disk (as long as
-    the server runs with `fsync`). `put_many` and `delete_many` are one transaction. Any number of processes and
-    machines may use the pool at once.
+    Durable: `synchronous_commit` is never off for the pool's transactions, so an acknowledged write is in the server's
+    log on its disk. A server with `fsync = off` is refused for writes with StorageError (ENOTSUP). `put_many` and
+    `delete_many` are one transaction. Any number of processes and machines may use the pool at once, also through a
+    pooler; see docs/servers.md.
 
     Raises BadConfig for an address that cannot be used, and when psycopg is not installed.
     """
@@ -103,7 +103,7 @@ class PostgresPool(ServerPool):
     usual: ClassVar[tuple[str, str]] = ("POSTGRES_URL", "postgresql://")
 
     def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
-        self._sessions = PostgresSessions(url, (_ALWAYS_SYNC,), timeout=self.timeout, silence=self.timeout)
+        self._sessions = PostgresSessions(url, timeout=self.timeout, silence=self.timeout)
         self._preparing = threading.Lock()
         self._prepared = False
         forks.connected.add(self)
@@ -167,7 +167,8 @@ class PostgresPool(ServerPool):
         return self._total("coalesce(sum(size), 0)::bigint")
 
     def probe(self) -> None:
-        self._look("read", "SELECT 1::bigint FROM laila_records WHERE false")
+        self._prepare()
+        self._use("use", lambda session: _require_fsync(session.read(_PROBE)))
 
     def _total(self, what: str) -> int:
         rows = self._look("count", f"SELECT {what} FROM laila_records WHERE pool = $1", self.name)  # noqa: S608 - ours
@@ -211,7 +212,7 @@ class PostgresPool(ServerPool):
         """Return an entry of several rows, all from one snapshot; None when it was deleted meanwhile."""
         pool, id_ = self.name, _id(key)
         session.ask("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        rows = session.ask(_FIRST_CHUNK, pool, id_).rows
+        rows = session.read(_FIRST_CHUNK, pool, id_)
         if not rows:
             session.ask("COMMIT")
             return None
@@ -223,9 +224,9 @@ class PostgresPool(ServerPool):
         whole[: len(content)] = content
         at, number = len(content), 1
         while at < size:
-            rows = session.ask(
+            rows = session.read(
                 "SELECT data FROM laila_chunks WHERE pool = $1 AND id = $2 AND number = $3", pool, id_, number
-            ).rows
+            )
             if not rows or at + len(rows[0][0]) > size:
                 raise damaged
             whole[at : at + len(rows[0][0])] = rows[0][0]
@@ -237,7 +238,7 @@ class PostgresPool(ServerPool):
 
     def _look(self, doing: str, sql: str, *values: str | bytes | int) -> list[tuple[Any, ...]]:
         self._prepare()
-        return self._use(doing, lambda session: session.ask(sql, *values).rows)
+        return self._use(doing, lambda session: session.read(sql, *values))
 
     def _change(
         self, doing: str, operation: Callable[[PostgresSession], Result], *, repeatable: bool = True
@@ -250,6 +251,7 @@ class PostgresPool(ServerPool):
 
         def transaction(session: PostgresSession) -> Result:
             session.ask("BEGIN ISOLATION LEVEL READ COMMITTED")
+            _require_fsync(session.ask(_DURABILITY).rows)
             result = operation(session)
             session.ask("COMMIT")
             return result
@@ -270,6 +272,8 @@ class PostgresPool(ServerPool):
         """Return the result of `operation`, which has a connection for itself. Raises StorageError."""
         try:
             return self._sessions.use(operation, repeatable=repeatable)
+        except UnsuitableServerError as error:
+            failure = self._failed(doing, error, error.reason, error.advice)
         except Failed as failed:
             reason = _reason(failed)
             refused = failed.sqlstate and not failed.lost and reason != "EACCES"
@@ -285,8 +289,17 @@ class PostgresPool(ServerPool):
         self._preparing = threading.Lock()
 
 
+def _require_fsync(rows: list[tuple[Any, ...]]) -> None:
+    """Raise UnsuitableServerError unless the server's `fsync`, which is the first value in `rows`, is on."""
+    if rows[0][0] != "on":
+        raise UnsuitableServerError(
+            "it runs with fsync = off, so a power cut would lose acknowledged entries",
+            "set fsync = on in its configuration",
+        )
+
+
 def _create_tables(session: PostgresSession) -> None:
-    if not session.ask("SELECT 1::bigint WHERE to_regclass('laila_chunks') IS NOT NULL").rows:
+    if not session.read("SELECT 1::bigint WHERE to_regclass('laila_chunks') IS NOT NULL"):
         session.ask(f"BEGIN; {_SCHEMA}; COMMIT")
 
 

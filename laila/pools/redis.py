@@ -5,18 +5,20 @@ Strategy: a pool is one hash, `laila/pool/<name>`: a field per key, whose value 
 
 Rules
 - An idempotent command is sent again once, when the connection had ended; a swap never is.
+- A server that may evict keys without an expiry time would drop the whole hash. There, writes are refused, and so is
+  every answer that says that an entry is absent. Entries that are still there can be read and deleted.
 - A value in Redis is limited to 512 MiB: a larger entry is refused with LimitExceeded.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 from laila.codec import Buffer, Encoded
 from laila.common import buffers
-from laila.common.server_address import ServerAddress, redis_client, redis_server
+from laila.common.redis_client import Command, RedisClient, RedisReply
+from laila.common.server_address import ServerAddress, UnsuitableServerError
 from laila.errors import LimitExceeded
 from laila.pools.base import PoolCapabilities
 from laila.pools.record_format import pack, unpack
@@ -33,10 +35,10 @@ redis.call('HSET', KEYS[1], ARGV[1], ARGV[3])
 return 1
 """
 _REASONS = {
-    "OOM": "ENOSPC", "READONLY": "EROFS", "MISCONF": "EIO", "LOADING": "EBUSY", "BUSY": "EBUSY", "NOPERM": "EACCES",
-    "NOAUTH": "EACCES", "WRONGPASS": "EACCES", "MASTERDOWN": "EROFS", "NOREPLICAS": "EROFS", "WRONGTYPE": "EEXIST",
+    "OOM": "ENOSPC", "MISCONF": "EIO", "LOADING": "EBUSY", "BUSY": "EBUSY", "NOPERM": "EACCES", "NOAUTH": "EACCES",
+    "WRONGPASS": "EACCES", "NOREPLICAS": "EROFS", "WRONGTYPE": "EEXIST",
     # redis-py has classes for these errors, and removes the server's error code from their text
-    "OutOfMemoryError": "ENOSPC", "ReadOnlyError": "EROFS", "BusyLoadingError": "EBUSY", "NoPermissionError": "EACCES",
+    "OutOfMemoryError": "ENOSPC", "BusyLoadingError": "EBUSY", "NoPermissionError": "EACCES",
 }  # fmt: skip
 
 
@@ -51,6 +53,9 @@ class RedisPool(ServerPool):
     always`. Any number of processes and machines may use the pool at once. `put_many` is all or nothing for up to 64
     MiB; larger batches are sent in parts of that size.
 
+    A replica is refused with StorageError (EROFS), and so is a server with `maxmemory` and one of the eviction policies
+    `allkeys-*` (ENOTSUP). Both are checked with every request; see docs/servers.md.
+
     Raises BadConfig for an address that cannot be used, and when redis-py is not installed.
     """
 
@@ -61,55 +66,45 @@ class RedisPool(ServerPool):
 
     def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
         self._hash = f"laila/pool/{self.name}"
-        self._again = redis_client(url, self.timeout, text=False)
-        self._once = redis_client(url, self.timeout, text=False, retries=0)
-        self._exchange = self._once.register_script(_SWAP)
-        return redis_server(self._again)
+        self._client = RedisClient(url, self.timeout)
+        self._known_to_keep = False
+        """Whether the last reply showed a server that does not evict the hash."""
+        return self._client.server
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
-        with self._asking("write"):
+        for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
             if replace:
-                for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
-                    self._again.hset(self._hash, items=[each for pair in part.items() for each in pair])
+                self._change("write", ("HSET", self._hash, *(each for pair in part.items() for each in pair)))
             else:
-                for key, record in batch.items():
-                    self._again.hsetnx(self._hash, key, _packed(key, record))
+                self._change("write", *(("HSETNX", self._hash, *pair) for pair in part.items()))
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         expected = b"" if before is None else _packed(key, before)
-        with self._asking("swap", once=True):
-            return bool(self._exchange(keys=[self._hash], args=[key, expected, _packed(key, after)]))
+        swap = ("EVAL", _SWAP, 1, self._hash, key, expected, _packed(key, after))
+        return bool(self._change("swap", swap, repeatable=False)[0])
 
     def _remove(self, keys: list[bytes]) -> int:
-        with self._asking("delete"):
-            return sum(
-                int(self._once.hdel(self._hash, *keys[start : start + _GROUP]))
-                for start in range(0, len(keys), _GROUP)
-            )
+        return sum(
+            self._execute("delete", ("HDEL", self._hash, *group), repeatable=False).results[0]
+            for group in _groups(keys)
+        )
 
     def empty(self) -> None:
-        with self._asking("delete"):
-            self._again.unlink(self._hash)
+        self._execute("delete", ("UNLINK", self._hash))
 
     def _all_keys(self) -> Iterator[str]:
-        with self._asking("list"):
-            return self._decoded(self._fields())
+        return self._decoded(self._summary("list", "HKEYS"))
 
     def count(self) -> int:
-        with self._asking("count"):
-            return int(self._again.hlen(self._hash))
+        return int(self._summary("count", "HLEN"))
 
     def nbytes(self) -> int:
-        with self._asking("count"):
-            return sum(self._each("hstrlen", self._fields()))
+        return sum(self._each("count", "HSTRLEN", self._summary("count", "HKEYS")))
 
     # -- reading -----------------------------------------------------------------------------------------
 
     def _read(self, keys: list[bytes]) -> list[Encoded | None]:
-        found: list[Buffer | None] = []
-        with self._asking("read"):
-            for start in range(0, len(keys), _GROUP):
-                found += self._values(keys[start : start + _GROUP])
+        found = [value for group in _groups(keys) for value in self._values(group)]
         return [
             None if value is None else unpack(value, key, self._place(key))
             for key, value in zip(keys, found, strict=True)
@@ -119,9 +114,12 @@ class RedisPool(ServerPool):
         """Read one group. If large buffers are counted, memory for its large values is allocated before."""
         memory: dict[int, memoryview] = {}
         if buffers.counting():
-            sizes = enumerate(self._each("hstrlen", keys))
+            sizes = enumerate(self._each("read", "HSTRLEN", keys))
             memory = {at: buffers.allocate(size) for at, size in sizes if size >= buffers.MAP_FROM}
-        found = cast("list[Buffer | None]", self._again.hmget(self._hash, keys))
+        reply = self._execute("read", ("HMGET", self._hash, *keys))
+        found: list[Buffer | None] = reply.results[0]
+        if None in found:
+            self._refuse_eviction("read", reply)
         for at, room in memory.items():
             value = memoryview(found[at] or b"")
             if len(value) == len(room):  # else another program has just replaced it
@@ -130,52 +128,79 @@ class RedisPool(ServerPool):
         return found
 
     def _find(self, keys: list[bytes]) -> list[bool]:
-        with self._asking("read"):
-            return list(map(bool, self._each("hexists", keys)))
+        return list(map(bool, self._each("read", "HEXISTS", keys)))
 
-    def _each(self, command: str, keys: list[bytes]) -> list[int]:
-        """Return the answer to a command for each field."""
+    def _each(self, doing: str, command: str, keys: list[bytes]) -> list[int]:
+        """Return the answer to a command for each field; 0 for a field that is absent."""
         found: list[int] = []
-        for start in range(0, len(keys), _GROUP):
-            with self._again.pipeline(transaction=False) as pipeline:
-                for key in keys[start : start + _GROUP]:
-                    getattr(pipeline, command)(self._hash, key)
-                found += pipeline.execute()
+        for group in _groups(keys):
+            reply = self._execute(doing, *((command, self._hash, key) for key in group))
+            if not all(reply.results):
+                self._refuse_eviction(doing, reply)
+            found += reply.results
         return found
 
-    def _fields(self) -> list[bytes]:
-        return cast("list[bytes]", self._again.hkeys(self._hash))
+    def _summary(self, doing: str, command: str) -> Any:
+        """Return the answer to a command about the whole hash."""
+        reply = self._execute(doing, (command, self._hash))
+        self._refuse_eviction(doing, reply)
+        return reply.results[0]
 
     # -- the server --------------------------------------------------------------------------------------
 
-    @contextlib.contextmanager
-    def _asking(self, doing: str, *, once: bool = False) -> Iterator[None]:
-        """Translate the errors of redis-py. `once`: the request makes a change that must not be made twice."""
+    def _change(self, doing: str, *commands: Command, repeatable: bool = True) -> list[Any]:
+        """Run commands that store entries. They succeed only in a server that keeps them."""
+        if not self._known_to_keep:
+            self._refuse_eviction(doing, self._execute(doing))
+        reply = self._execute(doing, *commands, repeatable=repeatable)
+        self._refuse_eviction(doing, reply, unknown=True)  # the policy was set since the last request
+        return reply.results
+
+    def _refuse_eviction(self, doing: str, reply: RedisReply, *, unknown: bool = False) -> None:
+        if _evicts_hash(reply):
+            problem = (
+                f"with maxmemory-policy {reply.eviction} it drops the whole pool when its memory is full"
+            )
+            advice = "set maxmemory-policy to noeviction, or keep the pool in another server"
+            raise self._failed(doing, problem, "ENOTSUP", advice, unknown=unknown)
+
+    def _execute(self, doing: str, *commands: Command, repeatable: bool = True) -> RedisReply:
+        """Run the commands, and translate the errors. Not `repeatable`: a change that must not be made twice."""
         import redis
 
         self._check_open()
         try:
-            yield
+            reply = self._client.execute(*commands, repeatable=repeatable)
+        except UnsuitableServerError as error:
+            unknown = error.executed and not repeatable
+            failure = self._failed(doing, error, error.reason, error.advice, unknown=unknown)
         except redis.AuthenticationError as error:
             failure = self._failed(doing, error, "EACCES")
         except redis.TimeoutError as error:
-            failure = self._failed(doing, error, "ETIMEDOUT", "see that it runs", unknown=once)
+            failure = self._failed(doing, error, "ETIMEDOUT", "see that it runs", unknown=not repeatable)
         except (redis.ResponseError, redis.BusyLoadingError) as error:
             word = str(error).partition(" ")[0]
             reason = _REASONS.get(word) or _REASONS.get(type(error).__name__) or word or "EIO"
             failure = self._failed(doing, error, reason, "see its log")
         except redis.RedisError as error:
-            failure = self._failed(doing, error, system_reason(error), unknown=once)
+            failure = self._failed(doing, error, system_reason(error), unknown=not repeatable)
         else:
-            return
-        finally:
-            if self._closed:  # the pool was closed during the request
-                self._close()
+            self._known_to_keep = not _evicts_hash(reply)
+            return reply
         raise failure
 
     def _close(self) -> None:
-        for connected in (self._again, self._once):
-            connected.connection_pool.disconnect(inuse_connections=False)
+        self._client.close()
+
+
+def _evicts_hash(reply: RedisReply) -> bool:
+    """The `volatile-*` policies evict only keys with an expiry time, and the pool's hash has none."""
+    return bool(reply.eviction) and not reply.eviction.startswith("volatile-")
+
+
+def _groups(keys: list[bytes]) -> Iterator[list[bytes]]:
+    for start in range(0, len(keys), _GROUP):
+        yield keys[start : start + _GROUP]
 
 
 def _packed(key: bytes, record: Encoded) -> bytes:

@@ -10,13 +10,13 @@ import os
 from abc import abstractmethod
 from typing import Any, ClassVar
 
-from laila.common.server_address import ServerAddress, client_library, split
+from laila.common.display import Facts
+from laila.common.server_address import SEE_LOGIN, ServerAddress, client_library, split
 from laila.errors import BadConfig, StorageError
 from laila.pools.base import NAME, StoredPool
 
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0
-SEE_LOGIN = "see that it runs and lets this user in"
 
 
 class ServerPool(StoredPool):
@@ -64,13 +64,24 @@ class ServerPool(StoredPool):
         """Prepare the client, which connects when first used, and return the server. `said`: the pool's options."""
 
     def _failed(
-        self, doing: str, error: BaseException, reason: str, advice: str = SEE_LOGIN, *, unknown: bool = False
+        self,
+        doing: str,
+        error: BaseException | str,
+        reason: str,
+        advice: str = SEE_LOGIN,
+        *,
+        unknown: bool = False,
     ) -> StorageError:
         """Return the error to raise for a failed request. `unknown`: the server may have carried it out."""
         if unknown:
             advice += "; the change may have been made: check before trying again"
         text = f"cannot {doing} pool {self.name!r} in {self.server}: {self.server.said(error)} ({reason}); {advice}"
-        return self.server.caused(StorageError(text, reason=reason), error)
+        failure = StorageError(text, reason=reason)
+        return failure if isinstance(error, str) else self.server.caused(failure, error)
+
+    def _facts(self) -> Facts:
+        facts = super()._facts()
+        return facts if self.capabilities.durable else {**facts, "durable": "depends on the server"}
 
     def _place(self, key: bytes) -> str:
         return f"entry {key[:80].decode(errors='replace')!r} of pool {self.name!r} in {self.server}"

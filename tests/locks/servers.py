@@ -238,6 +238,7 @@ class PostgresServer(Server):
     package = "postgresql"
     user = "postgres"
     crash = signal.SIGQUIT
+    fsync = "off"
     _archive: ClassVar[bytes] = b""
 
     @classmethod
@@ -254,7 +255,7 @@ class PostgresServer(Server):
     def command(self) -> list[str]:
         return [
             self.program() or "postgres", "-D", str(self.folder / "data"), "-p", str(self.port),
-            "-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories=", "-c", "fsync=off",
+            "-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories=", "-c", f"fsync={self.fsync}",
         ]  # fmt: skip
 
     def start(self) -> None:
@@ -289,6 +290,12 @@ class PostgresServer(Server):
                 return True
         except psycopg.OperationalError:
             return False
+
+
+class DurablePostgresServer(PostgresServer):
+    """PostgreSQL with its default `fsync`, which pools require."""
+
+    fsync = "on"
 
 
 def _until_stopped(pid: int) -> None:

@@ -75,7 +75,7 @@ class TestPostgresLock(ServedLock):
     def test_a_connection_that_ends_loses_the_hold(self, service, another, raw):
         """Another one gets it with a greater token; release is quiet."""
         hold = service.lock("a").acquire(0)
-        raw.execute("SELECT pg_terminate_backend(%s)", [hold._session.backend])
+        raw.execute("SELECT pg_terminate_backend(%s)", [hold._session.announced_pid])
         with another.lock("a").acquire(SOON) as later:
             assert later.token > hold.token
             assert hold.lost
@@ -175,7 +175,7 @@ class TestPostgresLock(ServedLock):
     def test_addresses(self):
         """Several hosts, ports and whatever libpq takes; what is given beats what we would set."""
         found = PostgresSessions(
-            "postgresql://me:p%40ss@one:1,two:2/db?application_name=x", (), timeout=5, silence=10
+            "postgresql://me:p%40ss@one:1,two:2/db?application_name=x", timeout=5, silence=10
         )
         server = found.server
         assert server.secret == "p@ss"  # noqa: S105  # of nobody

@@ -85,8 +85,8 @@ class TestRedisLock(LeasedLock):
             before = raw.info("stats")["total_commands_processed"]
             assert waiting.exception(20) is not None
             assert (
-                raw.info("stats")["total_commands_processed"] - before < 60
-            )  # those inside of scripts count too
+                raw.info("stats")["total_commands_processed"] - before < 100
+            )  # those inside of scripts, and the two INFO of each request, count too
 
     def test_many_readers_are_woken_by_each_other(self, server):
         """More than one release rings for; here no lease ends in time."""

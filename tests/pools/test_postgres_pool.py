@@ -17,14 +17,14 @@ from served_conformance import ServedPoolConformance
 from laila import errors
 from laila.pools import PostgresPool
 from laila.pools import postgres as postgres_module
-from tests.locks.servers import PASSWORD, PostgresServer, running, started
+from tests.locks.servers import PASSWORD, DurablePostgresServer, PostgresServer, running, started
 
 pytestmark = pytest.mark.real
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Any]:
-    yield from running(PostgresServer)
+    yield from running(DurablePostgresServer)
 
 
 @pytest.fixture
@@ -37,14 +37,14 @@ def raw(server: PostgresServer) -> Iterator[psycopg.Connection]:
 class TestPostgresPool(ServedPoolConformance):
     kind = "postgres"
     atomic_batches = True
-    server_class = PostgresServer
+    server_class = DurablePostgresServer
     client = "psycopg"
     extra = "postgres"
     keeps = True
     secret = PASSWORD
 
     def protected(self) -> tuple[Any, str, str]:
-        server = started(PostgresServer)
+        server = started(DurablePostgresServer)
         return server, server.url, server.url.replace(PASSWORD, PASSWORD[::-1])
 
     def damage(self, pool: Any) -> None:
@@ -61,17 +61,6 @@ def test_a_child_forked_while_another_thread_creates_the_tables_can_do_so_itself
         if not pid:
             os._exit(not pool._preparing.acquire(timeout=1))
         assert os.waitpid(pid, 0)[1] == 0
-
-
-def test_every_commit_waits_for_the_disk(server: PostgresServer, raw: psycopg.Connection) -> None:
-    """Also where the database says otherwise."""
-    raw.execute("ALTER DATABASE postgres SET synchronous_commit = off")
-    try:
-        with PostgresPool(server.at(pool="sync")) as pool:
-            pool.probe()
-            assert pool._look("read", "SHOW synchronous_commit") == [("on",)]
-    finally:
-        raw.execute("ALTER DATABASE postgres RESET synchronous_commit")
 
 
 def test_tables_are_made_once_by_whoever_comes_first(raw: psycopg.Connection, server: PostgresServer) -> None:
