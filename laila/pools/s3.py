@@ -8,6 +8,8 @@ condition. Batches are several requests at once.
 Rules
 - An idempotent request is sent again after a failure. A swap never is: the answer to a repeated one would not show
   whether the first one had succeeded.
+- A new object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash. Objects that
+  were stored under a longer name keep it, so an entry has one object, on which a swap is atomic.
 """
 
 from __future__ import annotations
@@ -43,13 +45,18 @@ from laila.pools.server import ServerPool, system_reason
 
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""
-MAX_NAME = 800
-"""Longest encoded name, without the prefix; S3 allows 1024 bytes."""
+MAX_NAME = 255 - len(RECORD_SUFFIX)
+"""Longest encoded key in the name of a new object. AWS allows names of 1024 bytes, but MinIO and SeaweedFS allow 255
+between two slashes, and Garage allows 479 in all (docs/servers.md).
+"""
+MAX_STORED_NAME = 800
+"""Longest encoded key in the name of an object that exists already."""
 AT_ONCE = 8
 """Maximum number of parallel requests of a batch."""
 EXAMPLE = "s3://bucket/prefix?endpoint=https://s3.example.org&region=us-east-1"
 
 _TRIES = 3
+_SEE_RIGHTS = "see that bucket, key and rights are right"
 _DIGEST = "laila-digest"
 _CHANGED = ("PreconditionFailed", "ConditionalRequestConflict", "412", "409")
 _UNKNOWN = ("NotImplemented", "501")
@@ -85,16 +92,19 @@ class S3Pool(ServerPool):
 
     The server must support `If-Match` and `If-None-Match`: one that ignores them would lose changes. The pool tests
     this before it uses them, for small and large objects, and raises StorageError (ENOTSUP) if they are ignored;
-    docs/node.md has a table.
+    docs/servers.md has a table.
 
-    Durable: S3 answers after it has stored the object. Any number of processes and machines may use the pool at once.
-    `put_many` is not all or nothing. `delete` counts the entries that existed just before the deletion. `count`,
-    `nbytes` and `keys` list the bucket.
+    As durable as the server: AWS answers after it has stored the object, but Garage, SeaweedFS and MinIO lose
+    acknowledged objects in a power cut unless they are configured as docs/servers.md says. The S3 API does not show
+    those settings, so `capabilities.durable` is false.
+
+    Any number of processes and machines may use the pool at once. `put_many` is not all or nothing. `delete` counts the
+    entries that existed just before the deletion. `count`, `nbytes` and `keys` list the bucket.
 
     Raises BadConfig for an address that cannot be used, and when boto3 is not installed.
     """
 
-    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
+    capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
     kind: ClassVar[str] = "s3"
     client: ClassVar[str] = "boto3"
     options: ClassVar[tuple[str, ...]] = ("pool", "timeout", "endpoint", "region", "profile")
@@ -153,7 +163,7 @@ class S3Pool(ServerPool):
             pieces = list(pack(*item))
             if not replace:
                 self._require(self._conditions(pieces).creates, pieces)
-            self._put(item[0], pieces, {} if replace else {"IfNoneMatch": "*"})
+            self._put(self._locate(item[0]), pieces, {} if replace else {"IfNoneMatch": "*"})
 
         self._each(put, list(batch.items()))
 
@@ -161,20 +171,22 @@ class S3Pool(ServerPool):
         pieces = list(pack(key, after))
         honoured = self._conditions(pieces)
         self._require(honoured.creates if before is None else bool(honoured.form), pieces)
-        found = self._head(key)
+        name = self._locate(key)
+        found = self._head(name)
         if before is None:
-            return found is None and self._put(key, pieces, {"IfNoneMatch": "*"}, once=True)
+            return found is None and self._put(name, pieces, {"IfNoneMatch": "*"}, once=True)
         if found is None or found["Metadata"].get(_DIGEST) != _digest(pack(key, before)):
             return False
-        return self._put(key, pieces, {"IfMatch": honoured.form.format(found["ETag"].strip('"'))}, once=True)
+        return self._put(name, pieces, {"IfMatch": honoured.form.format(found["ETag"].strip('"'))}, once=True)
 
     def _remove(self, keys: list[bytes]) -> int:
         def remove(key: bytes) -> bool:
-            there = self._head(key) is not None
-            if there:
-                with self._asking("delete"):
-                    self._client().delete_object(Bucket=self.bucket, Key=self._name(key))
-            return there
+            # A put that raced with a delete can leave both names. The hidden one goes first, so it never shows.
+            names = [name for name in dict.fromkeys((self._name(key), self._locate(key))) if self._head(name)]
+            with self._asking("delete"):
+                for name in names:
+                    self._client().delete_object(Bucket=self.bucket, Key=name)
+            return bool(names)
 
         return sum(self._each(remove, keys))
 
@@ -183,14 +195,20 @@ class S3Pool(ServerPool):
         with self._asking("delete"):
             for start in range(0, len(names), 1000):
                 some = [{"Key": name} for name in names[start : start + 1000]]
-                self._client().delete_objects(Bucket=self.bucket, Delete={"Objects": some, "Quiet": True})
+                answer = self._client().delete_objects(
+                    Bucket=self.bucket, Delete={"Objects": some, "Quiet": True}
+                )
+                if errors := answer.get("Errors"):  # they come with status 200
+                    code = errors[0].get("Code", "EIO")
+                    problem = f"{len(errors)} objects were not deleted, such as {errors[0].get('Key')}"
+                    raise self._failed("delete", problem, _REASONS.get(code, code), _SEE_RIGHTS)
 
     def _all_keys(self) -> Iterator[str]:
         names = [listed["Key"].removeprefix(self._prefix) for listed in self._list()]
         hashed = [name for name in names if name.endswith(HASHED_SUFFIX)]
-        spelled = (spelled_key(name, MAX_NAME) for name in names if not name.endswith(HASHED_SUFFIX))
+        spelled = (spelled_key(name, MAX_STORED_NAME) for name in names if not name.endswith(HASHED_SUFFIX))
         found = [*spelled, *self._each(self._key_inside, hashed)]
-        return iter([key for key in found if key is not None])
+        return iter([key for key in dict.fromkeys(found) if key is not None])
 
     def count(self) -> int:
         return sum(1 for _ in self._list())
@@ -208,17 +226,19 @@ class S3Pool(ServerPool):
         return self._each(self._entry, keys)
 
     def _find(self, keys: list[bytes]) -> list[bool]:
-        return [found is not None for found in self._each(self._head, keys)]
+        return self._each(lambda key: self._head(self._locate(key)) is not None, keys)
 
     def _entry(self, key: bytes) -> Encoded | None:
         """Return an object's record; read it again when the connection ended in the middle."""
         from botocore.exceptions import BotoCoreError, HTTPClientError
 
-        whole = memoryview(b"")
+        name, whole = self._locate(key), memoryview(b"")
         with self._asking("read", absent_is_none=True):
             for again in range(_TRIES - 1, -1, -1):
-                found = self._client().get_object(Bucket=self.bucket, Key=self._name(key))
+                found = self._client().get_object(Bucket=self.bucket, Key=name)
                 with contextlib.closing(found["Body"]) as body:
+                    if _is_directory(found):
+                        return None
                     if len(whole) != found["ContentLength"]:
                         whole = buffers.allocate(found["ContentLength"])
                     at = 0
@@ -233,23 +253,29 @@ class S3Pool(ServerPool):
             raise Corrupt(f"{self._place(key)} ended after {at} of {len(whole)} bytes; try again")
         return None
 
-    def _head(self, raw: bytes) -> Mapping[str, Any] | None:
+    def _head(self, name: str) -> Mapping[str, Any] | None:
         """Return an object's metadata, None for no object. HEAD would not report a missing bucket."""
-        return (self._beginning(self._name(raw), 1) or (None,))[0]
+        return (self._beginning(name, 1) or (None,))[0]
 
     def _beginning(self, name: str, size: int) -> tuple[Mapping[str, Any], bytes] | None:
         """Return an object's metadata and its first bytes; None for no object."""
-        with self._asking("read", absent_is_none=True):
-            found = self._client().get_object(Bucket=self.bucket, Key=name, Range=f"bytes=0-{size - 1}")
-            with contextlib.closing(found["Body"]) as body:
-                return found, body.read()
+        try:
+            with self._asking("read", absent_is_none=True):
+                found = self._client().get_object(Bucket=self.bucket, Key=name, Range=f"bytes=0-{size - 1}")
+                with contextlib.closing(found["Body"]) as body:
+                    return found, body.read()
+        except StorageError as error:
+            if error.reason != "InvalidRange":
+                raise
+            return {"Metadata": {}}, b""  # an empty object is damaged, but it exists and can be deleted
         return None
 
-    def _list(self) -> Iterator[Mapping[str, Any]]:
-        """Yield the listing of every entry's object."""
+    def _list(self, start: str = "") -> Iterator[Mapping[str, Any]]:
+        """Yield the listing of every entry's object whose name, after the pool's prefix, begins with `start`."""
         with self._asking("list"):
             pages = self._client().get_paginator("list_objects_v2")
-            for page in pages.paginate(Bucket=self.bucket, Prefix=self._prefix):
+            # Without the delimiter, the objects of a pool whose prefix lies below this one would be listed too.
+            for page in pages.paginate(Bucket=self.bucket, Prefix=self._prefix + start, Delimiter="/"):
                 yield from (
                     listed
                     for listed in page.get("Contents", ())
@@ -266,11 +292,11 @@ class S3Pool(ServerPool):
     # -- writing -----------------------------------------------------------------------------------------
 
     def _put(
-        self, raw: bytes, pieces: list[bytes | memoryview], condition: dict[str, str], *, once: bool = False
+        self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str], *, once: bool = False
     ) -> bool:
         """Store an object; return whether the condition was true."""
         with self._asking("write", once=once, changed_is_none=bool(condition)):
-            self._upload(self._name(raw), pieces, condition, once=once, large=_size(pieces) > PART)
+            self._upload(name, pieces, condition, once=once, large=_size(pieces) > PART)
             return True
         return False
 
@@ -352,7 +378,7 @@ class S3Pool(ServerPool):
             large = f" for objects over {PART >> 20} MiB, which go in parts" if _size(pieces) > PART else ""
             raise StorageError(
                 f"{self.server} ignores If-Match or If-None-Match{large}, so nothing can be swapped there safely; "
-                "docs/node.md says which servers honour them (ENOTSUP)",
+                "docs/servers.md says which servers honour them (ENOTSUP)",
                 reason="ENOTSUP",
             )
 
@@ -418,7 +444,7 @@ class S3Pool(ServerPool):
             code = str(error.response.get("Error", {}).get("Code", ""))
             if (absent_is_none and code in _ABSENT) or (changed_is_none and code in _CHANGED + _ABSENT):
                 return
-            reason, advice = _REASONS.get(code) or code or "EIO", "see that bucket, key and rights are right"
+            reason, advice = _REASONS.get(code) or code or "EIO", _SEE_RIGHTS
             failure = self._failed(doing, error, reason, advice, unknown=once)
         except (BotoCoreError, HTTPClientError, OSError) as error:
             if isinstance(error, StorageError):
@@ -430,8 +456,19 @@ class S3Pool(ServerPool):
             return
         raise failure
 
-    def _name(self, raw: bytes) -> str:
-        return self._prefix + file_name(raw, MAX_NAME)
+    def _name(self, key: bytes) -> str:
+        """Return the name for a new object."""
+        return self._prefix + file_name(key, MAX_NAME)
+
+    def _locate(self, key: bytes) -> str:
+        """Return the name of the entry's object: a long one if such an object exists, else that for a new object."""
+        name, long_name = self._name(key), file_name(key, MAX_STORED_NAME)
+        # A listing works on every server, whereas MinIO answers a GET of a long name with an error.
+        if name != self._prefix + long_name:
+            for listed in self._list(long_name[: MAX_NAME + 1]):
+                if listed["Key"] == self._prefix + long_name:
+                    return self._prefix + long_name
+        return name
 
     def _close(self) -> None:
         with self._making:
@@ -460,6 +497,11 @@ def _parts_of(url: str) -> tuple[tuple[str, str] | None, str, str]:
     if len(prefix.encode()) > 128:
         raise BadConfig("the prefix in the address of an S3 pool has at most 128 bytes; make it shorter")
     return login, bucket, prefix + "/" if prefix else ""
+
+
+def _is_directory(answer: Mapping[str, Any]) -> bool:
+    """SeaweedFS answers a GET of `a` with status 200 when only `a/b` exists. Unlike an empty object, it has no ETag."""
+    return not answer["ContentLength"] and not answer.get("ETag", "").strip('"')
 
 
 def _size(pieces: Sequence[bytes | memoryview]) -> int:

@@ -14,6 +14,7 @@ from served_conformance import ServedPoolConformance
 from laila import errors
 from laila.pools import S3Pool
 from laila.pools import s3 as s3_module
+from laila.pools.record_format import file_name, pack
 from tests.effort import amount
 from tests.locks.servers import PASSWORD, running, started
 
@@ -94,6 +95,69 @@ def test_long_keys_are_named_by_their_hash_and_listed(server: S3Server) -> None:
         assert sorted(pool.keys()) == sorted(keys)
         assert content(pool.get(keys[2])) == content(record(b"y" * 10))
         pool.empty()
+
+
+def test_object_names_fit_minio_seaweedfs_and_garage(server: S3Server) -> None:
+    """Also with the longest prefix and pool name."""
+    with S3Pool(server.at(pool="p" * 63).replace("some/prefix", "x" * 128)) as pool:
+        pool.put_many([(key, record()) for key in ("k" * 251, "k" * 252, "k" * 800, "K" * 100)])
+        names = [listed["Key"] for listed in pool._list()]
+        assert len(names) == 4
+        assert max(len(part) for name in names for part in name.split("/")) == 255
+        assert max(map(len, names)) <= 479
+
+
+@pytest.mark.parametrize("key", ["k" * 252, "k" * 800, "K" * 100], ids=["252", "800", "escaped"])
+def test_an_entry_stored_under_a_long_name_stays_one_usable_entry(server: S3Server, key: str) -> None:
+    with S3Pool(server.at(pool="stored")) as pool:
+        name = pool._prefix + file_name(key.encode(), 800)
+        pool._upload(name, list(pack(key.encode(), record(b"one"))), {}, once=False, large=False)
+        assert content(pool.get(key)) == content(record(b"one"))
+        assert not pool.exists(key + "k")
+        assert not pool.swap(key, None, record(b"two"))
+        assert pool.swap(key, record(b"one"), record(b"two"))
+        pool.put(key, record(b"three"))
+        assert (pool.keys(), pool.count()) == ([key], 1)
+        assert content(pool.get(key)) == content(record(b"three"))
+        assert pool.delete(key)
+        assert pool.count() == 0
+
+
+def test_a_pool_below_the_prefix_of_another_is_separate(server: S3Server) -> None:
+    below = server.url.replace("some/prefix", "some/prefix/outer")
+    with S3Pool(server.at(pool="outer")) as outer, S3Pool(below) as inner:
+        inner.put_many([("k", record()), ("x" * 1000, record())])
+        assert (outer.count(), outer.keys()) == (0, [])
+        outer.empty()
+        assert inner.count() == 2
+
+
+def test_an_empty_object_is_damaged_and_can_be_deleted(server: S3Server) -> None:
+    with S3Pool(server.at(pool="truncated")) as pool:
+        pool._client().put_object(Bucket=BUCKET, Key=pool._name(b"k"), Body=b"")
+        with pytest.raises(errors.Corrupt):
+            pool.get("k")
+        assert pool.delete("k")
+        assert pool.count() == 0
+
+
+def test_objects_that_the_server_did_not_delete_are_reported(
+    server: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """S3 lists them in an answer with status 200."""
+    with S3Pool(server.at(pool="kept")) as pool:
+        pool.put("k", record())
+        refusal = {"Errors": [{"Key": pool._name(b"k"), "Code": "AccessDenied"}]}
+        monkeypatch.setattr(pool._client(), "delete_objects", lambda **request: refusal)
+        with pytest.raises(errors.StorageError, match="not deleted") as caught:
+            pool.empty()
+        assert caught.value.reason == "EACCES"
+
+
+def test_durability_is_left_to_the_server(server: S3Server) -> None:
+    with S3Pool(server.url) as pool:
+        assert not pool.capabilities.durable
+        assert "depends on the server" in pool._repr_html_()
 
 
 def test_other_objects_in_the_bucket_are_left_alone(server: S3Server) -> None:

@@ -47,6 +47,9 @@ def small_server(*, lost: int = 0, conditions: str = "kept", whole_checksum: boo
 
         def do_GET(self) -> None:
             found = objects.get(self.path.partition("?")[0])
+            if any(name.startswith(self.path + "/") for name in objects) and not self.headers["Range"]:
+                self.answer(200, tag=None)  # as SeaweedFS 4.18 does
+                return
             if found is None:
                 self.answer(404)
                 return
@@ -57,9 +60,9 @@ def small_server(*, lost: int = 0, conditions: str = "kept", whole_checksum: boo
             objects.pop(self.path, None)
             self.answer(204)
 
-        def answer(self, status: int, body: bytes = b"", tag: bytes = b"", digest: str = "") -> None:
+        def answer(self, status: int, body: bytes = b"", tag: bytes | None = b"", digest: str = "") -> None:
             self.send_response(status)
-            self.send_header("ETag", f'"{zlib.crc32(tag)}"')
+            self.send_header("ETag", '""' if tag is None else f'"{zlib.crc32(tag)}"')
             self.send_header("x-amz-meta-laila-digest", digest)
             if whole_checksum and tag:
                 checksum = base64.b64encode(zlib.crc32(tag).to_bytes(4, "big")).decode()
@@ -99,6 +102,13 @@ def test_the_checksum_of_the_whole_object_is_not_that_of_a_part() -> None:
         assert not pool.exists("k")
 
 
+def test_a_prefix_of_other_objects_is_not_an_entry() -> None:
+    with small_server() as url, S3Pool(url) as pool:
+        with S3Pool(url.replace("@bucket", "@bucket/laila"), pool="k.rec") as below:
+            below.put("other", record())
+        assert pool.get("k") is None
+
+
 def test_a_server_without_conditions_is_refused_for_parts_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """Swift answers 501 to a put on a condition. It knows one for uploads in parts, but five at one moment succeed."""
     tried = S3Pool._tried
@@ -110,7 +120,7 @@ def test_a_server_without_conditions_is_refused_for_parts_too(monkeypatch: pytes
     monkeypatch.setattr(s3_module, "PART", 1000)
     with small_server(conditions="unknown") as url, closing(S3Pool(url)) as pool:
         for size in (1, 5000):
-            with pytest.raises(errors.StorageError, match="docs/node.md") as caught:
+            with pytest.raises(errors.StorageError, match="docs/servers.md") as caught:
                 pool.swap("k", None, record(b"x" * size))
             assert caught.value.reason == "ENOTSUP"
 
