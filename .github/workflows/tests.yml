@@ -46,7 +46,7 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends e2fsprogs etcd-server fonts-dejavu-core gcc iproute2 iptables \
-            postgresql redis-server shellcheck
+            pgbouncer pgpool2 postgresql redis-server shellcheck
       - name: Checks and tests
         run: ./tools/test
       - name: Logs
