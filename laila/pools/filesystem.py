@@ -9,6 +9,7 @@ shared.
     root/3f/f69bf63a-dc0f-5a54-a7bc-92438d0f83df.rec    an entry; 3f is the low byte of the key's crc32
     root/.tmp/<writer>.tmp                              empty; locked while the writer lives
     root/.tmp/<writer>.tmp.<random>                     an unfinished file
+    root/.format                                        the format of the directory (common/format_file.py)
     root/.swap                                          empty; locked (flock) for an instant at a time
 
 Many entries are committed as a group: one sync of the file system replaces the fsyncs of all files, and a second one
@@ -47,6 +48,7 @@ from laila.common.durable_files import (
     sync_directory,
 )
 from laila.common.forks import unlocked_in_child
+from laila.common.format_file import POOL, FormatFile
 from laila.common.mounts import Disk, remember, require_mounted
 from laila.errors import LailaError, StorageError
 from laila.pools.base import PoolCapabilities, StoredPool, check_key, chosen_path
@@ -100,6 +102,8 @@ class FilesystemPool(StoredPool):
     def _begin(self) -> None:
         """Use the disk that is mounted at the pool's path now, and forget what was known of another one."""
         make_directory(self.path)
+        self._format = FormatFile(self.path, self.path / ".format", POOL)
+        self._format.check()
         self._close()
         self._known_shards: set[str] = set()
         self._synced: dict[str, int] = {}
@@ -136,6 +140,7 @@ class FilesystemPool(StoredPool):
     # -- reading -----------------------------------------------------------------------------------------
 
     def _read(self, keys: list[bytes]) -> list[Encoded | None]:
+        self._format.check()
         return [self._record(key) for key in keys]
 
     def _record(self, key: bytes) -> Encoded | None:
@@ -208,6 +213,7 @@ class FilesystemPool(StoredPool):
     def _check_root(self) -> None:
         """Raise if the directory went away: its entries are then unreachable, not absent."""
         self._check_open()
+        self._format.check()
         with reported(f"read {self.path}"):
             if self._is_here():
                 return
@@ -378,6 +384,7 @@ class FilesystemPool(StoredPool):
                 alive = self._alive
                 if alive is None or self._process != os.getpid() or not Path(alive.name).exists():
                     self._close()
+                    self._format.write()
                     alive = self._alive = announce(self.path / TEMPORARY)
                     self._process = os.getpid()
         return f"{alive.name}.{secrets.token_hex(8)}"

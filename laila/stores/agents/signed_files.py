@@ -9,6 +9,7 @@
     agents/.new/                                 files that are being made
     results/<task>.maif                          the first result of a task, for public MAIF programs
     results/.by-agent/<hh>/<task>/<agent>.maif   each agent's result; hh is the low byte of the crc32 of the task
+    .laila/format                                the format of the directory, as in a shared store
     .laila/vouchers                              key certificates that were renewed
     .laila/set-aside/                            quarantine: files that failed verification
 
@@ -169,6 +170,7 @@ class AgentFiles(StoreDirectory):
     def make(self, directory: Path) -> None:
         """Make a directory, durably. Raises StorageError."""
         self.require()
+        self.format.write()
         with reported(f"make {directory}"):
             make_directory(directory, below=self.root)
 

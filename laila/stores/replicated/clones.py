@@ -120,6 +120,7 @@ def detach_pool(pool: Pool, store: str = "store") -> None:
     from .pool_layout import PoolLayout
 
     layout = PoolLayout(pool, store)
+    layout.check_format(repr(pool))
     for key in (layout.ballot, layout.membership, layout.stamp):  # in the order of `detach`
         pool.delete(key)
 

@@ -1,6 +1,7 @@
 """The files of a directory replica: paths, locks, suspect marks and damaged files.
 
 <directory>/<name>.maif                   the newest live version, replaced by rename only
+<directory>/.laila/format                 the format of the directory (format_file.py)
 <directory>/.laila/replica.json           the stamp
 <directory>/.laila/membership.maif        the newest membership document
 <directory>/.laila/ballot                 the acceptor's state
@@ -41,11 +42,12 @@ from ...common.durable_files import (
     storage_error,
     sync_directory,
 )
+from ...common.format_file import REPLICA, SHARED, FormatFile
 from ...common.macos import IS_MACOS
 from ...common.name_rules import is_name
 from ...errors import LockTimeout, LockUnavailable, StorageError
 from ...locks import LockService, connect
-from ..shared.store_directory import HOUSEKEEPING, SUFFIX, names_in
+from ..shared.store_directory import FORMAT, HOUSEKEEPING, SUFFIX, names_in
 from .versions import Suspect
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
@@ -78,6 +80,8 @@ class DirectoryLayout:
         self.gone, self.suspect, self.quarantine, self.incoming, self.log, self.locks = (
             self.housekeeping / part for part in PARTS
         )
+        # A replica adopts the artifacts of a shared store. The reverse would overlook the log and the suspect marks.
+        self.format = FormatFile(self.root, self.root / FORMAT, REPLICA, adopts=(SHARED,))
         self._create = create
         self._live = f"{self.root}/"
         self._tombstones = f"{self.gone}/"
@@ -105,6 +109,7 @@ class DirectoryLayout:
                 )
             if not self.root.is_dir():
                 raise NotADirectoryError(20, "it is no directory")
+        self.format.check()
         self.require_real()
 
     def identity(self) -> tuple[int, int]:
@@ -139,6 +144,7 @@ class DirectoryLayout:
         with reported(f"make {self.housekeeping}"):
             for part in PARTS:
                 make_directory(self.housekeeping / part, below=self.root)  # its volume may have gone
+        self.format.write(self.incoming)
         self._made = True
 
     def set_aside(self, path: str, name: str) -> None:

@@ -141,7 +141,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
     # -- identity of the directory --
 
     def _require(self) -> None:
-        """Raise StorageError unless the directory is the one that was opened."""
+        """Raise StorageError unless the directory is the one that was opened, and has a known format."""
         super()._require()
         if self._known is None:
             self._first()
@@ -154,6 +154,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             identity = self._layout.identity()
         if identity != self._known:
             self._again(identity)
+        self._layout.format.check()
 
     def _first(self) -> None:
         with self._opening:

@@ -1,5 +1,6 @@
 """The keys and the contents of a replica's entries in a pool.
 
+    replica/<store>/format                           the format of these entries (format_file.py)
     replica/<store>/stamp                            the identity of the replica
     replica/<store>/membership                       the number and the key of the newest membership document
     replica/<store>/membership/<number>.<random>     the document
@@ -27,6 +28,7 @@ from typing import Any, Self
 from ...artifacts import TrustSet
 from ...codec import Encoded
 from ...common.activity import checkpoint
+from ...common.format_file import REPLICA, unknown_format
 from ...common.name_rules import check_name, is_name
 from ...errors import ArtifactCorrupt, Corrupt, StorageError
 from ...pools import Pool
@@ -108,6 +110,7 @@ class PoolLayout:
         self.stamp, self.membership, self.ballot, self.vouchers = (
             f"{self._root}{what}" for what in ("stamp", "membership", "ballot", "vouchers")
         )
+        self._format = f"{self._root}format"
         self._heads, self._bodies, self._notes = (
             f"{self._root}{what}/" for what in ("head", "body", "quarantine")
         )
@@ -122,6 +125,20 @@ class PoolLayout:
                 reason="EINVAL",
             )
         return self._pool
+
+    def check_format(self, where: str) -> bool:
+        """Return whether the format is stated. Raises StorageError unless this build knows it."""
+        try:
+            record = self.pool.get(self._format)
+        except Corrupt:
+            record = UNREADABLE
+        if record is not None and record.head != REPLICA.encode():
+            raise unknown_format(where, bytes(record.head), REPLICA, f"its entry {self._format!r}")
+        return record is not None
+
+    def write_format(self) -> None:
+        """State the format, unless another program has done that."""
+        self.pool.swap(self._format, None, Encoded(REPLICA.encode()))
 
     # -- slots --
 

@@ -66,6 +66,18 @@ class PoolReplica(StoredReplica[NameRecord]):
         self._document: tuple[Encoded, bytes] | None = None
         self._strays: dict[str, float] = {}
 
+    def stamp(self) -> ReplicaIdentity:
+        """Programs ask for the stamp first, and again every second. So this is where the format is checked."""
+        self._require()
+        self._shelf.check_format(self.where)
+        return super().stamp()
+
+    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+        self._require()
+        if not self._shelf.check_format(self.where):
+            self._shelf.write_format()
+        return super().mark(stamp, before)
+
     def mark_suspect(self, name: str, reason: str) -> None:
         self._require()
         slot = self._slot(check_name("artifact", name))

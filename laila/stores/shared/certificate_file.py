@@ -16,8 +16,9 @@ from ...artifacts.head import read_head
 from ...artifacts.signing import certify
 from ...artifacts.trust import MOST, RECORD, Pair, packed, unpacked
 from ...common.durable_files import make_directory, replace_durably, told
+from ...common.format_file import REPLICA, SHARED, FormatFile
 from ...errors import ArtifactError
-from .store_directory import SUFFIX, Fingerprint
+from .store_directory import FORMAT, SUFFIX, Fingerprint
 
 
 class CertificateFile:
@@ -72,6 +73,7 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
 
     Only heads are read. It is safe to repeat this, and to do it while the artifacts are in use. Raises StorageError.
     """
+    FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA,)).check()
     book = CertificateFile(directory)
     trust = TrustSet(secret=secrets[0], also_accept=secrets[1:])
     trust.learn(book.read())

@@ -225,9 +225,11 @@ class SharedArtifactStore(Publisher, Closable):
     # -- parts -------------------------------------------------------------------------------------------
 
     def _sweep(self) -> None:
-        """Remove the unfinished files of killed writers, whose locks are free: once, before the first write."""
+        """Once, before the first write: state the format, and remove killed writers' files, whose locks are free."""
         if self._swept:
             return
+        self._place.require()
+        self._place.format.write()
         self._swept = True
         with contextlib.suppress(OSError):  # the write that follows fails with the same error and reports it
             for name, paths in self._place.unfinished().items():

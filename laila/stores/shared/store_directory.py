@@ -3,6 +3,7 @@
 <shared>/<name>.maif                    the artifact, replaced by rename only
 <shared>/<name>.lock                    its lock file
 <shared>/.<name>.maif.<random>.tmp      a version being written
+<shared>/.laila/format                  the format of the directory (format_file.py)
 <shared>/.laila/vouchers                key certificates that were renewed
 <shared>/.laila/restored.maif           a signed record that a backup was restored
 <shared>/.laila/removed/<name>.maif     a signed version that records that the artifact was removed
@@ -27,6 +28,7 @@ from pathlib import Path
 
 from ...common.durable_files import identity, make_directory, refuse_links, told
 from ...common.forks import unlocked_in_child
+from ...common.format_file import SHARED, FormatFile
 from ...common.mounts import Mount, mount_of, remember, require_mounted
 from ...common.name_rules import check_name, is_name
 from ...errors import StorageError, UnsafeVolume
@@ -34,6 +36,7 @@ from ...errors import StorageError, UnsafeVolume
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
 HOUSEKEEPING = ".laila"
+FORMAT = f"{HOUSEKEEPING}/format"
 _REMOVED = "removed"
 _VOLATILE = ("tmpfs", "ramfs")
 
@@ -51,6 +54,8 @@ class StoreDirectory:
             self._opened = identity(self.root)
             self.restored = self.root / HOUSEKEEPING / "restored.maif"
             refuse_links(self.root / HOUSEKEEPING, self.root / HOUSEKEEPING / _REMOVED)
+        self.format = FormatFile(self.root, self.root / FORMAT, SHARED)
+        self.format.check()
         remember(self.root, home)
         self.mount = mount_of(self.root)
         self.key = _key(self.root, self.mount)
@@ -82,7 +87,7 @@ class StoreDirectory:
         make_directory(removed, below=self.root)
 
     def require(self) -> None:
-        """Raise StorageError when the directory that was opened is out of reach.
+        """Raise StorageError when the directory that was opened is out of reach, or has got an unknown format.
 
         The same volume, mounted again, is accepted.
         """
@@ -90,11 +95,11 @@ class StoreDirectory:
             now = identity(self.root)
         except OSError as error:
             raise self._gone() from error
-        if now == self._opened:
-            return
-        if _key(self.root, mount_of(self.root)) != self.key:
-            raise self._gone()
-        self._opened = now
+        if now != self._opened:
+            if _key(self.root, mount_of(self.root)) != self.key:
+                raise self._gone()
+            self._opened = now
+        self.format.check()
 
     def _gone(self) -> StorageError:
         return StorageError(

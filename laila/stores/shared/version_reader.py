@@ -91,9 +91,10 @@ class VersionReader:
             return False
 
     def _path(self, name: str) -> Path:
-        """The path of an artifact of an open store. Raises BadName, Closed."""
+        """The path of an artifact of an open store. Raises BadName, Closed, StorageError."""
         path = self._place.artifact(name)
         self._require_open()
+        self._place.format.check()
         return path
 
     def _require_open(self) -> None:
