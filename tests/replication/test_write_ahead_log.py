@@ -525,6 +525,30 @@ def test_one_bit_in_two_logs_stops_one_name_until_it_is_accepted(tmp_path: Path)
         assert (store.load("recent").sequence, store.status()["lost"]["count"]) == (1, 0)
 
 
+@pytest.mark.parametrize("damaged", [2, 3])
+def test_a_majority_whose_logs_are_destroyed_is_recovered_with_its_files(
+    tmp_path: Path, damaged: int
+) -> None:
+    with store_after_crash(tmp_path, lambda data: b"", damaged) as store:
+        assert "`laila replicas recover`" in status_lines(store.status())[0]
+        for call in (store.names, lambda: store.load("old"), lambda: store.accept("old")):
+            with pytest.raises(QuorumLost, match="`laila replicas recover`"):
+                call()
+        store.recover()
+        assert store.names() == (["old", "recent"] if damaged == 2 else ["old"])
+        store.save("new", create_maif("writer"))
+
+
+def test_one_destroyed_log_and_one_bit_in_another_stop_one_name(tmp_path: Path) -> None:
+    damages = iter([lambda data: b"", flipped(DATA + 700)])
+    with store_after_crash(tmp_path, lambda data: next(damages)(data), damaged=2) as store:
+        assert (store.load("old").sequence, store.status()["lost"]["names"]) == (1, ["recent"])
+        with pytest.raises(QuorumLost, match="`laila replicas accept recent`"):
+            store.load("recent")
+        store.accept("recent")
+        assert (store.load("recent").sequence, store.repair().rebuilt) == (1, [str(tmp_path / "x")])
+
+
 def test_a_program_that_does_not_trust_the_writer_leaves_its_versions_in_the_log(
     node: Served, path: Path, author: Author, another: Author, other: Opener
 ) -> None:

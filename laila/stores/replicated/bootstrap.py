@@ -190,7 +190,8 @@ class Bootstrap:
             store, wheres = next(iter(stores.items()))
             raise MixedReplicas(
                 f"{wheres[0]} belongs to store {store[:8]}…, and no listed replica that answers knows its members; "
-                "list its other replicas as well"
+                "list its other replicas as well. If the membership is damaged on all of them, run `laila replicas "
+                "detach --copy DIRECTORY` for each: the next program makes a new store with their artifacts"
             )
         return None
 

@@ -221,6 +221,9 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
     def _home(self) -> Path:
         return self._layout.housekeeping
 
+    def _location(self, record: str) -> str:
+        return str(getattr(self._layout, record))
+
     def _read(self, record: str) -> bytes | None:
         path, known = getattr(self._layout, record), self._records.get(record)
         try:

@@ -92,6 +92,11 @@ class LoggedReplica(DirectoryReplica):
 
     # -- calls --
 
+    def stamp(self) -> ReplicaIdentity:
+        if any(segment.damaged for segment in self._read_log().segments.values()):
+            self.checkpoint()  # it sets the suspect marks, or marks the replica as rebuilding
+        return super().stamp()
+
     def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
         self.checkpoint()  # at the end of a rebuild, the files are complete
         return super().mark(stamp, before)

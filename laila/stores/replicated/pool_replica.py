@@ -101,6 +101,9 @@ class PoolReplica(StoredReplica[NameRecord]):
         kind, _, path = self._pool.place.partition(":")
         return path if kind in ("filesystem", "sqlite") else ""
 
+    def _location(self, record: str) -> str:
+        return f"the pool's entry {getattr(self._shelf, record)!r}"
+
     def _identity_in(self, record: bytes | None) -> ReplicaIdentity:
         """A pool that was copied also tells where its original is."""
         stamp = super()._identity_in(record)

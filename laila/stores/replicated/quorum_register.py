@@ -511,14 +511,14 @@ class QuorumRegister:
                 reasons[where[id]] = "it is being rebuilt, and its answers do not count yet"
         answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(READ)}"
         unreachable = _unreachable(view, READ, have, answers)
-        marked = suspect_marks(answers.got).keys()
         rebuilding = set(filter(self.members.rebuilding, where))
+        marked = suspect_marks(answers.got).keys()
         doing = f"read {name!r}" if name else "list names"
         advice = ""
-        if marked and view.beyond_repair(marked | rebuilding):
-            advice = f". {accept_advice(name)}"
-        elif not marked and (view.next or view.beyond_repair(rebuilding)):
+        if view.beyond_repair(rebuilding) or (view.next and not marked):
             advice = f". {LOST_MAJORITY}"
+        elif marked and view.beyond_repair(marked | rebuilding):
+            advice = f". {accept_advice(name)}"
         raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ), advice, unreachable)
 
     def _until(self, limit: TimeLimit | None) -> TimeLimit:

@@ -32,6 +32,7 @@ from ...common.clock import RateLimit
 from ...errors import ArtifactError, DeadlineExceeded, LailaError, QuorumLost
 from .configuration import READ, WRITE, Configuration, Quorums, verify_identity
 from .merkle_tree import TreeDifference, TreeWalk
+from .quorum_call import LOST_MAJORITY
 from .quorum_register import QuorumRegister
 from .replica import Replica, ReplicaIdentity
 from .reports import COMPARE, LISTED, REPAIR, Problem, Progress, Repaired, RepairReport
@@ -224,6 +225,11 @@ class _Pass:
                 "others may have it",
                 needed=len(where) // 2 + 1,
                 reasons={where[id]: reason for id, reason in failed.items()},
+            )
+        if view.beyond_repair(set(filter(self._register.members.rebuilding, where))):
+            raise QuorumLost(
+                f"cannot accept {name!r}: too many replicas are being rebuilt. {LOST_MAJORITY}",
+                needed=view.needed(READ),
             )
         marks = _marks(found)
         best = _newest(found)

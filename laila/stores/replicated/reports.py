@@ -211,7 +211,11 @@ def describe(
             behind.update(difference.behind)
             suspect.update(id for id, found in difference.found.items() if isinstance(found, Suspect))
             marked = suspect_marks(difference.found).keys()
-            if marked and view.beyond_repair(marked | rebuilding_ids):
+            if (
+                marked
+                and not view.beyond_repair(rebuilding_ids)
+                and view.beyond_repair(marked | rebuilding_ids)
+            ):
                 lost.append(difference.name)
     errors = answers.reasons({}) | walk.unreachable
     rows = []
@@ -255,7 +259,7 @@ def _survey(
             document = SignedMembership.read(raw, members.trust)
             number = document.view.number
             documents[number] = document
-        return members.rebuilding(id), len(replica.quarantined()), number
+        return replica.stamp().rebuilding, len(replica.quarantined()), number
 
     while True:
         view = members.view

@@ -179,9 +179,14 @@ class ReplicatedStore(Closable):
     def save(self, name: str, artifact: Artifact) -> Version:
         """Save the artifact as the next version of `name`, durably on a write quorum. Return the version.
 
-        A loaded artifact can be saved only while the version that was loaded is still the newest; otherwise
-        AlreadyPublished is raised. Two saves that overlap in time both succeed, and one of them is the newest. After
-        QuorumLost it is unknown whether later reads will return the version; save the same artifact again when
+        This is not a compare-and-swap. AlreadyPublished is raised for a loaded artifact that is found to be out of
+        date, but that check is not atomic with the write: two saves that overlap in time both succeed, and only one
+        remains. So a loop of load, add and save loses additions of concurrent writers, even if it retries. Give each
+        addition its own name instead ("Several writers" in docs/replication.md):
+
+            store.save(f"note-{uuid.uuid4().hex}", addition)
+
+        After QuorumLost it is unknown whether later reads will return the version; save the same artifact again when
         replicas answer. Raises: BadName, BadValue, AlreadyPublished, QuorumLost, UntrustedSigner, ArtifactCorrupt,
         StorageError.
         """

@@ -163,7 +163,11 @@ class StoredRecords(Replica):
             raise self._damaged(record, error) from error
 
     def _damaged(self, record: str, error: Corrupt) -> StorageError:
-        advice = "let the replica learn it again" if record == MEMBERSHIP else "replace this replica"
+        advice = (
+            f"remove {self._location(record)}: the artifacts stay, and the other replicas restore the rest"
+        )
+        if record == MEMBERSHIP:
+            advice = "let the replica learn it again"
         return StorageError(f"the {record} of {self.where} is damaged ({error}); {advice}", reason=_DAMAGED)
 
     def _identity(self) -> ReplicaIdentity:
@@ -251,6 +255,10 @@ class StoredRecords(Replica):
     @abstractmethod
     def _home(self) -> str | os.PathLike[str]:
         """Return the file or directory of the storage, for the stamp; "" when it has none."""
+
+    @abstractmethod
+    def _location(self, record: str) -> str:
+        """Return the file or the key of a record, for messages."""
 
     @abstractmethod
     def _read(self, record: str) -> bytes | None:

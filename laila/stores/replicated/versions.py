@@ -1,7 +1,7 @@
 """The versions of a name: their order, the state of a name on a replica, and the next version of an artifact.
 
-The file of a version contains its history, so a loaded artifact can be saved only while its version is still the
-newest. A new artifact follows the present version, whatever it is. Two programs that save at the same moment may
+The file of a version contains its history, so a loaded artifact is refused when a newer version is found. A new
+artifact follows the present version, whatever it is. The check is not atomic: two programs whose saves overlap may
 still make two versions with one number. Then the greater tag is the newest, as in any multi-writer register.
 """
 
