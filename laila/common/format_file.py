@@ -68,6 +68,8 @@ class FormatFile:
         """
         if self._stated() == self._current:
             return
+        if self._path.parent != self._root and self._path.parent.is_symlink():
+            return  # nothing is written through a link; the next program that opens the directory refuses it
         with reported(f"write {self._path}"):
             try:
                 self._make_parent()

@@ -221,7 +221,7 @@ def test_of_two_files_the_greater_tag_counts(replica, path, again, author) -> No
             assert replica.names(0).live == again().names(0).live == []
             assert live.exists()
         assert replica.branches([""])[0].count == 1
-        assert files(path) == [".laila/gone/doc.maif", ".laila/replica.json"]
+        assert files(path) == [".laila/format", ".laila/gone/doc.maif", ".laila/replica.json"]
         assert dict(replica.scrub())["doc"].valid
 
         replica.put(newer, 0)
