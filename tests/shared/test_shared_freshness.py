@@ -309,6 +309,7 @@ def test_a_store_made_anew_at_the_same_path_goes_on_for_its_maker(open_store: Op
     with open_store() as store:
         for number in range(3):
             store.create("doc", str(number))
+    shutil.rmtree(shared / ".laila")
     for path in shared.iterdir():
         path.unlink()
     with open_store() as store:

@@ -56,8 +56,8 @@ IDLE = 5.0
 GRACE = 5.0
 """Seconds that closing waits for running calls: a dead disk must not keep a program from ending."""
 LOST_MAJORITY = (
-    "Bring them back. If they are lost for good, put an empty replica at the place of each, and run "
-    "`laila replicas recover`"
+    "Bring them back. If their data is lost for good, put an empty replica at the place of each that is gone, "
+    "and run `laila replicas recover`"
 )
 """The advice when so many members are missing that neither a repair nor a change of the members is possible."""
 
