@@ -174,7 +174,7 @@ def test_nodes_may_swap_their_addresses(cluster: Cluster) -> None:
         assert [member.where for member in running.members] == cluster.places
 
 
-@pytest.mark.thorough(but=["127.0.0.1"])
+@pytest.mark.thorough
 @pytest.mark.parametrize("address", ["0.0.0.0:7400", "127.0.0.1:7400"])
 def test_an_address_that_names_no_single_node_is_not_recorded(cluster: Cluster, address: str) -> None:
     cluster.start([address] * 3)
