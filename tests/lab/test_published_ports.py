@@ -208,3 +208,16 @@ def test_a_connection_to_a_published_port_is_reset(lab: Lab) -> None:
             program.send(b"go")
             assert next(lines) == b"ConnectionResetError"
     assert lab.manual.struck[0].traffic["follower", "leader"] > 0
+
+
+@pytest.mark.thorough
+def test_a_partition_follows_a_published_port_that_changes_at_a_restart(lab: Lab) -> None:
+    with lab.fault("partition@leader/follower"):
+        assert not reaches(lab, "leader", published(lab, "follower"))
+        for name in ("follower", "leader"):
+            lab.nodes[name].kill()
+            lab.nodes[name].start()
+            until(lambda name=name: reaches(lab, "spare", published(lab, name)), f"{name} to listen")
+            assert not reaches(lab, "leader", published(lab, "follower"))
+            assert not reaches(lab, "follower", published(lab, "leader"))
+    assert lab.manual.struck[0].traffic["follower", "leader"] >= 2
