@@ -12,8 +12,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from compose_support import need_engine
+from compose_support import need_engine, write
 from lab_support import command
+
+from laila.testing import ClientResult, Invocation, Lab, ok
 
 pytestmark = pytest.mark.container
 IMAGE = "laila-base:3.13"
@@ -135,3 +137,55 @@ def test_a_node_that_exits_and_stays_down_is_no_pass(checks: dict[str, Future[tu
     assert code == 1, said
     assert "web exited by itself with code 3 (out of reach" in said
     assert "nothing restarts it" in said
+
+
+RECOVERS_BADLY = """
+import os, socket, sys, threading, time
+
+def heartbeats():
+    lost = False
+    while True:
+        try:
+            socket.create_connection((sys.argv[1], 9001), 1).close()
+        except TimeoutError:
+            lost = True
+        except OSError:
+            pass
+        else:
+            if lost:
+                time.sleep(3)
+                print("recovery failed", flush=True)
+                os._exit(3)
+        time.sleep(0.1)
+
+server = socket.create_server(("", 9001))
+threading.Thread(target=heartbeats).start()
+while True:
+    server.accept()[0].close()
+"""
+
+
+class Register:
+    """A store in this process, which goes on working whatever becomes of the nodes."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, object] = {}
+
+    def invoke(self, op: Invocation) -> ClientResult:
+        if op.op == "write":
+            self.values[op.key] = op.value
+        return ok(self.values.get(op.key) if op.op == "read" else None)
+
+
+@pytest.mark.thorough
+def test_nodes_that_die_of_their_recovery_seconds_after_a_partition_are_no_pass(tmp_path: Path) -> None:
+    need_engine(IMAGE)
+    services = {
+        name: {"image": IMAGE, "init": True, "command": ["python3", "-c", RECOVERS_BADLY, peer]}
+        for name, peer in (("east", "west"), ("west", "east"))
+    }
+    store = Register()
+    with Lab.start(str(write(tmp_path, json.dumps({"services": services}))), out=tmp_path) as lab:
+        ran = lab.run("register", client=lambda node: store, faults="partition:for=3", settle=15)
+    assert not ran.ok
+    assert "exited by itself with code 3 (recovery failed)" in ran.trouble

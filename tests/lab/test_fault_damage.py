@@ -23,6 +23,7 @@ from laila.lab.faults import damage, fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, replicated
+from laila.testing import Lab
 
 pytestmark = pytest.mark.real
 
@@ -238,9 +239,12 @@ class TestDamageToProcesses(DamageFaults):
 
     @pytest.mark.parametrize("kind", ["flip", "truncate"])
     def test_the_unused_part_of_a_preallocated_file_is_spared(self, driver: Driver, kind: str) -> None:
-        driver.write("node1", ONE, RECORD * 10 + bytes(1 << 20))
+        unused = bytes(1 << 19)
+        driver.write("node1", ONE, unused + RECORD * 10 + unused)
         fault_journal.inject(self.fault(driver, f"{kind}:files={ONE}@node1"))
-        assert not driver.read("node1", ONE).startswith(RECORD * 10)
+        damaged = driver.read("node1", ONE)
+        assert damaged.startswith(unused)
+        assert RECORD * 10 not in damaged
 
     def test_a_file_that_is_away_after_the_first_try_is_waited_for(
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
@@ -294,3 +298,13 @@ class TestDamageToContainers(DamageFaults):
     test_without_a_file_nothing_is_damaged = None
     test_the_seed_chooses_the_file_and_the_bit = None
     test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["flip", "truncate"])
+def test_laila_loses_nothing_when_it_starts_on_a_damaged_log(tmp_path: Path, kind: str) -> None:
+    """A segment exists for half a second, so the node must be killed at the right moment."""
+    with Lab.start("replicated", driver="process", out=tmp_path) as lab:
+        faults = f"kill@node1+{kind}:files=replica/.laila/log/*@node1"
+        ran = lab.run("register", "set", faults=faults, clients=2).check()
+    assert ran.faults[1]["proof_of_healing"].endswith("of node1 was removed by the system")

@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from laila.errors import BadConfig
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option
 from laila.lab.faults.probes import ask
 from laila.lab.faults.schedule import FaultSpec
@@ -73,24 +73,29 @@ rm -rf "$kept" && mkdir -p "$kept" || exit 1
 keep() { region >"$kept/good" && touch -r $file "$kept/good" || exit 1; }
 """
 _CHOOSE = """
+nonzero() { bytes $file "$1" "$2" | tr -d '\\000' | wc -c; }
 total=$(size $file)
-low=0 used=$total
-zeros() { [ $(bytes $file "$1" $((used - $1)) | tr -d '\\000' | head -c 1 | wc -c) -eq 0 ]; }
-if [ $total -gt 4096 ] && zeros $((total - 4096)); then
-    while [ $((used - low)) -gt 1 ]; do
-        middle=$(((low + used) / 2))
-        if zeros $middle; then used=$middle; else low=$middle; fi
+[ $total -gt 0 ] || exit 0
+at=$(($3 % total))
+if [ $(nonzero $at 64) -eq 0 ] && count=$(nonzero 0 $total) && [ $count -gt 0 ]; then
+    skip=$(($3 % count)) at=0 length=$total
+    while [ $length -gt 1 ]; do
+        half=$((length / 2))
+        count=$(nonzero $at $half)
+        if [ $skip -lt $count ]; then
+            length=$half
+        else
+            skip=$((skip - count)) at=$((at + half)) length=$((length - half))
+        fi
     done
 fi
-[ $used -gt 0 ] || exit 0
-at=$(($3 % used))
 from=$((at > 256 ? at - 256 : 0))
 """
-"""Chooses an offset by the random number $3, before the zeros at the end. Logs are often preallocated, and damage to
-their unused part would show nothing.
+"""Chooses an offset by the random number $3. If it is in a run of zeros, bisection finds a random byte that is not
+zero: logs are often preallocated, and damage to their unused parts would show nothing.
 """
 _FLIP = """
-span=$((at - from + 256 < used - from ? at - from + 256 : used - from))
+span=$(((at + 256 < total ? at + 256 : total) - from))
 keep
 byte=$(bytes "$kept/good" $((at - from)) 1 | od -An -tu1)
 [ "$byte" ] || exit 0
@@ -160,8 +165,6 @@ class FileEdit(NamedTuple):
 _FILES = "replica/*.maif"
 _WATCHED = 64
 """Maximum number of files of a node that are copied: the last changed ones, which will soon change again."""
-_APPEARS_WITHIN = 10.0
-"""Seconds to wait for a file of a running node. A segment of a log may exist only while the node is busy."""
 _DAMAGED, _INTACT, _CHANGED, _REMOVED = "damaged", "intact", "changed", "removed"
 
 
@@ -191,38 +194,58 @@ class Damage(NodeFault):
         return {"fault": self.id}
 
     def _strike(self, name: str) -> None:
-        """Choose files and damage them; choose again if the system replaces or removes one at that moment."""
-        edits = self._edits[name]
+        """Choose files and damage them. If they come and go too quickly, pause the node while it has some."""
         if self.driver.state(name) is NodeState.EXITED:
             self._not_started.add(name)
+        if self._damage_some(name, self._before[name]):
+            return
+        if self.driver.state(name) is NodeState.RUNNING:
+            self.remember(paused=name)
+            self.context.hurry(True)
+            try:
+                self._damage_some(name, self.pause_with_files(name))
+            finally:
+                self.context.hurry(False)
+            resume_if_paused(self.driver, name)
+            self.remember(paused="")
+        if not self._edits[name]:
+            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be damaged")
 
-        def done() -> bool:
-            listed = self._before.pop(name, None) or self._look(name)
-            there = sorted(set(listed) - {edit.path for edit in edits})
-            chosen = self.context.chance.sample(there, min(len(there), self.count - len(edits)))
-            return all([self._damage(name, path, *self._script()) for path in chosen])
+    def _look(self, name: str) -> list[str]:
+        """The files that may be damaged."""
+        return _ask(self.driver, name, _LIST, self.files)
 
-        self.until(done, FaultHadNoEffect, f"a file {self.files} of {name} to stay long enough to be damaged")
+    def pause_with_files(self, name: str) -> list[str]:
+        """Pause a running node at a moment at which it has files to damage, and return them. A segment of a log may
+        exist for half a second only. Without any in time, or if the driver cannot pause, the node goes on running.
+        """
+
+        def caught() -> list[str]:
+            if not (found := self._look(name)) or self.driver.lever(FaultCapability.PAUSE):
+                return found
+            self.driver.pause(name)
+            found = []
+            try:
+                found = self._look(name)
+            finally:
+                if not found:
+                    self.driver.resume(name)
+            return found
+
+        return until(caught, self.context.within, every=0.1)
+
+    def _damage_some(self, name: str, paths: Sequence[str]) -> bool:
+        """Damage as many of these files as are still missing. Returns False without any, and when one got away."""
+        edits = self._edits[name]
+        there = sorted(set(paths) - {edit.path for edit in edits})
+        chosen = self.context.chance.sample(there, min(len(there), self.count - len(edits)))
+        return bool(chosen) and all([self._damage(name, path, *self._script()) for path in chosen])
 
     def _script(self) -> Sequence[str]:
         """The script that makes `good` and `bad` of a file, and its arguments from $3 on. Subclasses have this, or a
         `_strike` of their own.
         """
         raise NotImplementedError
-
-    def _look(self, name: str) -> list[str]:
-        """The files that may be damaged. Raises FaultHadNoEffect when there is none, also while clients hurry."""
-        found = _ask(self.driver, name, _LIST, self.files)
-        if not found and self.driver.state(name) is NodeState.RUNNING:
-            self.context.hurry(True)
-            try:
-                within = min(self.context.within, _APPEARS_WITHIN)
-                found = until(lambda: _ask(self.driver, name, _LIST, self.files), within, every=0.1)
-            finally:
-                self.context.hurry(False)
-        if not found:
-            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be damaged")
-        return found
 
     def _damage(self, name: str, path: str, script: str, *words: str) -> bool:
         """Damage one file. Returns False if it was replaced or removed meanwhile, or did not change."""
@@ -283,6 +306,8 @@ class Damage(NodeFault):
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
         """Put the good bytes back into files that still have the bad ones, and remove the copies."""
+        if facts.get("paused"):
+            resume_if_paused(driver, facts["paused"])
         for name in facts.get("nodes", ()):
             if driver.state(name) is not NodeState.ABSENT:
                 _ask(driver, name, _MEND, f"{KEPT}/{facts['fault']}")
@@ -310,6 +335,8 @@ class Rollback(Damage, kind="rollback"):
 
     def _strike(self, name: str) -> None:
         """Copy files, wait, and put back old versions of files that have changed since."""
+        if not self._before[name]:
+            raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be rolled back")
         watched = sorted(_ask(self.driver, name, _NEWEST, self.files, str(_WATCHED)))
         old, edits = f"{KEPT}/{self.id}/old", self._edits[name]
         began = time.monotonic()
@@ -328,6 +355,11 @@ class Rollback(Damage, kind="rollback"):
 
         what = f"{self.count} of the {len(watched)} files {self.files} of {name} to change"
         self.until(done, FaultHadNoEffect, what)
+
+
+def resume_if_paused(driver: Driver, node: str) -> None:
+    if driver.state(node) is NodeState.PAUSED:
+        driver.resume(node)
 
 
 def _ask(driver: Driver, node: str, script: str, *words: str) -> list[str]:

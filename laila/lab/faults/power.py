@@ -59,7 +59,8 @@ class PowerLoss(ProcessFault, kind="power-loss"):
     def inject(self) -> None:
         """Freeze the nodes, stop their disks, then kill the nodes."""
         driver = self.driver
-        states = {name: driver.need(name, self.needed, "cut the power of") for name in self.nodes}
+        for name in self.nodes:
+            driver.need(name, self.needed, "cut the power of")
         self._choose(driver.storage(self.nodes))
         disks = {name: self._place(one) for name, one in self._disks.items()}
         self.remember(nodes=list(self.nodes), disks=list(disks))
@@ -67,7 +68,7 @@ class PowerLoss(ProcessFault, kind="power-loss"):
             _put(place, ("over", "kept"), self._fsynced, fsync=True)
         time.sleep(_UNDISTURBED)
         with self._under_load():
-            at_once([name for name in self.nodes if states[name] is NodeState.RUNNING], driver.pause)
+            at_once([name for name in self.nodes if driver.state(name) is NodeState.RUNNING], driver.pause)
         for place in disks.values():
             _put(place, ("over", "new"), self._unsynced, fsync=False)
         for name, place in disks.items():

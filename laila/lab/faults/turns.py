@@ -18,7 +18,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from laila.errors import LabError, LailaError
-from laila.lab.faults import fault_journal, make
+from laila.lab.drivers.base import NodeState
+from laila.lab.faults import fault_journal, known, make
 from laila.lab.faults.base import (
     Fault,
     FaultContext,
@@ -28,9 +29,10 @@ from laila.lab.faults.base import (
     Unrecovered,
     start_fallen,
 )
+from laila.lab.faults.damage import Damage, resume_if_paused
 from laila.lab.faults.restarts import Follower, RestartWatch, start_ids
 from laila.lab.faults.roles import NEW, POLL, Roles, timeout_of
-from laila.lab.faults.schedule import HEALED, HOOK, FaultSpec
+from laila.lab.faults.schedule import ALL, HEALED, HOOK, FaultSpec
 
 _PROOF_ATTEMPTS = 3
 """How often the last proof of a fault is tried, if nodes exit or restart during it."""
@@ -253,8 +255,8 @@ class _Turn:
                 waits.append(wait)
                 specs.append(self.roles.resolved(wait.spec, partial(self._rank, wait, specs)))
         ends = [self._until(wait) for wait in waits]
-        for end, spec in zip(ends, specs, strict=True):
-            end.record = self._strike(str(end.spec), spec)
+        for place, (end, spec) in enumerate(zip(ends, specs, strict=True)):
+            end.record = self._strike(str(end.spec), spec, specs[place + 1 :])
         since = time.monotonic()
         for end, record in zip(ends, self.records[len(self.records) - len(ends) :], strict=True):
             record.proof = record.fault.prove()
@@ -269,8 +271,19 @@ class _Turn:
         seconds = timing.lasts or (0.0 if spec.kind == HOOK else self.duration)
         return _Wait(spec, before.times - 1, seconds, timing.until, self._known(spec, timing.until))
 
-    def _strike(self, text: str, spec: FaultSpec) -> ScheduledFault:
-        fault = make(replace(self.context, ready=self._started.append), spec)
+    def _dying(self, following: Sequence[FaultSpec], paused: list[str], node: str) -> None:
+        """Let a node die at a moment at which it has the files that a fault right after the kill is to damage."""
+        for spec in following:
+            kind, named = known(spec), any({node, ALL} & set(group) for group in spec.groups)
+            if issubclass(kind, Damage) and named and self.context.driver.state(node) is NodeState.RUNNING:
+                paused.append(node)
+                kind(self.context, spec).pause_with_files(node)
+        self.context.dying(node)
+
+    def _strike(self, text: str, spec: FaultSpec, following: Sequence[FaultSpec]) -> ScheduledFault:
+        paused: list[str] = []
+        dying = partial(self._dying, following, paused)
+        fault = make(replace(self.context, ready=self._started.append, dying=dying), spec)
         follower = Follower(fault, start_ids(self.context.driver, self.context.names))
         record = ScheduledFault(
             text, fault.kind, fault.nodes, fault=fault, follower=follower, watch=self.watch
@@ -286,6 +299,8 @@ class _Turn:
             record.idle = fault.nodes if fault.breaks_clients or fault.silences else ()
             self.context.last_struck |= dict.fromkeys(fault.nodes * (spec.kind != HOOK), record.injecting)
             self.struck(record)
+            for node in paused:  # the kill may have been interrupted
+                resume_if_paused(self.context.driver, node)
         record.injected = time.monotonic()
         return record
 
