@@ -131,6 +131,7 @@ def test_the_documented_backup_has_every_save_that_was_acknowledged_before(
             before = load.names
             shell(nodes, "rm -f laila-backup.tar\n" + commands("kubernetes.md", "Back up"))
             shell(nodes, f"mkdir restore-{number}; tar -C restore-{number} -xf laila-backup.tar")
+            assert (tmp_path / f"restore-{number}/.laila/format").is_file()
             assert before <= {file.stem for file in (tmp_path / f"restore-{number}").glob("*.maif")}
     with ReplicatedStore(
         [tmp_path / f"restore-{number}"], secret=secret_of(nodes), background=False
