@@ -5,10 +5,11 @@ from __future__ import annotations
 import itertools
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -149,31 +150,40 @@ def test_a_save_whose_transfers_always_break_off_ends(nodes: Nodes) -> None:
 
 @pytest.fixture
 def slow_disks(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The seconds of each read of a large file in the threads of the nodes, in a list of one."""
-    seconds, preadv = [0.0], os.preadv
+    """The seconds that reading a megabyte of a replica's file takes, in a list of one."""
+    seconds = [0.0]
 
-    def read(*arguments: Any) -> int:
-        if os.fstat(arguments[0]).st_nlink:
-            time.sleep(seconds[0])
-        return preadv(*arguments)
+    def slowly(read: Callable[..., Any], descriptor: int, *arguments: Any) -> Any:
+        result = read(descriptor, *arguments)
+        if os.fstat(descriptor).st_nlink:
+            time.sleep(seconds[0] * (result if isinstance(result, int) else len(result)) / RATE)
+        return result
 
     monkeypatch.setattr(version_file, "READ_UP_TO", version_file.SMALL)
-    monkeypatch.setattr(os, "preadv", read)
+    for name in ("pread", "preadv"):
+        monkeypatch.setattr(os, name, partial(slowly, getattr(os, name)))
     return seconds
 
 
 @pytest.mark.thorough
 def test_a_load_waits_while_a_node_reads_its_slow_disk(nodes: Nodes, slow_disks: list[float]) -> None:
-    saved = save_everywhere(nodes)
+    saved = save_everywhere(nodes, 2 * SIZE)
     with nodes.open() as store:
-        slow_disks[0] = STALLED / 10
+        slow_disks[0] = STALLED / 8
         assert store.load("model").root == saved.root
 
 
-def test_the_fetches_of_a_load_that_timed_out_end_on_the_nodes(nodes: Nodes, slow_disks: list[float]) -> None:
-    save_everywhere(nodes)
+@pytest.mark.parametrize("restarted", [False, pytest.param(True, marks=pytest.mark.thorough)])
+def test_the_fetches_of_a_load_that_timed_out_end_on_the_nodes(
+    nodes: Nodes, slow_disks: list[float], restarted: bool
+) -> None:
+    """A node checks the digest of a file that it has put itself, and after a restart its signatures."""
+    save_everywhere(nodes, 3 * SIZE)
+    for name, service in zip("abc", nodes.services, strict=True):
+        if restarted:
+            service.replica = DirectoryReplica(nodes.state.parent / name, TRUST)
     with nodes.open(timeout=STALLED) as store:
-        slow_disks[0] = STALLED / 4
+        slow_disks[0] = STALLED / 8
         with pytest.raises(QuorumLost, match="the timeout of 3 s"):
             store.load("model")
         until(lambda: nodes.idle, 120)

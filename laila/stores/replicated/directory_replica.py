@@ -272,7 +272,15 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             with told(f"read {path}"):
                 if again:
                     _forget_cached(path)
-                if os.lstat(path).st_size > SMALL:
+                size = os.lstat(path).st_size
+                if size > SMALL and file.put_here and not again and slot.stand and size == slot.stand.size:
+                    # It was verified when it was put. A digest can stop after any piece; a signature check cannot.
+                    copy = VersionFile(
+                        name, slot.stand, None, os.open(path, READING), certificate=file.certificate
+                    )
+                    copy.require_digest(self._trust)
+                    return copy
+                if size > SMALL:
                     return VersionFile.of_descriptor(name, os.open(path, READING), self._trust)
                 copy = VersionFile.of_bytes(name, contents(path), None)
                 known = file.put_here and copy.stand == file.found and not again
