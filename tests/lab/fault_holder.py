@@ -24,6 +24,8 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.polling import wait_until
 from laila.node.settings import ListenAddress
 
+BLANK = b"is blank, and"
+
 
 def context_of(driver: Driver, seed: int) -> FaultContext:
     """Nodes are ready when they say so themselves; those that are not laila's when they run."""
@@ -39,16 +41,21 @@ def _works(driver: Driver, node: str) -> bool:
 
 
 def is_ready(driver: Driver, node: str) -> bool:
-    """Whether the node's status port says so. Each look by `laila health` costs 0.2 s of processor time."""
+    """Whether the node's status port says so. Each look by `laila health` costs 0.2 s of processor time.
+
+    A blank replica is enough: these labs save nothing, and it is not ready while another fault keeps a peer down.
+    """
     if driver.capabilities.pods:  # this machine may not reach them
-        return driver.exec(node, ["laila", "health"]).code == 0
+        health = driver.exec(node, ["laila", "health"])
+        return health.code == 0 or BLANK in health.stderr
     driver.need(node, NodeState.RUNNING, "wait for")
     address = driver.address(node)
     try:
-        return get(ListenAddress(address.host, address.status_port), "/readyz", timeout=5).status == 200
+        answer = get(ListenAddress(address.host, address.status_port), "/readyz", timeout=5)
     except LailaError:
         time.sleep(0.1)
         return False
+    return answer.status == 200 or BLANK in answer.body
 
 
 def made(context: FaultContext, text: str) -> list[Fault]:

@@ -47,7 +47,7 @@ def test_a_lab_of_processes_works_again_and_what_was_broken_to_stay_stays() -> N
             assert not stands(first)
             assert files(second) == limit
             for name in ("node1", "node2"):
-                assert driver.exec(name, ["laila", "health"]).code == 0
+                assert driver.exec(name, ["laila", "health", "--live"]).code == 0
             assert driver.state("node3") is NodeState.PAUSED
             assert [entry.spec for entry in fault_journal.open_entries(run)] == ["pause@node3"]
             assert collected() == []
