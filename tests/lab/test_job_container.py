@@ -161,6 +161,19 @@ def test_the_job_does_not_take_the_fixed_address_of_a_node_that_is_down(start_jo
 
 
 @pytest.mark.thorough
+def test_the_job_does_not_take_an_address_that_a_partition_blocks(start_job: StartJob) -> None:
+    program = """
+        with start(services={"a": NODE, "b": NODE}) as lab, lab.fault("partition@a/b"):
+            lab.nodes["b"].kill()
+            assert get(lab.nodes["a"], "")
+            lab.nodes["b"].start()
+            assert get(lab.nodes["b"], "")
+        print(json.dumps([sum(one.traffic.values()) for one in lab.manual.struck]))
+        """
+    assert run(start_job(), program) == [0], "the job's packets are not the system's"
+
+
+@pytest.mark.thorough
 def test_a_service_of_the_job_keeps_its_name(client: Any, start_job: StartJob) -> None:
     """The network of the run comes first in the alphabet, by which the engine orders networks of equal priority."""
     network = client.networks.create(f"runner-{os.getpid()}")

@@ -306,8 +306,7 @@ class DockerDriver(Driver):
         self.need(name, ALIVE, "reach")
         container = self._container(name)
         if self._job is not None and port:
-            find = partial(self._job.address_of, container)
-            return format_address(self._asking(f"connect the lab's own container to {name}", find), port)
+            return format_address(self._connect_job(self._job, name), port)
         if not self._elsewhere or not port:
             return format_address(containers.host_of(self._engine, container), port)
         if address := containers.published(container, port, self._engine.endpoint.machine):
@@ -327,6 +326,11 @@ class DockerDriver(Driver):
             self.note(joined=[*self.run.facts.get("joined", ()), [own, network]])
 
         return job_container.JobContainer(self._engine, own, joining)
+
+    def _connect_job(self, job: job_container.JobContainer, name: str) -> str:
+        """Connect the lab's own container to a running node's network if necessary. Returns the node's address."""
+        find = partial(job.address_of, self._container(name))
+        return self._asking(f"connect the lab's own container to {name}", find)
 
     def _local_pid(self, name: str) -> int:
         return 0 if (container := self._find(name)) is None else containers.local_pid(container)
@@ -372,6 +376,9 @@ class DockerDriver(Driver):
 
     def agent(self, name: str) -> LineChannel:
         self.need(name, ALIVE, "start a fault agent for")
+        if self._job is not None and self.interfaces(name):
+            # Later the job could get the address of a node that is down, and the rules of a fault would block it.
+            self._connect_job(self._job, name)
         container = self._container(name)
         return self._asking(f"start a fault agent for {name}", lambda: self.agents.open(name, container))
 
@@ -437,7 +444,7 @@ class DockerDriver(Driver):
         container, place = self._container(name), self.state_path(name)
         if not containers.on_volume(container, place):
             raise LabError(
-                f"{place} of {name} is on no volume, so its files can be changed only while it runs; mount one there"
+                f"{place} of {name} is not on a volume, so it can be changed only while the node runs; mount one there"
             )
         user = None if self.topology.network_volume_of(name) is None else f"{NODE_UID}:0"
         run = partial(containers.run_on_volumes, self._engine, container, argv, timeout, user, self._labels())
