@@ -59,6 +59,10 @@ def tries_twice() -> ClientResult:
         return ok(DOWN.address(80))
 
 
+def is_busy() -> ClientResult:
+    raise RuntimeError("the server is busy")
+
+
 def goes_on() -> ClientResult:
     with suppress(LabError):
         DOWN.address(80)
@@ -75,8 +79,20 @@ def goes_on() -> ClientResult:
         ([("dequeue", goes_on)], [UNKNOWN]),
         ([("dequeue", asks()), ("dequeue", asks(DOWN)), ("dequeue", asks(DOWN))], [OK, UNKNOWN, FAIL]),
         ([("acquire", asks(UP)), ("read", asks(DOWN)), ("acquire", asks(DOWN))], [OK, UNKNOWN, FAIL]),
+        ([("dequeue", asks()), ("dequeue", asks(UP)), ("dequeue", asks(DOWN))], [OK, OK, UNKNOWN]),
+        ([("dequeue", asks()), ("dequeue", is_busy), ("dequeue", asks(DOWN))], [OK, UNKNOWN, UNKNOWN]),
     ],
-    ids=["first", "twice", "second node", "reconnect", "other error", "open connection", "holds a lock"],
+    ids=[
+        "first",
+        "twice",
+        "second node",
+        "reconnect",
+        "other error",
+        "open connection",
+        "holds a lock",
+        "new connection",
+        "connection after an error",
+    ],
 )
 def test_the_error_of_an_address_is_a_failure_if_nothing_can_have_been_sent(
     calls: list[tuple[str, Callable[[], ClientResult]]], outcomes: list[str]

@@ -154,7 +154,8 @@ class ObjectClient(Client):
     """A Python object: `invoke(Invocation)` returns `ok(…)`, `fail(…)` or `unknown(…)`; an exception counts as unknown.
 
     The error of `node.address` counts as a failure if the call cannot have sent anything before it: the call has got no
-    other address, and the client has shown no open connection by working without an address or by holding a lock.
+    other address, and the client has no open connection. A client that holds a lock has one. So has a client that has
+    ever worked without an address, unless its last call ended with that error too.
 
     It works in a thread of its own, so that a call that never returns does not block the trial. That thread also plays
     the script: two switches of threads for each operation would cost more than all other work of the controller.
@@ -167,7 +168,7 @@ class ObjectClient(Client):
         """The operation that runs now, its time limit, and when it began."""
         self._lock = threading.Lock()
         self._hangs = self._closed = False
-        self._connected = self._holds_lock = False
+        self._keeps_connections = self._connected = self._holds_lock = False
         self._thread = threading.Thread(target=self._work, name="a client in Python", daemon=True)
         self._thread.start()
 
@@ -221,10 +222,12 @@ class ObjectClient(Client):
         _lookups.set(lookups := _Lookups(may_have_sent=self._connected or self._holds_lock))
         try:
             said = self._client.invoke(invocation)
-            self._connected = not lookups.count
+            self._keeps_connections |= not lookups.count
+            self._connected = self._keeps_connections
         except BaseException as error:  # a user's client may raise anything
-            unsent = error is lookups.error and not lookups.may_have_sent
-            said, self._connected = (fail if unsent else unknown)(raised(error)), False
+            unreachable = error is lookups.error
+            said = (fail if unreachable and not lookups.may_have_sent else unknown)(raised(error))
+            self._connected = self._keeps_connections and not unreachable
         with self._lock:
             self._call = None
             if self._hangs or self._closed:
