@@ -82,6 +82,7 @@ def test_the_files_of_a_service_are_searched(tmp_path: Path) -> None:
     assert reference(tmp_path, config, configs={"members": {"content": "peers:\nhost.docker.internal"}})
     outside = [{"type": "bind", "source": str(one)} for one in (tmp_path / "conf", tmp_path / "missing")]
     assert reference(tmp_path / "project", {"volumes": outside}) == ""
+    assert reference(tmp_path / "docker", {"build": {"context": str(tmp_path)}}) == found, "`context: ..`"
 
 
 def test_only_fixed_ports_are_kept() -> None:

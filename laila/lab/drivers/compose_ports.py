@@ -168,20 +168,18 @@ def _is_local(text: str) -> bool:
 
 def _files(table: Table, service: Table, directory: Path, searched: set[Path]) -> Iterator[Path]:
     """The files that a service mounts or is built from, except those in `searched`, to which they are added.
-    Directories outside the project are left out: those are `/proc`, `/var/log` and the like.
+    Mounted directories outside the project are left out: those are `/proc`, `/var/log` and the like.
     """
     sources = [one["source"] for one in service["volumes"] if one.get("type") == "bind"]
     for kind in ("configs", "secrets"):
         sources += [table[kind][one["source"]].get("file") for one in service.get(kind) or ()]
-    sources.append((service.get("build") or {}).get("context"))
-    for source in map(Path, filter(None, sources)):
-        if source in searched:
-            continue
-        searched.add(source)
-        if not os.path.isdir(source):  # noqa: PTH112  Path.is_dir raises without permission
-            yield source
-        elif source.resolve().is_relative_to(directory.resolve()):
-            yield from itertools.islice(_walk(source), _MAX_FILES)
+    context = (service.get("build") or {}).get("context")
+    for source in map(Path, filter(None, (*sources, context))):
+        is_directory = os.path.isdir(source)  # noqa: PTH112  Path.is_dir raises without permission
+        own = str(source) == context or source.resolve().is_relative_to(directory.resolve())
+        if source not in searched and (own or not is_directory):
+            searched.add(source)
+            yield from itertools.islice(_walk(source), _MAX_FILES) if is_directory else [source]
 
 
 def _walk(top: Path) -> Iterator[Path]:
