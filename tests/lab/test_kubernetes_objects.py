@@ -327,9 +327,9 @@ def test_nodes_of_others_are_no_pods() -> None:
     with closing(drivers.make(replace(run_of(replicated()), driver="process"), replicated())) as driver:
         for kind in ("evict", "rollout", "delete-pod", "drain"):
             assert faults.KINDS[kind].hindrance(driver) == (
-                "nodes of the process driver are no pods; use --driver kubernetes"
+                "nodes of the process driver are not pods; use --driver kubernetes"
             )
-        with pytest.raises(BadConfig, match="no pods; use --driver kubernetes"):
+        with pytest.raises(BadConfig, match="not pods; use --driver kubernetes"):
             _ = driver.placement
 
 

@@ -248,7 +248,7 @@ def test_all_are_those_that_can_be_done_and_each_other_one_is_named() -> None:
     assert {"kill", "pause", "partition", "flip"} <= done
     assert NO_PACKETS in found.skipped["loss"]
     assert list(found.idle) == ["rollout", "evict", "delete-pod", "drain", "kill-client", "kill-holder"]
-    assert found.idle["evict"] == "nodes of the process driver are no pods"
+    assert found.idle["evict"] == "nodes of the process driver are not pods"
     assert "kill-holder" not in trials.ahead(driver, TrialOptions(faults="all"), ("lock",)).idle
 
 

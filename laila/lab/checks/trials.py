@@ -377,7 +377,7 @@ def _unasked(spec: FaultSpec, driver: Driver) -> str:
     """Return why `all` does not include the fault, on any machine; empty when it does."""
     kind = faults.known(spec)
     if issubclass(kind, PodFault) and not driver.capabilities.pods:
-        return f"nodes of the {driver.name} driver are no pods"
+        return f"nodes of the {driver.name} driver are not pods"
     if issubclass(kind, Drain):
         return "it drains machines that all users of the cluster share; name it to include it"
     if kind is KillClient:

@@ -343,7 +343,7 @@ class Driver(abc.ABC):
         """The operations of the scheduler that places the nodes, a `kubernetes.placing.PodPlacement`. Raises BadConfig
         where there is none.
         """
-        raise BadConfig(f"nodes of the {self.name} driver are no pods; use --driver kubernetes")
+        raise BadConfig(f"nodes of the {self.name} driver are not pods; use --driver kubernetes")
 
     def outside(self, name: str, path: str = "") -> Path:
         """A path of a running or paused node, as this process sees it; by default the state directory. Raises LabError

@@ -146,7 +146,7 @@ def _pack(file: Any, paths: Collection[Path]) -> None:
         nonlocal size
         size += entry.size
         if size > MAX_COPIED:
-            raise OSError(f"the mounted files have over {MAX_COPIED >> 20} MiB")
+            raise OSError(f"the mounted files exceed {MAX_COPIED >> 20} MiB")
         return entry
 
     with tarfile.open(fileobj=file, mode="w") as archive:

@@ -101,7 +101,7 @@ class SshDialer:
                 self._argv, stdin=descriptor, stdout=descriptor, stderr=errors, start_new_session=True
             )
         except FileNotFoundError:
-            raise ConnectionError("there is no program `ssh`; install OpenSSH's client") from None
+            raise ConnectionError("`ssh` was not found; install OpenSSH's client") from None
         with self._lock:
             self._processes = [*(one for one in self._processes if one.poll() is None), process]
         return process

@@ -89,7 +89,7 @@ class PacketControl:
         that are out of date. Raises LabError.
         """
         nodes = self._alive(name for way in ways for name in way)
-        self._touched |= nodes
+        self._touched = self._touched | nodes  # a new set, because another thread may be counting
         agents = at_once(nodes, self._context.agent)  # before anything is changed
         addresses = self._expected_addresses(nodes)
         self._ips |= {name: list(addresses[name].ips) for name in nodes}

@@ -250,8 +250,10 @@ class PodFault(ProcessFault):
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         if not driver.capabilities.pods:
-            advice = "only laila's own nodes can be" if driver.topology.foreign else "use --driver kubernetes"
-            return f"nodes of the {driver.name} driver are no pods; {advice}"
+            advice = (
+                "only laila's nodes run as pods" if driver.topology.foreign else "use --driver kubernetes"
+            )
+            return f"nodes of the {driver.name} driver are not pods; {advice}"
         return str(driver.placement.hindrance())
 
     def inject(self) -> None:
