@@ -173,6 +173,9 @@ class DriverConformance:
         ended.join(60)
         assert not ended.is_alive()
         channel.close()
+        assert (
+            driver.exec_at_state(node, ["cat", f"{driver.state_path(node)}/kept"]).stdout == b"bytes\0of it"
+        )
         self.healthy(driver, node)
         assert driver.read(node, "kept") == b"bytes\0of it"
         assert self.identity(driver, node) == identity

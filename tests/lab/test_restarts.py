@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from compose_support import need_engine, write
 from lab_support import lab as laila_lab
 from lab_support import until
 
+from laila.lab.drivers import engine
 from laila.lab.drivers.base import FaultCapability
 from laila.lab.faults import known
 from laila.lab.faults.base import FaultHadNoEffect
@@ -188,6 +191,23 @@ class TestContainers:
             lab.manual.struck[0].prove_again()
 
 
+@pytest.mark.container
+@pytest.mark.thorough
+def test_a_container_that_its_engine_restarts_runs_out_of_memory_again(tmp_path: Path) -> None:
+    need_engine(IMAGE)
+    with closing(engine.connect()) as client:
+        container = client.containers.run(
+            IMAGE, ["python3", "-c", SERVER], detach=True, init=True, restart_policy={"Name": "always"}
+        )
+        try:
+            with Lab.adopt({"db": container}, out=tmp_path) as lab:
+                with lab.fault("oom@db"):
+                    until(lambda: lab.manual.struck[0].follower.gaps, "the fault to be applied again")
+                assert "of db; at its end: db was killed by the kernel" in last_proof(lab)
+        finally:
+            container.remove(force=True)
+
+
 class TestProcesses:
     @pytest.fixture(scope="class")
     @classmethod
@@ -207,6 +227,7 @@ class TestProcesses:
         with pytest.raises(FaultHadNoEffect, match=error), lab.fault("kill@node1"):
             lab.nodes["node1"].start()
 
+    @pytest.mark.thorough
     def test_the_end_of_a_pause_does_not_start_a_node_that_a_kill_keeps_down(self, lab: Lab) -> None:
         ran = lab.run("sessions", faults="pause@node1:for=0.3+kill@node1:delay=0.1:for=2").check()
         assert ran.faults[1]["proof"].endswith("at its end: node1 still down")

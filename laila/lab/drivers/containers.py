@@ -302,8 +302,12 @@ def set_limits(api: Any, container: str, memory: int | None, swap: int | None, p
         wanted["MemorySwap"] = (swap or -1) if memory == 0 or swap is not None else memory
     if pids is not None:
         wanted["PidsLimit"] = pids or -1
-    # The SDK's own `update_container` cannot limit processes.
-    api._raise_for_status(api._post_json(api._url("/containers/{0}/update", container), data=wanted))
+    updates = [wanted]
+    if wanted.get("MemorySwap") == -1:
+        # Docker leaves the swap limit of a running container as it is, and cgroup v1 refuses more memory than that.
+        updates.insert(0, {**wanted, "MemorySwap": 2 * wanted["Memory"]})
+    for update in updates:  # the SDK's own `update_container` cannot limit processes
+        api._raise_for_status(api._post_json(api._url("/containers/{0}/update", container), data=update))
 
 
 # -- network volumes; the program in the container is images/volumes/laila-volume-node

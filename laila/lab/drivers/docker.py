@@ -406,6 +406,8 @@ class DockerDriver(Driver):
     def ending(self, name: str) -> Ending:
         self.need(name, NodeState.EXITED, "read the exit code of")
         state = self._container(name).attrs["State"]
+        if state["Status"] == "running":  # a start resets the exit code
+            raise LabError(f"cannot read the exit code of {name}: it has just been restarted")
         return Ending(int(state["ExitCode"]), bool(state["OOMKilled"]))
 
     def set_clock(self, name: str, shift: bytes) -> None:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from laila.errors import LabError, LailaError
-from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.base import Driver, Ending, FaultCapability, NodeState
 from laila.lab.drivers.cgroups import Usage
 from laila.lab.faults.base import (
     FaultHadNoEffect,
@@ -107,8 +107,13 @@ class OutOfMemory(_NodeLimit, kind="oom"):
 
     def _proof(self, name: str) -> str:
         """Check that the node was killed, for lack of memory."""
-        self.until(lambda: died(self.driver, name), FaultHadNoEffect, f"{name} to be killed")
-        ending = self.driver.ending(name)
+
+        def ended() -> Ending | None:
+            with contextlib.suppress(LabError):  # it runs: still, or again by the engine's restart policy
+                return self.driver.ending(name)
+            return None
+
+        ending = self.until(ended, FaultHadNoEffect, f"{name} to be killed")
         if not ending.oom or (ending.code is not None and ending.code not in KILLED):
             raise FaultHadNoEffect(
                 f"{self.spec}: {name} ended with {ending.code}, but not for lack of memory"

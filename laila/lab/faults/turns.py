@@ -62,6 +62,8 @@ class ScheduledFault(FaultRecord):
         try:
             measured = self._measure(self.entry)
         except LabError as error:
+            if self.healing:  # another thread has just proven and healed it
+                return
             why = str(error).removeprefix(f"{self.fault.spec}: ")
             self.lost, self.last_proof = True, f"NOT PROVEN at its end: {why}"
             raise FaultHadNoEffect(f"{self.spec} could not be proven again at its end: {why}") from error
