@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 from typing import Any
@@ -9,10 +10,13 @@ from typing import Any
 import pytest
 from running import Nodes, Running, laila, until
 
-from laila.artifacts import create_maif
-from laila.errors import BadConfig
+from laila.artifacts import TrustSet, create_maif
+from laila.errors import BadConfig, LinkError, MixedReplicas, QuorumLost
+from laila.stores.replicated import member_connections
 from laila.stores.replicated.bootstrap import MembershipDiffers
+from laila.stores.replicated.logged_replica import LoggedReplica
 from laila.stores.replicated.store import ReplicatedStore
+from tests.peering.slow_line import slow_line
 from tests.ports import free_port
 
 pytestmark = pytest.mark.real
@@ -135,6 +139,82 @@ def test_status_tells_when_nodes_cannot_reach_each_other_and_an_update_ends_that
             until(lambda node=node: node.status()["replicas"][0]["quorum"], f"{node.name} has a quorum")
         save(running, "report")
         assert [member.where for member in running.members] == cluster.places
+
+
+def test_a_node_counts_once_when_the_address_of_another_member_begins_to_lead_to_it(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As behind a load balancer, or a port that is forwarded to a Service."""
+    monkeypatch.setattr(member_connections, "VETTED", 3600.0)
+    cluster.start()
+    first, second, third = cluster.all
+    with (
+        slow_line(first.port) as balancer,
+        cluster.open([f"laila://127.0.0.1:{balancer.port}/store", *cluster.places[1:]]) as store,
+    ):
+        save(store, "plan")
+        assert store.status()["fit"] == 3
+        balancer.target = second.port
+        first.kill()
+        third.kill()
+        monkeypatch.setattr(store, "_timeout", 3.0)
+        with pytest.raises(QuorumLost):
+            save(store, "report")
+
+
+@pytest.mark.thorough
+def test_a_blank_node_does_not_become_the_member_whose_address_leads_to_it(cluster: Cluster) -> None:
+    cluster.all += [cluster.node("n4"), cluster.node("n5")]  # a rebuild needs a majority of the others
+    cluster.start([*internal_addresses(), *internal_addresses()])
+    first, second, *_ = cluster.all
+    with (
+        slow_line(first.port) as balancer,
+        cluster.open([f"laila://127.0.0.1:{balancer.port}/store", *cluster.places[1:]]) as store,
+    ):
+        inside = recorded(store)
+        second.kill()
+        shutil.rmtree(cluster.nodes.folder / second.name)
+        listening(second.start("--advertise", inside[1]))
+        balancer.target = second.port
+        first.kill()
+        # `status` would ask both members at once, and the second one might claim the node first.
+        members, view = store._members, store.view
+        id = view.members[0].id
+
+        def is_refused() -> bool:
+            members.vet_again()
+            try:
+                members.verify_identity(view, id, members.crowd.replicas[id])
+            except LinkError:
+                return False
+            except MixedReplicas as error:
+                return "advertises the address of another member" in str(error)
+            raise AssertionError("it was taken for the first member")
+
+        until(is_refused, "the address is refused")
+
+
+@pytest.mark.thorough
+def test_the_original_of_a_moved_node_does_not_count_at_its_old_address(cluster: Cluster) -> None:
+    cluster.start()
+    with cluster.open() as running:
+        save(running, "plan")
+        assert running.repair().ok
+        original, cluster.all[0] = cluster.all[0], cluster.node("n4")
+        original.kill()
+        shutil.copytree(cluster.nodes.folder / original.name, cluster.nodes.folder / "n4")
+        snapshot = LoggedReplica(cluster.nodes.folder / "n4", TrustSet(secret=cluster.nodes.secret))
+        with contextlib.closing(snapshot):  # unlike a copy of the files, a snapshot is at home
+            snapshot.mark(snapshot.stamp())
+        listening(cluster.all[0].start())
+        code, said = cluster.command("members", "update")
+        assert code == 0, said
+        until(lambda: running.status()["fit"] == 3, "the program has followed")
+        cluster.all[0].kill()
+        listening(original.start())
+        for _ in range(3):  # the first call would find it, and the next ones would use it
+            running._members.vet_again()
+            assert running.status()["fit"] == 2
 
 
 @pytest.mark.thorough

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -13,6 +14,8 @@ from laila.errors import QuorumLost, StorageError
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.logged_replica import LoggedReplica
+from laila.stores.replicated.repair import Repair
+from laila.stores.replicated.reports import RepairReport
 from laila.stores.replicated.store import ReplicatedStore
 
 Open = Callable[[], ReplicatedStore]
@@ -87,7 +90,9 @@ def test_a_member_that_does_not_answer_may_have_newer_versions(open_store: Open,
 
 
 @pytest.mark.parametrize("holder", [1, 2])
-def test_a_newer_version_on_a_lost_member_is_kept(open_store: Open, places: list[Path], holder: int) -> None:
+def test_a_newer_version_on_a_lost_member_is_kept(
+    open_store: Open, places: list[Path], holder: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As on a member whose rebuild had begun, or whose files were put back by hand."""
     older = (places[0] / "kept.maif").read_bytes()
     with open_store() as store:
@@ -97,10 +102,17 @@ def test_a_newer_version_on_a_lost_member_is_kept(open_store: Open, places: list
     lose_disks(*places[1:])
     (places[0] / "kept.maif").write_bytes(older)
     (places[holder] / "kept.maif").write_bytes(newer)
-    store = open_store()
+    store, run, seen = open_store(), Repair.run, []
+
+    def run_and_load(repair: Repair, **options: Any) -> RepairReport:
+        report = run(repair, **options)
+        seen.append(load(open_store(), "kept"))  # a save that followed an older version would be overruled
+        return report
+
+    monkeypatch.setattr(Repair, "run", run_and_load)
     store.recover()
     assert store.compare().ok
-    assert load(store, "kept") == "second"
+    assert set(seen) == {"second"}
 
 
 def test_a_damaged_file_of_the_survivor_costs_only_its_name(open_store: Open, places: list[Path]) -> None:

@@ -76,6 +76,8 @@ class MemberConnections:
         self._lives: dict[str, str] = {}
         self.alternates: list[Replica] = []
         """Nodes that are not in use as a member now, and may turn out to be one. They are closed with the members."""
+        self._former: set[tuple[str, str]] = set()
+        """The id and the earlier location of each member whose address has changed."""
         self.on_restored: Callable[[], None] = lambda: None
         """Called when older versions were put back on purpose."""
         self.on_rebuilding: Callable[[str], None] = lambda id: None
@@ -107,9 +109,10 @@ class MemberConnections:
             for id, where in wanted.items():
                 try:
                     if id not in present:
-                        self.crowd.admit(id, (known or {}).get(id) or self.open(where))
-                    elif where != mine.where.get(id, where) and _is_elsewhere(present[id], where):
-                        self._switch(id, present[id], self.open(where))
+                        self._admit(id, (known or {}).get(id) or self.open(where))
+                    elif where != mine.where.get(id, where):
+                        self._former.add((id, mine.where[id]))
+                        self._follow(id, present[id], where)
                 except LailaError as error:  # the others are opened all the same
                     failure = error
             for id in [id for id in self._vetted if id not in wanted]:
@@ -119,9 +122,22 @@ class MemberConnections:
             raise failure
         return other.number > mine.number
 
+    def _admit(self, id: str, replica: Replica) -> None:
+        replica.member_id = id
+        self.crowd.admit(id, replica)
+
+    def _follow(self, id: str, replica: Replica, where: str) -> None:
+        """Open the new address of a member. It is only an alternate if the present one is known to lead there too."""
+        if not replica.where.startswith(SCHEME) or replica.where == where:
+            return
+        if advertised_place(replica) == where:
+            self.alternates = [*self.alternates, self.open(where)]
+        else:
+            self._switch(id, replica, self.open(where))
+
     def _switch(self, id: str, old: Replica, new: Replica) -> None:
         """Reach a member at another address, and keep the old one as an alternate. The caller holds the lock."""
-        self.crowd.admit(id, new)
+        self._admit(id, new)
         self._vetted.pop(id, None)
         self.alternates = [old, *(one for one in self.alternates if one is not new)]
 
@@ -132,12 +148,19 @@ class MemberConnections:
                 stamp = verify_identity(view, id, other, blank=True)
             except LailaError:  # it does not answer either, or is another replica
                 continue
-            # A copy of the member's directory has its identity, but is not at home.
-            if stamp.at_home is not False if stamp.store else advertised_place(other) == view.where[id]:
+            if self._is_member(view, id, other, stamp):
                 with self._lock:
                     if other in self.alternates and self.crowd.replicas.get(id) is failed:
                         self._switch(id, failed, other)
                 return
+
+    def _is_member(self, view: Configuration, id: str, other: Replica, stamp: ReplicaIdentity) -> bool:
+        """Return whether an alternate, which has this member's stamp or none, is the member itself."""
+        if stamp.store and stamp.at_home is False:  # a copy of its directory
+            return False
+        advertised = advertised_place(other)
+        # After a move by a snapshot of the disk, the outdated original may start again at the old address.
+        return advertised == view.where[id] or bool(stamp.store and (id, advertised) not in self._former)
 
     def stale(self, error: MembershipStale) -> None:
         """Adopt the newer membership that a replica knows."""
@@ -209,6 +232,8 @@ class MemberConnections:
         now = time.monotonic()
         try:
             stamp = verify_identity(view, id, replica, blank=True)
+            if not stamp.store:
+                _refuse_other_blank_member(view, id, replica)
         except (LinkError, MixedReplicas):
             if replica.where.startswith(SCHEME):
                 self._look_for(view, id, replica)
@@ -251,9 +276,14 @@ class MemberConnections:
         close_quietly([*self.crowd.replicas.values(), *self.alternates])
 
 
-def _is_elsewhere(replica: Replica, where: str) -> bool:
-    """Return whether this is a node, and not known to be the one at `where`."""
-    return replica.where.startswith(SCHEME) and where not in (replica.where, advertised_place(replica))
+def _refuse_other_blank_member(view: Configuration, id: str, replica: Replica) -> None:
+    """Raise MixedReplicas for a blank node that another member's address names, and that of member `id` does not."""
+    advertised = advertised_place(replica)
+    if view.where[id] not in (replica.where, advertised) and advertised in view.where.values():
+        raise MixedReplicas(
+            f"{replica.where} is blank and advertises the address of another member ({advertised}), so it is not "
+            f"rebuilt as {view.where[id]}. List each node by an address of its own, not by that of a load balancer"
+        )
 
 
 def enrol(

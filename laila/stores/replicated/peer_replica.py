@@ -34,6 +34,7 @@ from ...errors import (
     DeadlineExceeded,
     LailaError,
     MembershipStale,
+    MixedReplicas,
     PeerLost,
     ProtocolError,
     RemoteError,
@@ -104,6 +105,7 @@ class OwnNode:
 
     def __init__(self, policy: DefaultPolicy) -> None:
         self._policy = policy
+        self.global_id = policy.global_id
         self.communication = policy.communication
 
     def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
@@ -451,11 +453,24 @@ class PeerReplica(Replica):
         words, buffers = encode(question, dict(zip(question, values, strict=False)))
         try:
             if peer is None:
-                peer = self._peer = self.connect()
+                peer = self._peer = self._connect_member()
                 self._sender = peer.communication.identity.node_id
             return peer.invoke(self.service, {"do": do, **words}, buffers)
         except LailaError as error:
             self._raise_told(error)
+
+    def _connect_member(self) -> Peer | OwnNode:
+        """Return the node. Raises MixedReplicas if the address now leads to another member, which would count twice."""
+        before, peer = self._peer, self.connect()
+        if self.member_id and before is not None and peer.global_id != before.global_id:
+            answer = self._wait("stamp", self._invoke("stamp", peer=peer), time.monotonic() + self.timeout)
+            if (found := answer["stamp"].replica) not in ("", self.member_id):
+                raise MixedReplicas(
+                    f"{self.where} now leads to replica {found[:8]}… instead of {self.member_id[:8]}…; nothing was "
+                    "read from it or written to it. List each node by an address of its own, not by that of a load "
+                    "balancer; if the nodes have moved, run `laila replicas members update`"
+                )
+        return peer
 
     def _wait(self, do: str, future: CallFuture, deadline: float) -> Any:
         """Return the value of an answer that has one, else a dict with its values."""

@@ -4,7 +4,8 @@ The members that are left may lack acknowledged versions, so a store never does 
 
 The order of the steps makes a recovery safe to interrupt and to repeat. Lost members get their stamps and votes first,
 but do not count yet. Then they are filled one after the other, each from all members that count. So no quorum ever
-consists of empty replicas, and what a half-rebuilt member has is passed on to the next one.
+consists of empty replicas. The fullest member comes first: it may have newer versions than the survivors, and those
+would overrule the saves of a quorum that was formed without it.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from .quorum_call import listed, no_quorum
 from .reconfiguration import Reconfiguration
 from .repair import Repair
 from .replica import RESTORED, Replica
+from .time_limit import TimeLimit
 
 T = TypeVar("T")
 
@@ -44,7 +46,8 @@ def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair
 
     _ask_every_member(members, prepare)
     reconfiguration.restore_votes()
-    for id in lost:
+    counts = _ask_every_member(members, lambda id, replica: replica.branches([""])[0].count)
+    for id in sorted(lost, key=lambda id: -counts[id]):
         members.vet_again()
         report = repair.run(targets={id}, from_survivors=True)
         # The member's node may have completed the rebuild itself, once a quorum counted.
@@ -62,7 +65,7 @@ def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair
 def _ask_every_member(members: MemberConnections, call: Callable[[str, Replica], T]) -> dict[str, T]:
     """Return the answers by member id. Raises QuorumLost unless all answer: a silent one may have newer versions."""
     where = members.view.where
-    answers = members.crowd.ask(where, call, members.timeout)
+    answers = members.crowd.ask(where, call, TimeLimit(members.timeout))
     if answers.failed or answers.silent:
         raise no_quorum(
             "a recovery needs every member to answer",

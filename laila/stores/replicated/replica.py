@@ -141,6 +141,8 @@ class Replica(ABC):
     where: str
     remote: bool = False
     """Whether its bytes travel over a network."""
+    member_id = ""
+    """The member that it is in use as; "" before that. A node refuses to let another member answer in its place."""
     _closed = False
 
     # -- identity and membership --
