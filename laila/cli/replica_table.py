@@ -58,7 +58,7 @@ def quorum_words(found: Mapping[str, Any]) -> str:
     if found["quorum"]:
         spare = found["fit"] - needed
         more = f"{spare} more may fail" if spare else "no other may fail"
-        but = f" (except of {_names(count)}, see below)" if (count := found["lost"]["count"]) else ""
+        but = f" (except for {_names(count)}, see below)" if (count := found["lost"]["count"]) else ""
         return f"quorum: {said}, {needed} are needed; saves and loads work{but}, {more}"
     return (
         f"quorum LOST: {said}, {needed} are needed; saves and loads fail, saved versions are kept: "

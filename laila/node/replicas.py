@@ -236,9 +236,8 @@ class ServedReplica:
         under each. `survey`: see `survey_peers`. Call `end` before the node's links are closed.
         """
         self._survey = survey
-        self._blank_reason = (
-            survey().objection
-        )  # so that a node without peers is ready as soon as it logs that
+        # Not left to the thread, so that a node without peers is ready as soon as it logs that.
+        self._blank_reason = survey().objection
         self.service.peer_with_store = lambda: survey().holder
         self._secrets = tuple(dict.fromkeys(secrets))
         self.service.taken = self._took

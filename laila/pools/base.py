@@ -45,9 +45,8 @@ MAX_KEY_BYTES = 65_536
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 """A name that is valid in every server and file system."""
 
-_linking = unlocked_in_child(
-    threading.Lock()
-)  # one for all pools: the check for a cycle and the link are one step
+# One for all pools: the check for a cycle and the link are one step.
+_linking = unlocked_in_child(threading.Lock())
 
 
 @dataclass(frozen=True, slots=True)

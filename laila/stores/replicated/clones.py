@@ -54,9 +54,7 @@ def is_clone(replica: Replica, original: Replica, number: int) -> bool:
         name = f"{_PROBE}{uuid.uuid4().hex}"
         try:
             original.mark_suspect(name, name)
-        except (
-            StorageError
-        ):  # read-only or full: without a mark it cannot be proved that it is the same place
+        except StorageError:  # read-only or full: without a mark, nothing proves that it is the same place
             return True
         try:
             found = replica.check(name, number).found

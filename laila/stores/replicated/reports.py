@@ -283,7 +283,7 @@ def add_reachability(members: MemberConnections, rows: list[dict[str, Any]], tim
         failed = answers.got.get(row["id"], {})
         row["cannot_reach"] = {where.get(id, id): reason for id, reason in failed.items()}
         if row["id"] in errors:
-            row["error"] = f"it did not tell whether it reaches the other nodes: {errors[row['id']]}"
+            row["error"] = f"it did not report whether it reaches the other nodes: {errors[row['id']]}"
 
 
 @dataclass(frozen=True, slots=True)
