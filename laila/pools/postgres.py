@@ -69,8 +69,11 @@ _FIRST_CHUNK = (
     "WHERE pool = $1 AND id = $2) FROM laila_records WHERE pool = $1 AND id = $2"
 )
 _GROUP = 500  # entries per SELECT statement
-_PROBE = "SELECT current_setting('fsync') WHERE NOT EXISTS (SELECT FROM laila_records WHERE false)"
-_DURABILITY = f"SELECT current_setting('fsync'), {SYNCHRONOUS_COMMIT}"
+_SYNCS = """current_setting('fsync') = 'on' OR (
+  current_setting('synchronous_standby_names') = 'walproposer' AND current_setting('synchronous_commit') <> 'local')"""
+"""Whether a commit reaches a disk. Neon runs without fsync, and a commit waits for its storage nodes instead."""
+_PROBE = f"SELECT {_SYNCS} WHERE NOT EXISTS (SELECT FROM laila_records WHERE false)"  # noqa: S608 - ours
+_DURABILITY = f"SELECT {_SYNCS}, {SYNCHRONOUS_COMMIT}"
 _REASONS = {
     "53100": "ENOSPC", "53200": "ENOMEM", "53300": "EAGAIN", "25006": "EROFS", "42501": "EACCES", "57014": "ETIMEDOUT",
     "55P03": "EBUSY", "40001": "EBUSY", "40P01": "EBUSY", "58030": "EIO", "3D000": "ENOENT", "42P01": "ENOENT",
@@ -290,8 +293,8 @@ class PostgresPool(ServerPool):
 
 
 def _require_fsync(rows: list[tuple[Any, ...]]) -> None:
-    """Raise UnsuitableServerError unless the server's `fsync`, which is the first value in `rows`, is on."""
-    if rows[0][0] != "on":
+    """Raise UnsuitableServerError unless the first value in `rows`, the result of `_SYNCS`, is true."""
+    if not rows[0][0]:
         raise UnsuitableServerError(
             "it runs with fsync = off, so a power cut would lose acknowledged entries",
             "set fsync = on in its configuration",

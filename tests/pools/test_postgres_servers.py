@@ -114,6 +114,13 @@ def test_a_server_without_fsync_is_refused_for_writes() -> None:
                 assert caught.value.reason == "ENOTSUP"
             assert pool["k"] == "old"
 
+            reload(server, "synchronous_standby_names", "walproposer")  # the settings of Neon
+            with PostgresPool(
+                server.url
+            ) as on_neon:  # no standby confirms a commit here, so nothing is written
+                on_neon.probe()
+                on_neon._change("write", lambda session: None)
+
 
 # -- locks behind PgBouncer -------------------------------------------------------------------------------
 
