@@ -122,6 +122,8 @@ def test_a_write_empties_the_drives_cache_before_and_after_its_rename(
 ) -> None:
     with DefaultPolicy() as policy:
         policy.memory.extend(FilesystemPool(tmp_path / "pool"), "kept")
+        policy.memorize(laila.constant("the first write adds the format file"), pool_nickname="kept").wait(60)
+        flushed.clear()
         entries = [laila.constant(number) for number in range(5)]
         policy.memorize(entries, pool_nickname="kept").wait(60)
     assert (flushed.count("file"), flushed[-1]) == (1, "directory"), "once for all files"
