@@ -88,7 +88,7 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
     assert "verdict: illegal" in done.stdout, done.stdout
     (result,) = tmp_path.glob("lab-runs/*/result.json")
     (record,) = json.loads(result.read_text())["facts"]["bites"]
-    assert re.search(r"; r\d had the role primary within [\d.]+ s$", record["proof"])
+    assert re.search(r"; r\d had the role primary within [\d.]+ s; at its end: ", record["proof"])
     assert run_registry.runs() == []
 
 
