@@ -35,6 +35,8 @@ RUN for name in iptables iptables-save iptables-restore; do \
     printf '%s\n' 'Defaults env_reset, secure_path=/usr/sbin:/usr/bin:/sbin:/bin' 'root ALL=(ALL:ALL) ALL' 'lab ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers && \
     chmod 0440 /etc/sudoers && chmod 4755 /usr/bin/sudo
 COPY sshd_config /etc/ssh/sshd_config
+# Tests fail to log in on purpose. From OpenSSH 9.8 on, sshd would then drop the connections of the tests that follow.
+RUN if grep -qi persourcepenalties /usr/sbin/sshd; then echo 'PerSourcePenalties no' >>/etc/ssh/sshd_config; fi
 COPY --from=node /opt/laila /opt/laila
 RUN for place in /opt/laila/lib/python3*/site-packages; do \
       rm -rf "$place"/laila "$place"/laila_kit* && echo /opt/checkout >"$place"/checkout.pth; \

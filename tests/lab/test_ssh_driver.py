@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -665,6 +666,17 @@ def test_three_machines_peer(hosts: Machines, tmp_path: Path) -> None:
     assert set(states(result).values()) == {"ok"}, result
     assert result.left_behind == ()
     assert [machine.run("ls", "/root") for machine in hosts.each] == [""] * 3
+
+
+def test_a_server_that_drops_the_connection_is_explained(tmp_path: Path) -> None:
+    (tmp_path / "key").write_bytes(Key.make().private)
+    (tmp_path / "known_hosts").touch()
+    files = {"key": str(tmp_path / "key"), "known_hosts": str(tmp_path / "known_hosts")}
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
+        server.settimeout(60)
+        pool.submit(lambda: server.accept()[0].close())
+        with pytest.raises(LabError, match=r"sent no SSH greeting.*after failed logins"):
+            log_in(replace(HostSpec("127.0.0.1", server.getsockname()[1]), **files))
 
 
 def test_nodes_without_hosts_are_refused() -> None:

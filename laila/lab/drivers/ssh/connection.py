@@ -202,6 +202,11 @@ def _login_keys(spec: HostSpec, agent_keys: Callable[[], Sequence[Any]]) -> list
 def _unreachable(spec: HostSpec, error: Exception) -> LabError:
     if isinstance(error, TimeoutError):
         return LabError(f"cannot reach {where(spec)}: no answer within {CONNECT_WITHIN:g} s")
+    if "protocol banner" in str(error):
+        return LabError(
+            f"cannot reach {where(spec)}: it sent no SSH greeting. Check the port; if that is right, wait a minute, "
+            "because sshd drops connections for a while after failed logins"
+        )
     return LabError(f"cannot reach {where(spec)}: {getattr(error, 'strerror', None) or error}")
 
 
