@@ -178,3 +178,17 @@ def test_a_replica_in_a_pool_states_its_format(monkeypatch: pytest.MonkeyPatch) 
         for call in (lambda: store.load("a"), lambda: ReplicatedStore([pool], timeout=5)):
             with pytest.raises(LailaError, match="has an unknown format"):
                 call()
+
+
+def test_a_format_file_with_an_unreadable_block_names_the_way_out(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = format_file.FormatFile(tmp_path, tmp_path / ".format", format_file.POOL)
+    file.write()
+
+    def fail(descriptor: int, size: int) -> bytes:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch, pytest.raises(StorageError, match=r"\(EIO\).*remove it"):
+        patch.setattr(os, "read", fail)
+        file.check()

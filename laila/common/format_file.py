@@ -95,6 +95,14 @@ class FormatFile:
                     stated = os.read(descriptor, 100)
             except (FileNotFoundError, NotADirectoryError):
                 return None
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                raise StorageError(
+                    f"the format of {self._root} is unknown, because {self._path} cannot be read (EIO). Check the disk "
+                    "and its mount; if only that file is damaged and no newer build of laila has used it, remove it",
+                    reason="EIO",
+                ) from error
         text = stated.decode(errors="replace").strip()
         if text not in self._accepted:
             raise unknown_format(str(self._root), stated, self._current, str(self._path))

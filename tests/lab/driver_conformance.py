@@ -269,7 +269,8 @@ class DriverConformance:
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as again:
             assert again.state(node) is NodeState.RUNNING
             assert again.address(node) == driver.address(node)
-            assert again.exec(node, ["laila", "health"]).code == 0
+            # A blank replica is not ready while its peer is down, as an earlier test may have left it.
+            assert again.exec(node, ["laila", "health", "--live"]).code == 0
 
     # -- removal
 

@@ -402,7 +402,8 @@ def test_large_answers_wait_for_room_and_large_batches_are_refused(tmp_path: Pat
         budget._note = lambda area: (note(area), most.append(budget._used))  # type: ignore[assignment]
         answers = [peer.remember(nickname=name, pool_nickname="kept") for name in names]
         assert all(len(answer.wait(60).data) == 3 * MIB for answer in answers)
-        assert 3 * MIB < max(most) <= 12 * MIB  # with what is reserved for the one that is being read
+        # The budget admits two reads at once. Each counts twice for a moment: 4 MiB reserved, and 3 MiB allocated.
+        assert 3 * MIB < max(most) <= 15 * MIB
         with pytest.raises(LimitExceeded, match="ask for fewer entries in one call"):
             peer.remember(nickname=names, pool_nickname="kept").wait(60)
         small = [laila.constant(bytearray(900_000), nickname=f"small {name}") for name in names]

@@ -46,6 +46,7 @@ def test_entries_and_artifacts_on_a_disk_that_loses_blocks(disk: tuple[disks.Dis
     del artifact  # which has its file open
     with FilesystemPool(place / "pool") as pool:
         pool.put("key", Encoded(b"", (os.urandom(20 * MIB),)))
+    (place / "pool" / ".format").unlink()  # it may lie in the lost part too; then the pool does not open
     lose_the_end(made, place)
     with FilesystemPool(place / "pool") as pool, pytest.raises(StorageError, match="EIO"):
         pool.get("key")
