@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from laila.errors import QuorumLost, StorageError
+from laila.errors import QuorumLost, StorageError, Unreachable
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.logged_replica import LoggedReplica
@@ -78,6 +78,23 @@ def test_nothing_changes_while_a_quorum_counts(open_store: Open, places: list[Pa
     lose_disks(places[2])
     assert open_store().recover() == []
     assert not (places[2] / "kept.maif").exists()
+
+
+def test_it_waits_for_a_member_that_is_not_reachable_yet(
+    open_store: Open, places: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_disks(*places[1:])
+    store, errors = open_store(), [Unreachable("the name does not resolve") for _ in range(2)]
+    stamp = LoggedReplica.stamp
+
+    def late_stamp(replica: LoggedReplica) -> Any:
+        if replica.where == str(places[2]) and errors:
+            raise errors.pop()
+        return stamp(replica)
+
+    monkeypatch.setattr(LoggedReplica, "stamp", late_stamp)
+    assert store.recover() == [str(place) for place in places[1:]]
+    assert load(store, "kept") == "first"
 
 
 def test_a_member_that_does_not_answer_may_have_newer_versions(open_store: Open, places: list[Path]) -> None:

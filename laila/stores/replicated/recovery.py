@@ -10,6 +10,7 @@ would overrule the saves of a quorum that was formed without it.
 
 from __future__ import annotations
 
+import time
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
@@ -25,6 +26,8 @@ from .replica import RESTORED, Replica
 from .time_limit import TimeLimit
 
 T = TypeVar("T")
+_RETRY_PAUSE = 0.25
+"""Seconds."""
 
 
 def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair: Repair) -> list[str]:
@@ -63,9 +66,16 @@ def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair
 
 
 def _ask_every_member(members: MemberConnections, call: Callable[[str, Replica], T]) -> dict[str, T]:
-    """Return the answers by member id. Raises QuorumLost unless all answer: a silent one may have newer versions."""
-    where = members.view.where
-    answers = members.crowd.ask(where, call, TimeLimit(members.timeout))
+    """Return the answers by member id. Raises QuorumLost unless all answer: a silent one may have newer versions.
+
+    The call is repeated until the timeout while members are unreachable. The name of a new pod resolves only some
+    seconds after the pod has started.
+    """
+    where, limit = members.view.where, TimeLimit(members.timeout)
+    answers = members.crowd.ask(where, call, limit)
+    while answers.failed and answers.failed.keys() <= answers.unreachable and limit.left > _RETRY_PAUSE:
+        time.sleep(_RETRY_PAUSE)
+        answers = members.crowd.ask(where, call, limit)
     if answers.failed or answers.silent:
         raise no_quorum(
             "a recovery needs every member to answer",
