@@ -104,20 +104,22 @@ def collect(*, everything: bool = False) -> list[Collected]:
     """
     run_registry.sweep()
     done: list[Collected] = []
-    # In this order, so that a run which begins meanwhile is never judged without its record and its container.
-    found, recorded, job_ended = list(labelled()), run_registry.runs(), _other_jobs()
+    found = list(labelled())
+    job_ended = _other_jobs()  # afterwards, so that it knows the job of each run that was found
 
     def abandoned(run: run_registry.Run) -> bool:
         return run.state == "working" and job_ended.get(run.run_id, run.abandoned)
 
-    for run in recorded:
+    for run in run_registry.runs():
         alive = not job_ended[run.run_id] if run.run_id in job_ended else run.controller.alive
         gone = abandoned(run) or (everything and not (run.state == "working" and alive))
         if gone or run.state == "standing":
             done += _collected(run, gone)
-    known = {run.run_id for run in recorded}
-    for run in found:
-        if run.run_id not in known and abandoned(run) and (run.mode == "check" or everything):
+    orphans = {run.run_id for run in found if abandoned(run) and (run.mode == "check" or everything)}
+    orphans -= {run.run_id for run in run_registry.runs()} | {one.run_id for one in done}
+    # Listed again, because a controller may have removed its run and ended since the first time.
+    for run in labelled() if orphans else ():
+        if run.run_id in orphans:
             done += _collected(run)
     return done
 

@@ -72,6 +72,28 @@ def test_gc_goes_on_after_a_run_that_it_cannot_remove(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.real
+def test_gc_leaves_runs_whose_controllers_finish_while_it_asks_the_engine(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """One has removed its run, and the other has left a lab that is meant to stay."""
+    with subprocess.Popen(["true"]) as process:
+        ended = ProcessId.of(process.pid)
+    removed, staying = made(controller=ended), made(controller=ended, mode="up")
+    staying.save()
+    in_engine = [removed, staying]
+
+    def finish() -> dict[str, bool]:
+        in_engine.remove(removed)
+        run_registry.stand(staying)
+        return {}
+
+    monkeypatch.setattr(persistent_labs, "labelled", lambda: list(in_engine))
+    monkeypatch.setattr(persistent_labs, "_other_jobs", finish)
+    assert persistent_labs.collect() == []
+    assert [run.state for run in run_registry.runs()] == ["standing"]
+
+
+@pytest.mark.real
 def test_gc_removes_a_directory_whose_first_record_was_never_written(
     lab_home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
