@@ -163,13 +163,18 @@ def test_versions_that_are_only_in_the_log_survive_it(
 def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """The kernel may write data back at any moment, and then it survives. So the test has three attempts."""
     break_nodes(monkeypatch, "hasty")
-    with three_nodes() as context:
-        acknowledged = write(context.driver)
-        lose_power(context)
-        missing = lost(context.driver, acknowledged)
-        for place in (*POOLS, "replicas"):
-            assert any(place in one for one in missing), f"{place} lost nothing: {missing}"
+    missing: list[str] = []
+    for _ in range(3):
+        with three_nodes() as context:
+            acknowledged = write(context.driver)
+            lose_power(context)
+            missing += lost(context.driver, acknowledged)
+        intact = [place for place in (*POOLS, "replicas") if not any(place in one for one in missing)]
+        if not intact:
+            break
+    assert intact == [], f"they lost nothing: {missing}"
 
 
 def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
