@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from lab_support import QUICK, break_nodes, evidence, processes_of, run_check, states, with_node
 
+from laila.errors import QuorumLost
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
 from laila.lab.checks import INSIDE, ON_MEMBERS, ON_REPLICAS, READY, CheckPlan
 from laila.lab.checks.trials import TrialOptions
+from laila.lab.clients.replicas import Replicas
 from laila.lab.result import RunVerdict
 from laila.lab.topology import Topology, replicated
 
@@ -60,3 +63,23 @@ def test_replicas_are_checked_where_three_nodes_serve_them() -> None:
     assert not set(KEYS) & {
         step.key for step in CheckPlan.of(with_node(replicated(), "node2", replicas=())).steps
     }
+
+
+@pytest.mark.real
+def test_a_client_that_creates_the_store_waits_for_its_last_link(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It opens the store as soon as it has links to a majority."""
+    joined: list[int] = []
+
+    def open_store(places: list[str], **options: object) -> nullcontext[None]:
+        if joined[-1] < len(places):
+            raise QuorumLost("to create a store, every listed node must answer", needed=len(places))
+        return nullcontext()
+
+    monkeypatch.setattr("laila.stores.replicated.store.ReplicatedStore", open_store)
+    monkeypatch.setattr(Replicas, "_join", lambda self, nodes, count: joined.append(count))
+    client = object.__new__(Replicas)
+    with ExitStack() as client.resources:
+        client.open({"nodes": "a=a:1,b=b:1,c=c:1", "replicas": "a,b,c", "directory": str(tmp_path)})
+    assert joined == [2, 3]

@@ -15,6 +15,7 @@ import signal
 import threading
 import time
 from collections.abc import Collection, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from laila.artifacts import create_maif
 from laila.artifacts.trust import known_secret
 from laila.common.durable_files import sync_directory
 from laila.common.host_port import split_address
-from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded
+from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, QuorumLost
 from laila.lab.clients.base import ClientBase, Words, found, named, option, text, valued
 from laila.lab.clients.node import CLIENT_NAME
 
@@ -58,7 +59,16 @@ class Replicas(ClientBase):
         self._communication = policy.communication
         self._join(self._nodes, int(options.get("links", len(self._nodes) // 2 + 1)))
         patience, background = float(options.get("patience", "5")), options.get("background") != "no"
-        store = ReplicatedStore(places, timeout=patience, policy=policy, background=background)
+        open_store = partial(ReplicatedStore, places, timeout=patience, policy=policy, background=background)
+        try:
+            store = open_store()
+        except QuorumLost as error:
+            if error.needed < len(places):
+                raise
+            self._join(
+                self._nodes, len(self._nodes)
+            )  # a majority opens a store, but a new one needs all nodes
+            store = open_store()
         self._store = self.resources.enter_context(store)
 
     def write(self, words: Words, timeout: float) -> dict[str, Any]:
