@@ -1,4 +1,4 @@
-# While the secret changes: every node accepts a second one. Laid over replicated.yaml or shared-volume.yaml; docs/deploy/compose.md
+# While the secret changes: every node accepts a second one. Laid over replicated.yaml or shared-volume.yaml; docs/operate/compose.md
 # has the steps.
 services:
   node1: &both

@@ -1,4 +1,4 @@
-"""Sphinx's configuration of the site. `tools/docs` builds and serves it; docs/decisions.md has the reasons."""
+"""Sphinx's configuration. `tools/docs` builds and serves the site; docs/internals/decisions.md has the reasons."""
 
 import sys
 from pathlib import Path

@@ -7,7 +7,7 @@
     >>> laila.remember(nickname="greeting").data
     {'message': 'hello'}
 
-See also docs/index.md, docs/library.md, and `laila --help`.
+See also docs/index.md, docs/library/guide.md, and `laila --help`.
 """
 
 from __future__ import annotations

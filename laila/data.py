@@ -1,4 +1,4 @@
-"""The pools under the names of the public LAILA library. docs/coming-from-laila.md has the table.
+"""The pools under the names of the public LAILA library. docs/library/coming-from-laila.md has the table.
 
 For a kind that laila does not have, a pool of this machine is made in its place, with a warning. A kind in another
 service raises BadConfig, which names the pool that does the job.

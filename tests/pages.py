@@ -1,4 +1,4 @@
-"""The pages of the documentation and their blocks of code. docs/developing.md describes the marks of a block.
+"""The pages of the documentation and their blocks of code. docs/internals/developing.md describes the marks of a block.
 
 `python -m tests.pages` counts the blocks by the way in which the tests check them.
 """
@@ -92,8 +92,10 @@ def every_block() -> list[Block]:
 
 
 def commands(page: str, section: str) -> str:
-    """The shell of one section of a page in docs/deploy, without the block that needs a registry."""
-    chosen = [one for one in blocks(f"docs/deploy/{page}") if one.section == section and one.language == "sh"]
+    """The shell of one section of a page in docs/operate, without the block that needs a registry."""
+    chosen = [
+        one for one in blocks(f"docs/operate/{page}") if one.section == section and one.language == "sh"
+    ]
     assert chosen, f"{page} has no commands under {section!r}"
     return "\n".join(one.text for one in chosen if "REGISTRY" not in one.text)
 

@@ -1,4 +1,4 @@
-"""The pages of docs/deploy can be followed: each stage has commands, and their settings are accepted."""
+"""The pages of docs/operate can be followed: each stage has commands, and their settings are accepted."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from tests import pages
 pytestmark = pytest.mark.real
 
 ROOT = Path(__file__).parents[1]
-DEPLOY = ROOT / "docs/deploy"
+DEPLOY = ROOT / "docs/operate"
 PAGES = ("compose.md", "kubernetes.md", "ssh.md")
 
 
 def blocks(page: str) -> str:
-    return "\n".join(block.text for block in pages.blocks(f"docs/deploy/{page}"))
+    return "\n".join(block.text for block in pages.blocks(f"docs/operate/{page}"))
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -24,7 +24,7 @@ def test_the_tutorials_run_verbatim_and_the_page_has_their_table() -> None:
     done = subprocess.run([ROOT / "tools/notebooks", "--json"], capture_output=True, text=True, check=False)
     rows = json.loads(done.stdout)
     assert [row["output"] for row in rows if row["required"] and row["error"]] == []
-    page = (ROOT / "docs/coming-from-laila.md").read_text()
+    page = (ROOT / "docs/library/coming-from-laila.md").read_text()
     for row in rows:
         assert f"| {row['number']} | {row['title']} | {'stops' if row['error'] else 'runs'} |" in page
 

@@ -5,7 +5,7 @@
 # When a step fails, the end of its log is shown, because nobody looks for a log before they know it exists.
 
 if [[ $(uname -s) != Linux ]]; then # they use bash 4, flock and GNU's programs; macOS has bash 3.2 and BSD's
-  echo "not possible here: the scripts in tools/ need Linux; docs/platforms.md has the commands for macOS" >&2
+  echo "not possible here: the scripts in tools/ need Linux; docs/library/platforms.md has the commands for macOS" >&2
   exit 3
 fi
 

@@ -9,7 +9,7 @@
 #
 #   docker build -f images/node/Dockerfile -t laila-node:dev .        (tools/node-image does it with the right base)
 #
-# Two builds give the same layers, but for the one that takes pip away (docs/images.md): bytecode carries no time, and SETTLE
+# Two builds give the same layers, but for the one that takes pip away (docs/operate/images.md): bytecode carries no time, and SETTLE
 # gives all that a layer brings the first time that zip files know.
 #
 # Networks with their own certificate authority or package index give two optional build secrets, pip_conf and ca;
@@ -94,5 +94,5 @@ ARG BASE_IMAGE
 LABEL org.opencontainers.image.base.name="${BASE_IMAGE}" \
       org.opencontainers.image.title="laila node" \
       org.opencontainers.image.description="A peer: its memory is served to other peers over mutual TLS" \
-      org.opencontainers.image.documentation="docs/node.md" \
+      org.opencontainers.image.documentation="docs/operate/node.md" \
       org.opencontainers.image.licenses="MIT"

@@ -1,4 +1,4 @@
-# Alerts: critical ones wake somebody, warnings can wait until the morning. Metrics: docs/node.md, Status port.
+# Alerts: critical ones wake somebody, warnings can wait until the morning. Metrics: docs/operate/node.md, Status port.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:

@@ -1,4 +1,4 @@
-"""Signed artifacts: MAIF 2.1 files, read, verified and written. The format is described in docs/maif.md."""
+"""Signed artifacts: MAIF 2.1 files, read, verified and written. The format is described in docs/reference/maif.md."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The items of an artifact: add, list and search them.
 
 The public MAIF library has two versions of its simple interface: the one in its documentation, and the one in its
-module `maif_api`. The methods take the arguments of both; docs/coming-from-maif.md lists the differences.
+module `maif_api`. The methods take the arguments of both; docs/library/coming-from-maif.md lists the differences.
 """
 
 from __future__ import annotations

@@ -3,9 +3,9 @@
 The tree is rebuilt in place, from the outside in; parts without marks are not changed. Depth is counted on the way
 down, and every buffer must be used exactly once; only tensors may share one.
 
-A mark (type tag) is the first item of an array that stands for another type than list. See docs/codec.md. It is
-extension 0 with one byte, so every head with marks contains the bytes d4 00, and a head without them can be decoded by
-msgpack alone. Marks cannot be hashed, so unpacking fails when one is used as a key. Each mark has one builder, which
+A mark (type tag) is the first item of an array that stands for another type than list. See docs/reference/codec.md. It
+is extension 0 with one byte, so every head with marks contains the bytes d4 00, and a head without them can be decoded
+by msgpack alone. Marks cannot be hashed, so unpacking fails when one is used as a key. Each mark has one builder, which
 checks all its input.
 """
 

@@ -1,4 +1,4 @@
-"""Scalars: values without parts, each encoded as one msgpack extension. See docs/codec.md.
+"""Scalars: values without parts, each encoded as one msgpack extension. See docs/reference/codec.md.
 
 One fixed table has both directions. Types are found exactly, so a subclass is never encoded as its base. decimal,
 zoneinfo and pathlib are not imported here, to keep the import fast: before the program imports them, no value of their

@@ -21,7 +21,7 @@ _POOL_KINDS = ("memory", "filesystem", "sqlite")
 PLAIN = "docker"
 """The kind of a volume that the driver itself makes: one file system of one machine."""
 NETWORK_KINDS = ("glusterfs", "glusterfs-default", "sshfs", "s3fs")
-"""Volumes that the nodes serve and mount themselves, each with its own client. docs/lab.md describes them."""
+"""Volumes that the nodes serve and mount themselves, each with its own client. docs/lab/guide.md describes them."""
 VOLUME_KINDS = (PLAIN, *NETWORK_KINDS)
 MAX_NODES = 32
 """The most nodes. With more of them on one machine, a run would measure the machine."""
@@ -177,7 +177,7 @@ BESIDE, HERE = "beside", "here"
 
 @dataclass(frozen=True, slots=True)
 class ClientSpec:
-    """A client program of a system that is not laila: it takes operations as JSON lines (docs/lab-clients.md)."""
+    """A client program of a system that is not laila: it takes operations as JSON lines (docs/lab/clients.md)."""
 
     argv: tuple[str, ...]
     """The command. `{node}`, `{address}` (host and port of the node, as seen from the client), `{files}` (the directory

@@ -11,7 +11,8 @@ A reader has its turn when no writer is before it, a writer when no member is. A
 join at the end. A reader holds the lock as soon as it has its turn; a writer holds it once it has written its fencing
 token. A member changes its `beat` to show that it is alive; the times are for people and are never compared.
 
-The fencing token is the object's resourceVersion at which the writer took its turn. docs/decisions.md has the reasons.
+The fencing token is the object's resourceVersion at which the writer took its turn.
+docs/internals/decisions.md has the reasons.
 """
 
 from __future__ import annotations

@@ -97,7 +97,8 @@ class PostgresService(ServedLockService):
     released, `timeout` of one request, `prefix` of the names. Creates the table `laila_locks` where it is missing; all
     nodes need the same database and schema. Raises BadConfig; connects when first used.
 
-    A pooler must be in session mode; in transaction mode, acquiring a lock raises LockUnavailable. See docs/servers.md.
+    A pooler must be in session mode; in transaction mode, acquiring a lock raises LockUnavailable.
+    See docs/operate/servers.md.
     """
 
     kind = "postgresql"

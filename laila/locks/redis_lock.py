@@ -207,7 +207,7 @@ class RedisService(LeasedLockService):
     The address may contain options of redis-py, such as `ssl_ca_certs`. Raises BadConfig; connects when first used.
 
     The server must be a primary with `maxmemory-policy noeviction`, or without `maxmemory`; otherwise acquiring a lock
-    raises LockUnavailable. See docs/servers.md.
+    raises LockUnavailable. See docs/operate/servers.md.
     """
 
     kind = "redis"

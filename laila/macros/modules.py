@@ -88,6 +88,6 @@ def find_spec(name: str) -> ModuleSpec:
         return ModuleSpec(name, _Names(), is_package=True)
     why = (
         left_out(below)
-        or ": see docs/coming-from-laila.md for the parts of the public library that laila has"
+        or ": see docs/library/coming-from-laila.md for the parts of the public library that laila has"
     )
     raise ModuleNotFoundError(f"No module named {name!r}{why}")

@@ -259,7 +259,7 @@ class NodeConfig:
         Limits,
         settings.limits,
         "NAME=VALUE,…",
-        "limits by name, numbers or sizes like 64MiB; in a file, the table [limits]; docs/node.md lists them",
+        "limits by name, numbers or sizes like 64MiB; in a file, the table [limits]; docs/operate/node.md lists them",
     )
     places: Mapping[str, str] = field(default_factory=dict)
 

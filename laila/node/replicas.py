@@ -262,7 +262,7 @@ class ServedReplica:
         return None
 
     def view(self) -> dict[str, Any]:
-        """The state of the replica, and what is known of the others, as `/status.json` shows it (docs/node.md).
+        """The state of the replica, and what is known of the others, as `/status.json` shows it (docs/operate/node.md).
 
         None means unknown. Waits at most for the local disk.
         """

@@ -169,12 +169,12 @@ class RemoteMemory(MemoryApi):
     @property
     def pools(self) -> list[dict[str, Any]]:
         """The pools of that node: name, kind, durable, and whether this node may read and write them."""
-        return self._ask(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/wire.md
+        return self._ask(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/reference/wire.md
 
     @property
     def peers(self) -> list[dict[str, Any]]:
         """That node's own peers, as LinkInfo fields."""
-        return self._ask(Opcode.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/wire.md
+        return self._ask(Opcode.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/reference/wire.md
 
     def ask(self, service: str, question: dict[str, Any], *, timeout: float | None = None) -> dict[str, Any]:
         """Ask a service of that node: send one map of plain values, return the map that it answers.

@@ -55,7 +55,7 @@ class PoolCapabilities:
 
     durable: bool
     """An acknowledged write is on disk and survives kill -9 and power loss. False also if that depends on a server's
-    settings, as with Redis and S3 (docs/servers.md).
+    settings, as with Redis and S3 (docs/operate/servers.md).
     """
     blocking: bool
     """An operation may wait for a disk or a network: do not call it in an event loop."""

@@ -95,7 +95,7 @@ class PostgresPool(ServerPool):
     Durable: `synchronous_commit` is never off for the pool's transactions, so an acknowledged write is in the server's
     log on its disk. A server with `fsync = off` is refused for writes with StorageError (ENOTSUP). `put_many` and
     `delete_many` are one transaction. Any number of processes and machines may use the pool at once, also through a
-    pooler; see docs/servers.md.
+    pooler; see docs/operate/servers.md.
 
     Raises BadConfig for an address that cannot be used, and when psycopg is not installed.
     """

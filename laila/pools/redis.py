@@ -54,7 +54,7 @@ class RedisPool(ServerPool):
     MiB; larger batches are sent in parts of that size.
 
     A replica is refused with StorageError (EROFS), and so is a server with `maxmemory` and one of the eviction policies
-    `allkeys-*` (ENOTSUP). Both are checked with every request; see docs/servers.md.
+    `allkeys-*` (ENOTSUP). Both are checked with every request; see docs/operate/servers.md.
 
     Raises BadConfig for an address that cannot be used, and when redis-py is not installed.
     """

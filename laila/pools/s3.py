@@ -47,7 +47,7 @@ PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""
 MAX_NAME = 255 - len(RECORD_SUFFIX)
 """Longest encoded key in the name of a new object. AWS allows names of 1024 bytes, but MinIO and SeaweedFS allow 255
-between two slashes, and Garage allows 479 in all (docs/servers.md).
+between two slashes, and Garage allows 479 in all (docs/operate/servers.md).
 """
 MAX_STORED_NAME = 800
 """Longest encoded key in the name of an object that exists already."""
@@ -92,11 +92,11 @@ class S3Pool(ServerPool):
 
     The server must support `If-Match` and `If-None-Match`: one that ignores them would lose changes. The pool tests
     this before it uses them, for small and large objects, and raises StorageError (ENOTSUP) if they are ignored;
-    docs/servers.md has a table.
+    docs/operate/servers.md has a table.
 
     As durable as the server: AWS answers after it has stored the object, but Garage, SeaweedFS and MinIO lose
-    acknowledged objects in a power cut unless they are configured as docs/servers.md says. The S3 API does not show
-    those settings, so `capabilities.durable` is false.
+    acknowledged objects in a power cut unless they are configured as docs/operate/servers.md says. The S3 API does
+    not show those settings, so `capabilities.durable` is false.
 
     Any number of processes and machines may use the pool at once. `put_many` is not all or nothing. `delete` counts the
     entries that existed just before the deletion. `count`, `nbytes` and `keys` list the bucket.
@@ -378,7 +378,7 @@ class S3Pool(ServerPool):
             large = f" for objects over {PART >> 20} MiB, which go in parts" if _size(pieces) > PART else ""
             raise StorageError(
                 f"{self.server} ignores If-Match or If-None-Match{large}, so nothing can be swapped there safely; "
-                "docs/servers.md says which servers honour them (ENOTSUP)",
+                "docs/operate/servers.md says which servers honour them (ENOTSUP)",
                 reason="ENOTSUP",
             )
 

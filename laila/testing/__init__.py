@@ -8,7 +8,8 @@
     def test_it_answers_as_one(lab):
         lab.run("register", client=MyClient).check()
 
-`MyClient(node)` has `invoke(op)`, which returns `ok(value)`, `fail(reason)` or `unknown(reason)`. See docs/testing.md.
+`MyClient(node)` has `invoke(op)`, which returns `ok(value)`, `fail(reason)` or `unknown(reason)`.
+See docs/lab/testing.md.
 """
 
 from __future__ import annotations

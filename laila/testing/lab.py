@@ -220,7 +220,7 @@ class Lab:
     ) -> TrialResult:
         """Play workloads on all nodes while faults are injected in turns, and judge the operations.
 
-        A name may have options: `transactions:isolation=read-committed:keys=8` (docs/workloads.md).
+        A name may have options: `transactions:isolation=read-committed:keys=8` (docs/lab/workloads.md).
         `client(node)` creates a client in Python; without it the topology's own client program is used, or laila's.
         `faults` is a schedule (`kill,partition+latency`), `all` (that are possible here) or `none`. `time` is the
         minimum duration of the trial in seconds, `duration` that of each fault without `for`. `clients` is the number

@@ -323,5 +323,5 @@ def test_a_changed_unsigned_or_foreign_file_is_tampered(stranger: Identity) -> N
 
 
 def test_the_page_names_every_function() -> None:
-    page = (HERE.parents[1] / "docs" / "coming-from-maif.md").read_text(encoding="utf-8")
+    page = (HERE.parents[1] / "docs/library/coming-from-maif.md").read_text(encoding="utf-8")
     assert [name for name in maif.__all__ if name not in page] == []

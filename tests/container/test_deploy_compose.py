@@ -1,4 +1,4 @@
-"""docs/deploy/compose.md as a new user would follow it, with the commands as written: first start, back up, restore,
+"""docs/operate/compose.md as a new user would follow it, with the commands as written: first start, back up, restore,
 another secret.
 
 An upgrade is walked through by hand; tests/docs/test_blocks.py looks at the text of all of it.

@@ -55,7 +55,7 @@ def unaccounted(blocks: Sequence[Block]) -> list[str]:
 
 
 def test_every_block_is_accounted_for() -> None:
-    assert unaccounted(BLOCKS) == [], "see 'Write documentation' in docs/developing.md"
+    assert unaccounted(BLOCKS) == [], "see 'Write documentation' in docs/internals/developing.md"
 
 
 @pytest.mark.parametrize(

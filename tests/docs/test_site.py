@@ -96,7 +96,7 @@ def test_the_pages_hold_no_syntax_that_only_the_site_shows() -> None:
     assert [page for page in pages.PAGES if syntax.search(pages.read(page))] == []
 
 
-# -- docs/troubleshooting.md
+# -- docs/reference/troubleshooting.md
 
 
 def error_classes() -> list[str]:
@@ -118,7 +118,7 @@ def test_every_quoted_message_is_in_the_code() -> None:
     code = "\n".join(
         text for file in (ROOT / "laila").rglob("*.py") for text in texts(ast.parse(file.read_bytes()))
     )
-    page = pages.read("docs/troubleshooting.md").partition("\n## ")[2]
+    page = pages.read("docs/reference/troubleshooting.md").partition("\n## ")[2]
     items = re.findall(r"^- (.*(?:\n  .*)*)", page, re.MULTILINE)
     assert len(items) > 50
     for item in items:
@@ -128,6 +128,6 @@ def test_every_quoted_message_is_in_the_code() -> None:
 
 
 def test_every_error_class_has_an_entry() -> None:
-    entries = re.findall(r"^### (\w+)\n\n[^#]", pages.read("docs/troubleshooting.md"), re.MULTILINE)
+    entries = re.findall(r"^### (\w+)\n\n[^#]", pages.read("docs/reference/troubleshooting.md"), re.MULTILINE)
     warnings = ["MembershipDiffers", "UnprobedVolume", "UnsignedWarning"]
     assert sorted(entries) == sorted(error_classes() + warnings)

@@ -1,4 +1,4 @@
-"""docs/deploy/kubernetes.md as a new user would follow it, with the commands as written, by kubectl."""
+"""docs/operate/kubernetes.md as a new user would follow it, with the commands as written, by kubectl."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_a_clusters_life(walk: Walk, tmp_path: Path) -> None:
     assert "laila-1" in said
     assert "laila-2" in said
     walk(python.format("{SAVE}"))
-    (program,) = (block.text for block in blocks("docs/deploy/kubernetes.md") if block.language == "yaml")
+    (program,) = (block.text for block in blocks("docs/operate/kubernetes.md") if block.language == "yaml")
     (tmp_path / "k8s/overlays/mine/my-program.yaml").write_text(program.replace("image: my-program", PROGRAM))
     walk(page("Your programs"))
     in_program = 'kubectl exec deployment/my-program -- python3 -c "${}"'

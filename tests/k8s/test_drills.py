@@ -93,7 +93,7 @@ def test_a_lost_majority_waits_for_the_command(nodes: Deployment) -> None:
         nodes.until(lambda pod=pod: "laila replicas recover" in nodes.log(pod), "the advice", 180)  # type: ignore[misc]
         assert not nodes.ready(pod)
     assert nodes.evict("laila-0") == 429, "the last copy would go"
-    (recover,) = (block for block in blocks("docs/deploy/kubernetes.md") if "replicas recover" in block.text)
+    (recover,) = (block for block in blocks("docs/operate/kubernetes.md") if "replicas recover" in block.text)
     nodes.until(lambda: nodes.sees("laila-0") == PODS[1:], "the new pods to be linked", 120)
     shell(nodes, recover.text)
     for pod in PODS:

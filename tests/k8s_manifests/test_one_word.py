@@ -55,7 +55,7 @@ def test_the_user_is_one_everywhere(clusters: dict[str, Manifests]) -> None:
 def test_the_guide_names_files_that_are_there() -> None:
     import re
 
-    text = (ROOT / "docs/deploy/kubernetes.md").read_text()
+    text = (ROOT / "docs/operate/kubernetes.md").read_text()
     named = set(re.findall(r"\bk8s/[\w./-]*[\w-]", text))
     assert {"k8s/new-secret", "k8s/overlays/replicated"} <= named
     made = {"k8s/secret/secret.txt", "k8s/secret/also-accept.txt"}

@@ -1,4 +1,4 @@
-"""The example of "Your programs" in docs/deploy/kubernetes.md. tests/k8s runs it on a real cluster."""
+"""The example of "Your programs" in docs/operate/kubernetes.md. tests/k8s runs it on a real cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.real
 
 
 def test_the_pod_is_restricted_and_can_read_the_secret(tmp_path: Path) -> None:
-    (example,) = (block for block in blocks("docs/deploy/kubernetes.md") if block.language == "yaml")
+    (example,) = (block for block in blocks("docs/operate/kubernetes.md") if block.language == "yaml")
     overlay = tree(tmp_path / "k8s") / "overlays" / "mine"
     overlay.mkdir()
     (overlay / "my-program.yaml").write_text(example.text)

@@ -144,7 +144,7 @@ def test_a_redis_list_is_a_queue_unless_its_client_is_wrong(
 
 
 def test_each_client_has_40_lines_at_most_and_is_linked() -> None:
-    page = (CLIENTS.parents[1] / "workloads.md").read_text()
+    page = (CLIENTS.parents[1] / "lab/workloads.md").read_text()
     for name in ("transactions", "bank", "queue"):
         assert len((CLIENTS / f"{name}_client.py").read_text().splitlines()) <= 40
         assert f"(examples/clients/{name}_client.py)" in page

@@ -1,4 +1,4 @@
-"""The example of docs/testing.md: its test is green, and red for the right reason when the application is wrong."""
+"""The example of docs/lab/testing.md: its test is green, and red for the right reason when the application is wrong."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
 @pytest.mark.container
 @pytest.mark.long
 def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> None:
-    """The example of docs/schedules.md. Sentinel waits 2 s here, and 30 s by default."""
+    """The example of docs/lab/faults.md. Sentinel waits 2 s here, and 30 s by default."""
     need_engine(IMAGE)
     shutil.copytree(SENTINEL, tmp_path, dirs_exist_ok=True)
     done = pytest_in(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS=amount("2000", "30000"))
@@ -104,7 +104,7 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
 def test_the_safe_setting_passes_and_the_other_is_caught(
     tmp_path: Path, name: str, variable: str, package: str, found: str
 ) -> None:
-    """The examples of docs/systems.md."""
+    """The examples of docs/lab/systems.md."""
     pytest.importorskip(package)
     if not (image := os.environ.get(variable)):
         pytest.skip(f"{variable} names no image; docs/examples/{name}/compose.yaml says how to make one")
@@ -117,7 +117,9 @@ def test_the_safe_setting_passes_and_the_other_is_caught(
 
 
 def test_the_document_of_schedules_shows_valid_schedules() -> None:
-    text = (ROOT / "docs" / "schedules.md").read_text(encoding="utf-8")
-    shown = re.findall(r"^\| `(.*?)` \|", text.partition("## Options")[0], re.MULTILINE)
+    text = (ROOT / "docs/lab/faults.md").read_text(encoding="utf-8")
+    shown = re.findall(
+        r"^\| `(.*?)` \|", text.partition("## Schedules")[2].partition("## Options")[0], re.MULTILINE
+    )
     assert len(shown) > 5
     assert all(TrialOptions(faults=one).schedule() for one in shown)

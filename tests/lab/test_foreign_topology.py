@@ -323,7 +323,7 @@ def test_a_client_that_is_none_says_nothing(
 
 
 def test_the_page_names_every_operation_and_workload() -> None:
-    page = (ROOT / "docs" / "lab-clients.md").read_text()
+    page = (ROOT / "docs/lab/clients.md").read_text()
     named = set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))
     assert set(protocol.OPS) <= named
     assert {name for name in workloads.WORKLOADS if f"`{name}`" not in page} == set()

@@ -219,7 +219,7 @@ def test_the_original_of_a_moved_node_does_not_count_at_its_old_address(cluster:
 
 @pytest.mark.thorough
 def test_an_empty_node_stands_in_for_a_lost_one_whose_address_is_gone(cluster: Cluster) -> None:
-    """The way out that docs/replication.md gives for a lost majority."""
+    """The way out that docs/library/replication.md gives for a lost majority."""
     cluster.all.pop()
     cluster.start()
     with cluster.open() as store:

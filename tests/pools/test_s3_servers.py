@@ -120,7 +120,7 @@ def test_a_server_without_conditions_is_refused_for_parts_too(monkeypatch: pytes
     monkeypatch.setattr(s3_module, "PART", 1000)
     with small_server(conditions="unknown") as url, closing(S3Pool(url)) as pool:
         for size in (1, 5000):
-            with pytest.raises(errors.StorageError, match="docs/servers.md") as caught:
+            with pytest.raises(errors.StorageError, match="docs/operate/servers.md") as caught:
                 pool.swap("k", None, record(b"x" * size))
             assert caught.value.reason == "ENOTSUP"
 

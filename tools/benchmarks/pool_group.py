@@ -37,7 +37,7 @@ GROUP = Group(
     works=tuple(WORKS),
     tables=TABLES,
     references=(),
-    note="The ratios in the bars are meant for a build without group commit: see docs/performance.md.",
+    note="The ratios in the bars are meant for a build without group commit: see docs/reference/performance.md.",
     bars=tuple(
         bar
         for work in GROUPED

@@ -1,4 +1,4 @@
-# Set before the first apply: the claims of a StatefulSet cannot be changed afterwards (docs/deploy/kubernetes.md, Grow a volume).
+# Set before the first apply: the claims of a StatefulSet cannot be changed afterwards (docs/operate/kubernetes.md, Grow a volume).
 - op: replace
   path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage
   value: 100Gi

@@ -1,4 +1,4 @@
-# Every node serves a replica of the store `store` (docs/replication.md), on the volume that it has anyway.
+# Every node serves a replica of the store `store` (docs/library/replication.md), on the volume that it has anyway.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

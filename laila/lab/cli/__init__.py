@@ -35,14 +35,14 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "judge": ("judging.judge", "judge a history file of laila, Jepsen or Porcupine"),
     "report": ("judging.report", "draw the report of a run again, from its files"),
     "doctor": ("doctor.doctor", "what this machine can and cannot do, with reasons and remedies"),
-    "client": ("client", "work beside a node: JSON lines in, JSON lines out (see docs/lab.md)"),
+    "client": ("client", "work beside a node: JSON lines in, JSON lines out (see docs/lab/guide.md)"),
     "worker": (
         "worker",
-        "work on a shared volume beside a node: JSON lines in, JSON lines out (see docs/lab.md)",
+        "work on a shared volume beside a node: JSON lines in, JSON lines out (see docs/lab/guide.md)",
     ),
     "subject": (
         "subject",
-        "take the operations of workloads beside a node: JSON lines in, JSON lines out (see docs/lab-clients.md)",
+        "take the operations of workloads beside a node: JSON lines in, JSON lines out (see docs/lab/clients.md)",
     ),
 }
 """Each command's function, in a module of this package or in this one, and its help. A group has no function."""

@@ -67,7 +67,9 @@ def doctor(options: argparse.Namespace) -> int:
 
 
 def _machine() -> Iterator[Diagnosis]:
-    lacking = "the process driver and faults of disks, mounts and clocks need Linux (docs/platforms.md)"
+    lacking = (
+        "the process driver and faults of disks, mounts and clocks need Linux (docs/library/platforms.md)"
+    )
     yield Diagnosis("machine", "system", platform.system() == "Linux", platform.platform(), lacking)
     root = os.geteuid() == 0
     if not IS_MACOS:  # there root can do no more for the lab than any user

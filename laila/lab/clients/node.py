@@ -2,7 +2,7 @@
 `laila lab subject memory`.
 
 The program connects to its own node over loopback, as a peer. `at` names another node, whose memory it then works on
-*through its own node*. docs/lab.md describes the protocol.
+*through its own node*. docs/lab/guide.md describes the protocol.
 """
 
 from __future__ import annotations

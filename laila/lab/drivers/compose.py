@@ -7,7 +7,7 @@ dependencies are ready, and are not touched afterwards.
 A project that runs already (`attach`) is left as it was found: the lab starts and resumes what this run stopped or
 paused, and removes nothing.
 
-A topology's `[client]` names the client of a system that is not laila (docs/lab-clients.md). It runs in the node's
+A topology's `[client]` names the client of a system that is not laila (docs/lab/clients.md). It runs in the node's
 container or on this machine, and gets the node in its arguments and in LAB_NODE, LAB_NUMBER and LAB_ADDRESS.
 """
 
@@ -41,7 +41,7 @@ from laila.lab.run_registry import Run
 from laila.lab.topology import HERE, ClientSpec, Topology
 
 FILES_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
-LET_THE_LAB_START = "let the lab start them from a compose file instead (docs/lab-compose.md)"
+LET_THE_LAB_START = "let the lab start them from a compose file instead (docs/lab/drivers.md)"
 _NOT_FOR_GUESTS = {
     FaultCapability.DISK: f"containers that the lab did not start have none of its disks; {LET_THE_LAB_START}",
     FaultCapability.CLOCK: f"containers that the lab did not start lack its clock library; {LET_THE_LAB_START}",

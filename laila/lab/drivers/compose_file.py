@@ -3,7 +3,7 @@
 `docker compose config` resolves several files, variables, profiles, `include` and `extends` into one table. `fit`
 removes fixed names and host ports from it, which could collide with other runs or programs, and adds the run's labels.
 The lab carries out the restart policy of a node instead of the engine, because a node killed on purpose must stay down.
-docs/lab-compose.md lists all changes, and `compose_ports` says when host ports must stay. The table is written as JSON,
+docs/lab/drivers.md lists all changes, and `compose_ports` says when host ports must stay. The table is written as JSON,
 which compose accepts too.
 """
 

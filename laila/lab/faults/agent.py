@@ -2,7 +2,7 @@
 
 It is one file that uses only the standard library (Python 3.9 or newer) and needs root rights. It can run on the host
 beside a container, whose namespaces it enters (`--pid`), in a side container that shares the node's network, or on a
-machine behind ssh. It reads operations as JSON lines from its input and answers on its output, as docs/faults.md
+machine behind ssh. It reads operations as JSON lines from its input and answers on its output, as docs/lab/faults.md
 describes. An operation that cannot be done gets an error with a reason.
 
 The agent undoes all faults when its input ends, on SIGTERM, and when its lease expires without renewal. Chains in the

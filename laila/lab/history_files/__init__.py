@@ -1,1 +1,1 @@
-"""Single history files, also of other tools: `laila lab judge`. docs/histories.md describes the formats."""
+"""Single history files, also of other tools: `laila lab judge`. docs/lab/histories.md describes the formats."""

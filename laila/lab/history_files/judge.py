@@ -177,7 +177,7 @@ def _ours(path: Path, saved: saved_history.SavedHistory, model: HistoryModel) ->
 def _no_operations(path: Path) -> BadConfig:
     return BadConfig(
         f'{path} has no operations: give JSON lines with "what": "invoke", a history.edn of Jepsen, or log lines '
-        "such as `0 :invoke :read nil` (docs/histories.md)"
+        "such as `0 :invoke :read nil` (docs/lab/histories.md)"
     )
 
 

@@ -50,7 +50,7 @@ def chosen(topology: Topology, wanted: Sequence[str]) -> dict[str, str]:
     if topology.foreign:
         raise BadConfig(
             f"the nodes of {topology.name!r} are not laila's, and nothing says how they are worked on: give it "
-            "a [client] (docs/lab-clients.md), or, in a test, a client in Python: lab.run('register', client=Client)"
+            "a [client] (docs/lab/clients.md), or, in a test, a client in Python: lab.run('register', client=Client)"
         )
     can = offered(topology)
     if not wanted:

@@ -1,4 +1,4 @@
-"""Workloads by name. docs/workloads.md says what each of them shows."""
+"""Workloads by name. docs/lab/workloads.md says what each of them shows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The workloads that laila ships. docs/workloads.md says what each of them shows."""
+"""The workloads that laila ships. docs/lab/workloads.md says what each of them shows."""
 
 from __future__ import annotations
 

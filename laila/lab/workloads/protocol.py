@@ -1,4 +1,4 @@
-"""The requests to a client program and its valid answers, by operation. docs/lab-clients.md has the table.
+"""The requests to a client program and its valid answers, by operation. docs/lab/clients.md has the table.
 
 Only this module defines them. For an invalid answer the operation's outcome is unknown, and the run notes the error.
 """

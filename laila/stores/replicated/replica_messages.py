@@ -1,7 +1,7 @@
 """The messages between replicas on a link: one table, by which both sides encode and decode them.
 
-docs/replica-service.md lists the questions and their answers. Each side checks type, size and meaning of every value
-that it decodes. This module limits the size of every question and answer.
+docs/reference/replica-service.md lists the questions and their answers. Each side checks type, size and meaning of
+every value that it decodes. This module limits the size of every question and answer.
 """
 
 from __future__ import annotations

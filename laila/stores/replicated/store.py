@@ -182,7 +182,7 @@ class ReplicatedStore(Closable):
         This is not a compare-and-swap. AlreadyPublished is raised for a loaded artifact that is found to be out of
         date, but that check is not atomic with the write: two saves that overlap in time both succeed, and only one
         remains. So a loop of load, add and save loses additions of concurrent writers, even if it retries. Give each
-        addition its own name instead ("Several writers" in docs/replication.md):
+        addition its own name instead ("Several writers" in docs/library/replication.md):
 
             store.save(f"note-{uuid.uuid4().hex}", addition)
 

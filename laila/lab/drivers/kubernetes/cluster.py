@@ -123,7 +123,7 @@ class Cluster:
         except LailaError:
             raise  # laila's own errors, some of which are OSErrors too
         except self.errors.ApiException as error:
-            hint = {401: "; log in again", 403: "; ask for the rights that docs/lab-kubernetes.md lists"}
+            hint = {401: "; log in again", 403: "; ask for the rights that docs/lab/drivers.md lists"}
             raise LabError(
                 f"the cluster did not {doing}: {short(error)}{hint.get(error.status, '')}"
             ) from error
@@ -174,7 +174,7 @@ class Cluster:
             missing = [f"{verb} {what}" for verb, group, what in rights if not self.may(verb, group, what)]
         except LabError as error:
             return str(error)
-        help = "ask for these rights (docs/lab-kubernetes.md)"
+        help = "ask for these rights (docs/lab/drivers.md)"
         return f"on {self.where} you may not {joined.join(missing)}: {help}" if missing else ""
 
     def hindrance(self) -> str:
