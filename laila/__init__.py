@@ -65,42 +65,42 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from collections.abc import Mapping
     from typing import Any
 
-    from . import runtime as runtime
-    from .codec import register as register
-    from .common.ids import resolve_global_id as resolve_global_id
-    from .common.limits import Limits as Limits
-    from .common.secret import new_secret as new_secret
-    from .entries import Entry as Entry
-    from .entries import constant as constant
-    from .entries import variable as variable
-    from .errors import LailaError as LailaError
-    from .futures import Future as Future
-    from .futures import FutureGroup as FutureGroup
-    from .futures import guarantee as guarantee
-    from .futures import guarantee_async as guarantee_async
-    from .macros.arguments import args as args
-    from .macros.arguments import read_args as read_args
-    from .manifests import Manifest as Manifest
-    from .manifests import manifest as manifest
-    from .peering.communication import Communication
-    from .peering.memory_api import MemoryApi
-    from .peering.policy import activate_policy as activate_policy
-    from .peering.policy import add_peer as add_peer
-    from .peering.policy import exists as exists
-    from .peering.policy import forget as forget
-    from .peering.policy import keys as keys
-    from .peering.policy import local_policies as local_policies
-    from .peering.policy import memorize as memorize
-    from .peering.policy import remember as remember
-    from .peering.policy import remote_policies as remote_policies
-    from .peering.policy import terminate as terminate
-    from .peering.policy import universe as universe
-    from .peering.policy import using as using
-    from .pools.base import Pool
-    from .pools.pool_registry import PoolRegistry
-    from .stores.agents import DistributedAgent as DistributedAgent
-    from .stores.replicated.store import ReplicatedStore as ReplicatedStore
-    from .stores.shared import SharedArtifactStore as SharedArtifactStore
+    from laila import runtime as runtime
+    from laila.codec import register as register
+    from laila.common.ids import resolve_global_id as resolve_global_id
+    from laila.common.limits import Limits as Limits
+    from laila.common.secret import new_secret as new_secret
+    from laila.entries import Entry as Entry
+    from laila.entries import constant as constant
+    from laila.entries import variable as variable
+    from laila.errors import LailaError as LailaError
+    from laila.futures import Future as Future
+    from laila.futures import FutureGroup as FutureGroup
+    from laila.futures import guarantee as guarantee
+    from laila.futures import guarantee_async as guarantee_async
+    from laila.macros.arguments import args as args
+    from laila.macros.arguments import read_args as read_args
+    from laila.manifests import Manifest as Manifest
+    from laila.manifests import manifest as manifest
+    from laila.peering.communication import Communication
+    from laila.peering.memory_api import MemoryApi
+    from laila.peering.policy import activate_policy as activate_policy
+    from laila.peering.policy import add_peer as add_peer
+    from laila.peering.policy import exists as exists
+    from laila.peering.policy import forget as forget
+    from laila.peering.policy import keys as keys
+    from laila.peering.policy import local_policies as local_policies
+    from laila.peering.policy import memorize as memorize
+    from laila.peering.policy import remember as remember
+    from laila.peering.policy import remote_policies as remote_policies
+    from laila.peering.policy import terminate as terminate
+    from laila.peering.policy import universe as universe
+    from laila.peering.policy import using as using
+    from laila.pools.base import Pool
+    from laila.pools.pool_registry import PoolRegistry
+    from laila.stores.agents import DistributedAgent as DistributedAgent
+    from laila.stores.replicated.store import ReplicatedStore as ReplicatedStore
+    from laila.stores.shared import SharedArtifactStore as SharedArtifactStore
 
     __version__: str
     active_policy: MemoryApi

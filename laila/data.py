@@ -10,10 +10,10 @@ import warnings
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from .errors import BadConfig
-from .macros.modules import refuse
-from .pools import FilesystemPool, Pool, PostgresPool, RedisPool, S3Pool
-from .pools import SqlitePool as SQLitePool
+from laila.errors import BadConfig
+from laila.macros.modules import refuse
+from laila.pools import FilesystemPool, Pool, PostgresPool, RedisPool, S3Pool
+from laila.pools import SqlitePool as SQLitePool
 
 __all__ = [
     "AzurePool",

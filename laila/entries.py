@@ -14,11 +14,11 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from . import codec
-from .codec import Encoded
-from .common import buffers
-from .common.display import Wrapper
-from .common.ids import (
+from laila import codec
+from laila.codec import Encoded
+from laila.common import buffers
+from laila.common.display.prompt import Wrapper
+from laila.common.ids import (
     COPY,
     DIGEST,
     EVOLUTION,
@@ -30,7 +30,7 @@ from .common.ids import (
     split_reference,
     without_scope,
 )
-from .errors import BadValue, Corrupt, EntryNotFound, Immutable, UnsupportedType
+from laila.errors import BadValue, Corrupt, EntryNotFound, Immutable, UnsupportedType
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
 _MISSING: Final = object()

@@ -16,15 +16,15 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, Protocol, Self
 
-from .common import progress
-from .common.display import Facts
-from .common.forks import unlocked_in_child
-from .common.formatting import plain
-from .common.mutex import new_mutex
-from .common.progress import Transfer
-from .common.waitable import Status as Status
-from .common.waitable import Waitable
-from .errors import DeadlineExceeded
+from laila.common.display import progress
+from laila.common.display.formatting import plain
+from laila.common.display.progress import Transfer
+from laila.common.display.prompt import Facts
+from laila.common.mutex import new_mutex
+from laila.common.system.forks import unlocked_in_child
+from laila.common.waitable import Status as Status
+from laila.common.waitable import Waitable
+from laila.errors import DeadlineExceeded
 
 
 class Poller(Protocol):

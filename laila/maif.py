@@ -5,8 +5,8 @@ docs/library/coming-from-maif.md lists what is the same, what differs and what i
 
 from __future__ import annotations
 
-from .artifacts import Artifact, TrustSet, UnsignedWarning, create_maif, load_maif
-from .artifacts.shortcuts import quick_multimodal_maif, quick_text_maif
+from laila.artifacts import Artifact, TrustSet, UnsignedWarning, create_maif, load_maif
+from laila.artifacts.shortcuts import quick_multimodal_maif, quick_text_maif
 
 MAIF = Artifact
 

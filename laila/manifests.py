@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from typing import Any, Unpack
 
-from .codec import Encoded
-from .common.ids import MEMBERS, split_reference
-from .entries import Entry, constant
-from .errors import BadValue
-from .peering import policy
-from .peering.call_future import CallFuture
-from .peering.memory_api import Target
-from .pools.manifest_index import list_record
+from laila.codec import Encoded
+from laila.common.ids import MEMBERS, split_reference
+from laila.entries import Entry, constant
+from laila.errors import BadValue
+from laila.peering import policy
+from laila.peering.call_future import CallFuture
+from laila.peering.memory_api import Target
+from laila.pools.manifest_index import list_record
 
 
 class Manifest(Entry):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .futures import Future, FutureGroup, Status
+from laila.futures import Future, FutureGroup, Status
 
 __all__ = ["exception", "result", "status", "wait"]
 

@@ -98,7 +98,7 @@ shell = InteractiveShell.instance()
 shell.kernel, outputs = None, []
 shell.display_pub.publish = lambda data, **more: outputs.append([data, more.get("update", False)])
 import laila
-from laila.common import progress
+from laila.common.display import progress
 future, found = laila.Future("remember x"), {}
 shell.user_ns.update(laila=laila, future=future, pool=laila.alpha_pool, policy=laila.active_policy)
 shell.Completer.use_jedi = sys.argv[1] == "jedi"

@@ -80,6 +80,6 @@ jobs:
         run: python -m pip install --editable '.[test]'
       - name: Tests
         run: >-
-          python -m pytest tests/platforms/macos_checks.py tests/platforms/test_pollers.py tests/peering tests/wire
-          tests/artifacts tests/test_codec.py tests/test_codec_arrays.py tests/test_entries.py tests/test_futures.py
+          python -m pytest tests/platforms/macos_checks.py tests/platforms/test_pollers.py tests/peering tests/peering/wire
+          tests/artifacts tests/codec/test_codec.py tests/codec/test_codec_arrays.py tests/test_entries.py tests/test_futures.py
           tests/pools/test_memory_pool.py tests/pools/test_filesystem_pool.py tests/pools/test_sqlite_pool.py

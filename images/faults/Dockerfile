@@ -1,4 +1,4 @@
-# The side container of a fault agent (laila/lab/faults/agent.py), for engines whose containers this machine cannot enter:
+# The side container of a fault agent (laila/lab/remote/fault_agent.py), for engines whose containers this machine cannot enter:
 # Docker Desktop, an engine elsewhere, a person who is not root. It shares the network of a node, has NET_ADMIN, and
 # holds the programs that the agent needs; the agent itself is put in when it is made, so that it is always today's.
 #

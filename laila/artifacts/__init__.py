@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from .artifact import Artifact, UnsignedWarning
-from .file_writer import Saved
-from .head import Head, read_head
-from .layout import Version
-from .shortcuts import create_maif
-from .signing import Signer, certify, default_identity
-from .trust import TrustSet
-from .verification import Finding
+from laila.artifacts.artifact import Artifact, UnsignedWarning
+from laila.artifacts.file_writer import Saved
+from laila.artifacts.head import Head, read_head
+from laila.artifacts.layout import Version
+from laila.artifacts.shortcuts import create_maif
+from laila.artifacts.signing import Signer, certify, default_identity
+from laila.artifacts.trust import TrustSet
+from laila.artifacts.verification import Finding
 
 __all__ = [
     "Artifact",

@@ -21,19 +21,19 @@ from typing import Any, TypeVar
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from ..errors import ArtifactCorrupt, ArtifactError, BadValue
-from ..peering.transport.identity import Identity
-from . import layout, provenance
-from .contents import PendingBlock
-from .encryption import ItemKey, check_switch
-from .file_writer import FileIdentity, FileOutput, FileWriter, Saved
-from .input_buffer import READ_UP_TO, InputBuffer
-from .items import ItemList, also_named, now
-from .layout import Version, Versioned
-from .reading import ParsedFile, read
-from .signing import Signer, ascii_agent_id, check_agent_id, default_identity
-from .trust import TrustSet
-from .verification import UNSIGNED, Finding, Verification, raise_for, untrusted
+from laila.artifacts import layout, provenance
+from laila.artifacts.contents import PendingBlock
+from laila.artifacts.encryption import ItemKey, check_switch
+from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Saved
+from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
+from laila.artifacts.items import ItemList, also_named, now
+from laila.artifacts.layout import Version, Versioned
+from laila.artifacts.reading import ParsedFile, read
+from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_identity
+from laila.artifacts.trust import TrustSet
+from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted
+from laila.errors import ArtifactCorrupt, ArtifactError, BadValue
+from laila.peering.transport.identity import Identity
 
 T = TypeVar("T")
 Key = Signer | Identity | Ed25519PrivateKey

@@ -12,7 +12,7 @@ import json
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ..errors import BadValue, UnsupportedType
+from laila.errors import BadValue, UnsupportedType
 
 EMPTY = b"{}"
 """The stored form of empty metadata. The content hash does not include it."""

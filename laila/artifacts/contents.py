@@ -12,10 +12,10 @@ from collections.abc import Mapping, Set
 from dataclasses import dataclass
 from typing import Any
 
-from ..errors import BadValue, NotAnArtifact, UnsupportedType
-from .canonical import MAX_METADATA, canonical, check_keys, json_bytes, parse_metadata
-from .input_buffer import InputBuffer
-from .layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, word_of
+from laila.artifacts.canonical import MAX_METADATA, canonical, check_keys, json_bytes, parse_metadata
+from laila.artifacts.input_buffer import InputBuffer
+from laila.artifacts.layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, word_of
+from laila.errors import BadValue, NotAnArtifact, UnsupportedType
 
 JSON = "application/json"
 CONTENT_TYPE = "content_type"

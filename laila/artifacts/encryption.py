@@ -11,10 +11,10 @@ import os
 import re
 from dataclasses import replace
 
-from ..errors import ArtifactCorrupt, BadValue, Denied, UnsupportedType
-from .canonical import MAX_METADATA, canonical, parse_metadata
-from .contents import PendingBlock
-from .signing import default_identity
+from laila.artifacts.canonical import MAX_METADATA, canonical, parse_metadata
+from laila.artifacts.contents import PendingBlock
+from laila.artifacts.signing import default_identity
+from laila.errors import ArtifactCorrupt, BadValue, Denied, UnsupportedType
 
 CIPHER = "AES-256-GCM"
 PRIVATE = canonical({"type": "laila.private"})

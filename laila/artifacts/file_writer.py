@@ -24,19 +24,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from ..codec import Buffer
-from ..common import buffers
-from ..common.durable_files import TEMPORARY, fsync, reported, sync_directory
-from ..common.mounts import mount_of
-from ..errors import ArtifactCorrupt, BadValue
-from . import layout
-from .canonical import MAX_ALL_METADATA, MerkleTree, content_hash
-from .contents import PendingBlock, check_size
-from .input_buffer import READ_UP_TO, InputBuffer, private_map
-from .layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader
-from .provenance import Chain, resigned
-from .reading import MAX_PROVENANCE, ParsedFile
-from .signing import SIGNATURE, Signer, did_of, in_parallel
+from laila.artifacts import layout
+from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, content_hash
+from laila.artifacts.contents import PendingBlock, check_size
+from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer, private_map
+from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader
+from laila.artifacts.provenance import Chain, resigned
+from laila.artifacts.reading import MAX_PROVENANCE, ParsedFile
+from laila.artifacts.signing import SIGNATURE, Signer, did_of, in_parallel
+from laila.codec import Buffer
+from laila.common import buffers
+from laila.common.system.durable_files import TEMPORARY, fsync, reported, sync_directory
+from laila.common.system.mounts import mount_of
+from laila.errors import ArtifactCorrupt, BadValue
 
 LARGE = 1 << 20
 """Blocks of at least this many bytes are signed in place."""

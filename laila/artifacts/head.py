@@ -13,15 +13,23 @@ import struct
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from ..errors import ArtifactCorrupt
-from . import layout, provenance
-from .canonical import content_hash, load_object
-from .input_buffer import regular
-from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, SIGNED_PART, Version, Versioned
-from .reading import MAX_PROVENANCE, MAX_SECURITY, check_header, public_key_of
-from .signing import holds
-from .trust import TrustSet
-from .verification import Finding, raise_for, untrusted
+from laila.artifacts import layout, provenance
+from laila.artifacts.canonical import content_hash, load_object
+from laila.artifacts.input_buffer import regular
+from laila.artifacts.layout import (
+    BLOCK_HEADER,
+    FILE_HEADER,
+    FOOTER,
+    INDEX_ENTRY,
+    SIGNED_PART,
+    Version,
+    Versioned,
+)
+from laila.artifacts.reading import MAX_PROVENANCE, MAX_SECURITY, check_header, public_key_of
+from laila.artifacts.signing import holds
+from laila.artifacts.trust import TrustSet
+from laila.artifacts.verification import Finding, raise_for, untrusted
+from laila.errors import ArtifactCorrupt
 
 _TAIL = 4096
 """Bytes that are read first from the end of the provenance; some five entries."""

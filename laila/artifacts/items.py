@@ -19,15 +19,15 @@ from numbers import Real
 from pathlib import Path
 from typing import Any, ParamSpec, Self, TypeVar
 
-from ..common.secret import check_secret
-from ..errors import BadValue, UnsupportedType
-from . import contents, layout
-from .canonical import parse_metadata
-from .contents import Metadata, PendingBlock, Title
-from .encryption import CIPHER, PRIVATE, ItemKey, check_switch, key_id_of
-from .file_writer import FileIdentity
-from .input_buffer import InputBuffer
-from .reading import ParsedFile
+from laila.artifacts import contents, layout
+from laila.artifacts.canonical import parse_metadata
+from laila.artifacts.contents import Metadata, PendingBlock, Title
+from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_switch, key_id_of
+from laila.artifacts.file_writer import FileIdentity
+from laila.artifacts.input_buffer import InputBuffer
+from laila.artifacts.reading import ParsedFile
+from laila.common.secret import check_secret
+from laila.errors import BadValue, UnsupportedType
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -171,7 +171,7 @@ class ItemList(ABC):
         source = contents.binary_data(data if file is None else file)
         facts = {} if file is None else {"filename": file.name}
         if extract:
-            from .media import describe  # few programs need it
+            from laila.artifacts.media import describe  # few programs need it
 
             with io.BytesIO(source.view(0, source.size)) if file is None else file.open("rb") as opened:
                 facts |= describe(opened, video=kind == b"VIDE")
@@ -365,7 +365,7 @@ class ItemList(ABC):
 
         The ranking is BM25: it compares words, not meanings. Each call reads all items. Raises as `get_content_list`.
         """
-        from .search import ranked  # compiles patterns that few programs need
+        from laila.artifacts.search import ranked  # compiles patterns that few programs need
 
         return ranked(self.get_content_list(), query, top_k)
 

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from json.encoder import encode_basestring_ascii as _quoted
 from typing import Any, NamedTuple
 
-from ..common.name_rules import check_name
-from ..errors import BadValue
-from .canonical import canonical, load_json
+from laila.artifacts.canonical import canonical, load_json
+from laila.common.name_rules import check_name
+from laila.errors import BadValue
 
 MAGIC, END_MAGIC = b"MAIF", b"FIAM"
 MAJOR, MINOR = 2, 1

@@ -12,10 +12,10 @@ from functools import partial
 from json.encoder import encode_basestring_ascii as _quoted
 from typing import Any
 
-from .canonical import MerkleTree, canonical, load_json
-from .layout import Block, FileHeader, word_of
-from .reading import ParsedFile
-from .signing import SIGNATURE, WORTH_IT, did_of, holds, in_parallel, shares
+from laila.artifacts.canonical import MerkleTree, canonical, load_json
+from laila.artifacts.layout import Block, FileHeader, word_of
+from laila.artifacts.reading import ParsedFile
+from laila.artifacts.signing import SIGNATURE, WORTH_IT, did_of, holds, in_parallel, shares
 
 FORMAT_VERSION = "2.1"
 _FIELDS = {

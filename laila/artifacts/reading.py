@@ -10,12 +10,12 @@ import struct
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from ..errors import ArtifactCorrupt, ArtifactError, NotAnArtifact, UnsupportedVersion
-from . import layout
-from .canonical import MAX_ALL_METADATA, MerkleTree, load_object
-from .contents import PendingBlock
-from .input_buffer import InputBuffer
-from .layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, Block, FileHeader, Version
+from laila.artifacts import layout
+from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, load_object
+from laila.artifacts.contents import PendingBlock
+from laila.artifacts.input_buffer import InputBuffer
+from laila.artifacts.layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, Block, FileHeader, Version
+from laila.errors import ArtifactCorrupt, ArtifactError, NotAnArtifact, UnsupportedVersion
 
 MAX_SECURITY = 64 << 10
 MAX_PROVENANCE = 64 << 20

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from ..errors import BadValue, UnsupportedType
+from laila.errors import BadValue, UnsupportedType
 
 K1, B = 1.2, 0.75
 """The usual parameters of BM25: how soon repeats of a word stop counting, and how much a long text is discounted."""

@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any, overload
 
-from ..errors import BadValue, UnsupportedType
-from .artifact import DEFAULT_AGENT, Artifact
+from laila.artifacts.artifact import DEFAULT_AGENT, Artifact
+from laila.errors import BadValue, UnsupportedType
 
 FilePath = str | os.PathLike[str]
 

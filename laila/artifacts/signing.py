@@ -20,10 +20,10 @@ from typing import Any, TypeVar
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from ..common.home import expanded
-from ..errors import BadName, BadValue
-from ..peering.transport.identity import Identity
-from .layout import DID_PREFIX, MAX_AGENT_ID
+from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
+from laila.common.system.home import expanded
+from laila.errors import BadName, BadValue
+from laila.peering.transport.identity import Identity
 
 T = TypeVar("T")
 VOUCHER_SCHEME = b"laila signer, version 1\0"
@@ -101,7 +101,7 @@ def agent_id_of(name: str) -> str:
 
 def certify(secret: str, public_key: bytes) -> bytes:
     """The certificate of a public key, 64 bytes, by the authority whose key is derived from `secret`."""
-    from ..peering.transport.tls import authority_key  # loads TLS, which few signers need
+    from laila.peering.transport.tls import authority_key  # loads TLS, which few signers need
 
     return authority_key(secret).sign(VOUCHER_SCHEME + public_key)
 

@@ -23,12 +23,12 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from ..common.forks import unlocked_in_child
-from ..common.ids import node_id
-from ..common.secret import SECRETS_DIR, check_secret
-from ..errors import BadConfig, BadValue
-from ..peering.transport.identity import Identity
-from .signing import VOUCHER_SCHEME, Signer, default_identity, holds
+from laila.artifacts.signing import VOUCHER_SCHEME, Signer, default_identity, holds
+from laila.common.ids import node_id
+from laila.common.secret import SECRETS_DIR, check_secret
+from laila.common.system.forks import unlocked_in_child
+from laila.errors import BadConfig, BadValue
+from laila.peering.transport.identity import Identity
 
 Key = str | bytes | Ed25519PublicKey | Identity | Signer
 NodeIds = Container[str] | Callable[[], Container[str]]
@@ -254,6 +254,6 @@ def _secret_in(path: str) -> str | None:
 
 
 def _authority_of(secret: str) -> bytes:
-    from ..peering.transport.tls import authority_key  # loads TLS
+    from laila.peering.transport.tls import authority_key  # loads TLS
 
     return authority_key(secret).public_key().public_bytes_raw()

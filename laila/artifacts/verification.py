@@ -15,14 +15,14 @@ from functools import partial
 from itertools import pairwise
 from typing import Any
 
-from ..errors import ArtifactCorrupt, Unsigned, UntrustedSigner
-from . import layout, provenance
-from .canonical import MerkleTree, content_hash, parse_metadata
-from .input_buffer import JOINED_UP_TO
-from .layout import FILE_HEADER, FOOTER, NO_HASH, SIGNED_PART, TYPES, Version
-from .reading import ParsedFile
-from .signing import SIGNATURE, did_of, holds, in_parallel, shares
-from .trust import TrustSet
+from laila.artifacts import layout, provenance
+from laila.artifacts.canonical import MerkleTree, content_hash, parse_metadata
+from laila.artifacts.input_buffer import JOINED_UP_TO
+from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, SIGNED_PART, TYPES, Version
+from laila.artifacts.reading import ParsedFile
+from laila.artifacts.signing import SIGNATURE, did_of, holds, in_parallel, shares
+from laila.artifacts.trust import TrustSet
+from laila.errors import ArtifactCorrupt, Unsigned, UntrustedSigner
 
 UNSIGNED, UNTRUSTED = "unsigned", "untrusted"
 """Kinds of findings about the signer, not about damage."""

@@ -11,7 +11,7 @@ from typing import Any
 from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import tell, trust_set, when
-from laila.common.formatting import plain, span, table
+from laila.common.display.formatting import plain, span, table
 from laila.errors import BadConfig, NotFound
 from laila.stores.agents.agent import AgentDirectory
 

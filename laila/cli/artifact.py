@@ -12,7 +12,7 @@ from typing import Any
 from laila.artifacts import Artifact, Finding, TrustSet, load_maif
 from laila.cli.command import Command, command, group, option, trust_options
 from laila.cli.output import tell, trust_set, when
-from laila.common.formatting import plain, size, table
+from laila.common.display.formatting import plain, size, table
 from laila.errors import ArtifactError, NotFound, StorageError
 from laila.stores.shared.certificate_file import CertificateFile
 

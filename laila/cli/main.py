@@ -50,7 +50,7 @@ COMMANDS = {
         "laila.cli.replicas.GROUP",
         "manage the replicas of a store: status, verify, repair, members",
     ),
-    "lab": ("laila.lab.cli.GROUP", "start real nodes, inject faults, judge (needs laila-kit[lab])"),
+    "lab": ("laila.cli.lab.GROUP", "start real nodes, inject faults, judge (needs laila-kit[lab])"),
     "version": ("laila.cli.main.version", "print the version"),
 }
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.common.closable import Closable
-from laila.common.formatting import size, span
-from laila.common.progress import TerminalLine, bar, on_terminal
+from laila.common.display.formatting import size, span
+from laila.common.display.progress import TerminalLine, bar, on_terminal
 from laila.errors import BadConfig, BadValue
 from laila.node.settings import ListenAddress
 

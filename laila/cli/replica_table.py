@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from laila.cli.output import when
-from laila.common.formatting import plain, size, span, table
-from laila.stores.replicated.configuration import Configuration, Member
-from laila.stores.replicated.quorum_call import accept_advice, said_of
+from laila.common.display.formatting import plain, size, span, table
+from laila.stores.replicated.model.configuration import Configuration, Member
+from laila.stores.replicated.model.quorum_call import accept_advice, said_of
 
 WORDS = {"rebuilding": "being rebuilt", "foreign": "another store's"}
 """The texts for the states of a replica that are not shown by their names."""

@@ -25,14 +25,14 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
-from laila.common.formatting import plain
+from laila.common.display.formatting import plain
 from laila.common.secret import command_secret, is_known
 from laila.errors import BadConfig, MembershipBusy, NotFound
 from laila.node.settings import size
-from laila.stores.replicated import clones
-from laila.stores.replicated.bootstrap import MembershipDiffers, NoStore
-from laila.stores.replicated.replica_addresses import POOL, SCHEME, address_of, where_of
-from laila.stores.replicated.reports import Progress
+from laila.stores.replicated.members.bootstrap import MembershipDiffers, NoStore
+from laila.stores.replicated.members.replica_addresses import POOL, SCHEME, address_of, where_of
+from laila.stores.replicated.repair.reports import Progress
+from laila.stores.replicated.storage import clones
 from laila.stores.replicated.store import ReplicatedStore
 
 ENV = "LAILA_REPLICATED"

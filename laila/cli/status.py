@@ -13,7 +13,7 @@ from typing import Any
 
 from laila.cli.command import command, option, timeout_option
 from laila.cli.output import address_of, show, tell
-from laila.common.formatting import size, span, table
+from laila.common.display.formatting import size, span, table
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, ProtocolError, Unreachable
 from laila.node.settings import ListenAddress
 

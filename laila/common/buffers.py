@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
-from ..codec import Buffer, Encoded
-from .mutex import new_mutex
+from laila.codec import Buffer, Encoded
+from laila.common.mutex import new_mutex
 
 MAP_FROM = 1024 * 1024
 _PIECE = 4 << 20

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from ..errors import BadConfig
+from laila.errors import BadConfig
 
 T = TypeVar("T")
 

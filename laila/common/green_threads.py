@@ -5,7 +5,7 @@ from __future__ import annotations
 import select
 import sys
 
-from ..errors import BadConfig
+from laila.errors import BadConfig
 
 
 def threads_are_green() -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..errors import BadConfig
+from laila.errors import BadConfig
 
 
 def split_address(text: str, example: str = "node2:7400", *, any_port: bool = False) -> tuple[str, int]:

@@ -7,7 +7,7 @@ import os
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 
-from ..errors import BadConfig
+from laila.errors import BadConfig
 
 KIB = 1024
 MIB = 1024 * KIB

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from laila.common.macos import IS_MACOS
+from laila.common.system.macos import IS_MACOS
 from laila.errors import DeadlineExceeded, LabError, LinkError, PeerLost, ProtocolError
 
 MAX_LINE = 1 << 20

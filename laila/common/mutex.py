@@ -11,7 +11,7 @@ import contextlib
 import sys
 import threading
 
-from .green_threads import threads_are_green
+from laila.common.green_threads import threads_are_green
 
 
 class _Guarded(_thread.RLock):  # type: ignore[misc]  # the stubs call it final, Python does not

@@ -11,7 +11,7 @@ import re
 import unicodedata
 from pathlib import Path
 
-from ..errors import BadName
+from laila.errors import BadName
 
 MAX_BYTES = 120
 """Bytes of a name. The rest of the 255 bytes of a file name is for suffixes, and for file systems that encrypt or

@@ -15,7 +15,7 @@ import stat
 from collections import Counter
 from pathlib import Path
 
-from ..errors import BadConfig, WeakSecret
+from laila.errors import BadConfig, WeakSecret
 
 SECRETS_DIR = Path("/run/secrets")
 """The directory where container engines put secrets."""

@@ -12,9 +12,9 @@ from collections.abc import Awaitable, Callable, Generator
 from enum import Enum
 from typing import Any, NamedTuple, NoReturn, Protocol
 
-from . import progress
-from .display import Shown, Wrapper
-from .progress import Transfer
+from laila.common.display import progress
+from laila.common.display.progress import Transfer
+from laila.common.display.prompt import Shown, Wrapper
 
 
 class Status(Enum):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from laila.errors import DeadlineExceeded
-from laila.lab.supervisor import until
+from laila.lab.remote.supervisor import until
 
 
 def wait_until(done: Callable[[], bool], timeout: float, waiting_for: str, *, every: float = 0.05) -> None:

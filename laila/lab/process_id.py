@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 from dataclasses import dataclass
 
-from laila.lab import supervisor
+from laila.lab.remote import supervisor
 
 
 @dataclass(frozen=True, slots=True)

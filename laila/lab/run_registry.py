@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.common.durable_files import TEMPORARY, add_name, closing, replace_durably
-from laila.common.home import expanded
+from laila.common.system.durable_files import TEMPORARY, add_name, closing, replace_durably
+from laila.common.system.home import expanded
 from laila.common.tables import build
 from laila.errors import BadConfig, LabError
 from laila.lab.process_id import ProcessId

@@ -10,7 +10,7 @@ from typing import Any
 from laila.common.secret import read_text
 from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
-from laila.lab.drivers import compose_file
+from laila.lab.drivers.compose import file as compose_file
 from laila.lab.topology import MAX_NODES, SHIPPED, Topology
 
 
@@ -96,7 +96,7 @@ def _texts(value: object, what: str) -> list[str]:
 def _asked(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Find out from the services whether they are laila's nodes, and add the nodes if the table lists none."""
     if fields.get("attach"):
-        from laila.lab.drivers.compose_project import services_running  # it loads the docker driver
+        from laila.lab.drivers.compose.project import services_running  # it loads the docker driver
 
         services = services_running(fields["attach"])
     else:

@@ -17,11 +17,10 @@ from typing import TYPE_CHECKING, Any
 
 from laila.common.deprecation import warn_renamed
 from laila.errors import BadConfig
-
-from .base import Hold, Holder, Lock, LockCapabilities, LockService
+from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
 
 if TYPE_CHECKING:
-    from .flock import FlockService
+    from laila.locks.flock import FlockService
 
 __all__ = ["FlockService", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "connect"]
 
@@ -69,7 +68,7 @@ _SCHEMES = {
 
 def __getattr__(name: str) -> Any:
     if name == "FlockService":
-        from .flock import FlockService
+        from laila.locks.flock import FlockService
 
         return FlockService
     if name == "Capabilities":

@@ -17,10 +17,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from laila.common.host_port import format_address, split_address
-from laila.common.server_address import ServerAddress
+from laila.common.servers.server_address import ServerAddress
 from laila.errors import BadConfig
-
-from .served import first_cause, now
+from laila.locks.served import first_cause, now
 
 if TYPE_CHECKING:
     from etcd3gw.client import Etcd3Client

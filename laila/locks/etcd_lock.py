@@ -28,11 +28,11 @@ import threading
 import time
 from typing import Any
 
-from ..common.server_address import client_library
-from .base import Deadline, Holder, Lock
-from .callers import told
-from .etcd_gateway import EtcdAddress, EtcdGateway, plain64, text64
-from .served import Lease, LeasedHold, LeasedLockService, now
+from laila.common.servers.server_address import client_library
+from laila.locks.base import Deadline, Holder, Lock
+from laila.locks.callers import told
+from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, plain64, text64
+from laila.locks.served import Lease, LeasedHold, LeasedLockService, now
 
 PAUSE = 0.05
 """Seconds before the same key is watched again: a watch may end at once when a server or a proxy cuts it."""

@@ -27,14 +27,13 @@ import weakref
 from pathlib import Path
 from typing import ClassVar
 
-from laila.common.durable_files import make_directory
-from laila.common.mounts import remember, require_mounted
+from laila.common.system.durable_files import make_directory
+from laila.common.system.mounts import remember, require_mounted
 from laila.errors import LockUnavailable, StorageError
-
-from .base import Hold, Holder, Lock, LockCapabilities, LockService
-from .callers import Deadline
-from .lock_file_state import LockFileState
-from .lockfile import LockDirectory, LockFile
+from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
+from laila.locks.callers import Deadline
+from laila.locks.lock_file_state import LockFileState
+from laila.locks.lockfile import LockDirectory, LockFile
 
 _KEPT_NAMES = 128
 """Names whose files stay open between acquisitions, per service."""

@@ -20,12 +20,11 @@ from types import ModuleType
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-from laila.common.home import expanded
+from laila.common.host_port import format_address
+from laila.common.servers.server_address import ServerAddress, client_library, one_line
+from laila.common.system.home import expanded
 from laila.errors import BadConfig, LockUnavailable
-
-from ..common.host_port import format_address
-from ..common.server_address import ServerAddress, client_library, one_line
-from .served import first_cause, now
+from laila.locks.served import first_cause, now
 
 Object = dict[str, Any]
 EXAMPLE = "kubernetes://NAMESPACE?context=NAME"

@@ -22,12 +22,12 @@ import threading
 import time
 from collections import OrderedDict
 
-from .base import Deadline, Holder, Lock
-from .callers import told
-from .kubernetes_gateway import KubernetesAddress, KubernetesGateway
-from .kubernetes_queue import QueueEntry, QueueState
-from .lease_cache import LeaseCache
-from .served import LeasedHold, LeasedLockService, now
+from laila.locks.base import Deadline, Holder, Lock
+from laila.locks.callers import told
+from laila.locks.kubernetes_gateway import KubernetesAddress, KubernetesGateway
+from laila.locks.kubernetes_queue import QueueEntry, QueueState
+from laila.locks.lease_cache import LeaseCache
+from laila.locks.served import LeasedHold, LeasedLockService, now
 
 VIEWS = 4096
 """Number of names whose state is cached, in addition to those in use."""

@@ -28,7 +28,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from .callers import Holder
+from laila.locks.callers import Holder
 
 NAME, QUEUE = "laila/lock", "laila/queue"
 LABELS = {"app.kubernetes.io/managed-by": "laila", "app.kubernetes.io/component": "lock"}

@@ -18,10 +18,17 @@ from collections.abc import Callable
 from typing import Any
 
 from laila.errors import LockUnavailable
-
-from .kubernetes_gateway import Expired, KubernetesGateway
-from .kubernetes_queue import QueueEntry, QueueState, fresh, object_name, state_of, version_of, written
-from .served import now
+from laila.locks.kubernetes_gateway import Expired, KubernetesGateway
+from laila.locks.kubernetes_queue import (
+    QueueEntry,
+    QueueState,
+    fresh,
+    object_name,
+    state_of,
+    version_of,
+    written,
+)
+from laila.locks.served import now
 
 WATCH = 20
 """Seconds of one watch: the thread ends after a watch when no waiter is left."""

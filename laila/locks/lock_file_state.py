@@ -25,12 +25,11 @@ from fcntl import LOCK_EX, LOCK_NB, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 from time import monotonic
 
-from laila.common.durable_files import fdatasync
 from laila.common.green_threads import threads_are_green
+from laila.common.system.durable_files import fdatasync
 from laila.errors import LockUnavailable
-
-from .callers import Deadline, Holder, told
-from .lockfile import (
+from laila.locks.callers import Deadline, Holder, told
+from laila.locks.lockfile import (
     RECORD_SIZE,
     LockDirectory,
     LockFile,
@@ -39,7 +38,7 @@ from .lockfile import (
     token_in,
     unavailable,
 )
-from .waiters import WaitersFile, WaiterThread
+from laila.locks.waiters import WaitersFile, WaiterThread
 
 _LOCKS = Path("/proc/locks")
 

@@ -29,12 +29,11 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
-from laila.common import forks
-from laila.common.durable_files import drop_cached, identity, open_or_create, share
-from laila.common.mounts import mount_of
+from laila.common.system import forks
+from laila.common.system.durable_files import drop_cached, identity, open_or_create, share
+from laila.common.system.mounts import mount_of
 from laila.errors import LockUnavailable, StorageError
-
-from .callers import Holder, plain
+from laila.locks.callers import Holder, plain
 
 READ_ONLY = (errno.EROFS, errno.EACCES, errno.EPERM)
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)

@@ -29,9 +29,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from laila.errors import LockUnavailable
-
-from ..common.postgres_session import (
+from laila.common.servers.postgres_session import (
     SLICE,
     SYNCHRONOUS_COMMIT,
     Failed,
@@ -39,10 +37,11 @@ from ..common.postgres_session import (
     PostgresSessions,
     keepalives,
 )
-from ..common.server_address import UnsuitableServerError, client_library
-from .base import Deadline, Hold, Holder, Lock, LockCapabilities
-from .callers import told
-from .served import ServedLockService
+from laila.common.servers.server_address import UnsuitableServerError, client_library
+from laila.errors import LockUnavailable
+from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities
+from laila.locks.callers import told
+from laila.locks.served import ServedLockService
 
 IDLE = 4
 """Maximum number of idle connections that are kept for the next hold."""

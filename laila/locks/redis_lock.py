@@ -33,12 +33,12 @@ import secrets
 import time
 from typing import Any
 
-from ..common.redis_client import Command, RedisClient, RedisReply
-from ..common.server_address import UnsuitableServerError, client_library
-from ..errors import LockUnavailable
-from .base import Deadline, Holder, Lock
-from .callers import told
-from .served import BEATS, LeasedHold, LeasedLockService, now
+from laila.common.servers.redis_client import Command, RedisClient, RedisReply
+from laila.common.servers.server_address import UnsuitableServerError, client_library
+from laila.errors import LockUnavailable
+from laila.locks.base import Deadline, Holder, Lock
+from laila.locks.callers import told
+from laila.locks.served import BEATS, LeasedHold, LeasedLockService, now
 
 _HEAD = """
 local X, R, Q, W, T = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]

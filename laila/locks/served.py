@@ -23,10 +23,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from laila.common.server_address import ServerAddress, one_line, split
+from laila.common.servers.server_address import ServerAddress, one_line, split
 from laila.errors import BadConfig, LockUnavailable
-
-from .base import Deadline, Hold, Lock, LockCapabilities, LockService
+from laila.locks.base import Deadline, Hold, Lock, LockCapabilities, LockService
 
 MAX_PREFIX = 200
 

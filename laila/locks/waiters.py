@@ -24,10 +24,9 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
-from laila.common.durable_files import fdatasync
+from laila.common.system.durable_files import fdatasync
 from laila.errors import LockError, LockUnavailable
-
-from .lockfile import LockFile, unavailable
+from laila.locks.lockfile import LockFile, unavailable
 
 RESERVE = 1_000_000
 """Microseconds by which the ceiling is raised above the present token: one write per second of use."""

@@ -8,8 +8,8 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from ..errors import BadConfig
-from .modules import left_out
+from laila.errors import BadConfig
+from laila.macros.modules import left_out
 
 
 class Settings(dict[str, Any]):

@@ -11,9 +11,9 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import NoReturn
 
-from ..common.ids import nickname_id
-from ..entries import NO_CODE
-from ..peering.policy import NO_TASKS
+from laila.common.ids import nickname_id
+from laila.entries import NO_CODE
+from laila.peering.policy import NO_TASKS
 
 _MODULES = {
     "basics.definitions.identifiable_object": {"_LAILA_IDENTIFIABLE_OBJECT": "macros.modules.Identifiers"},

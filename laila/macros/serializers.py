@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, ClassVar, TypeVar
 
-from ..codec import register
+from laila.codec import register
 
 T = TypeVar("T", bound=type)
 

@@ -143,9 +143,9 @@ class Daemon:
     def _serve_replicas(self, policy: DefaultPolicy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
         if not self.config.replicas:
             return
-        from laila.stores.replicated.reachability import probe_members  # few nodes need these
-        from laila.stores.replicated.replica_addresses import ReplicaAddresses
-        from laila.stores.replicated.replica_service import ReplicaService
+        from laila.stores.replicated.members.reachability import probe_members  # few nodes need these
+        from laila.stores.replicated.members.replica_addresses import ReplicaAddresses
+        from laila.stores.replicated.remote.replica_service import ReplicaService
 
         trust = trust_of(policy.identity, self._secrets)
         addresses = partial(ReplicaAddresses, trust, policy, self._secrets[0])

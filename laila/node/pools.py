@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from laila.common.limits import memory
 from laila.common.secret import exposure, read_text
-from laila.common.server_address import quoted
+from laila.common.servers.server_address import quoted
 from laila.errors import BadConfig
 from laila.node.settings import checked_name, distinct, kind_of, named, path, size, text_of, within, words
 from laila.pools.pool_registry import ALPHA

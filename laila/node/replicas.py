@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from laila.peering.peer import Peer
     from laila.peering.policy import DefaultPolicy
     from laila.peering.transport.identity import Identity
-    from laila.stores.replicated.replica import Replica
-    from laila.stores.replicated.replica_service import ReplicaService
+    from laila.stores.replicated.model.replica import Replica
+    from laila.stores.replicated.remote.replica_service import ReplicaService
     from laila.stores.replicated.store import ReplicatedStore
 
 log = logging.getLogger("laila.node.replicas")
@@ -137,10 +137,10 @@ def open_replica(
 ) -> Replica:
     """Open the replica. `state`: the directory for its saved index. Raises StorageError or another LailaError."""
     if config.pool is not None:
-        from laila.stores.replicated.pool_replica import PoolReplica
+        from laila.stores.replicated.storage.pool_replica import PoolReplica
 
         return PoolReplica(policy.memory.pool(config.pool), trust, where=config.where, store=config.name)
-    from laila.stores.replicated.logged_replica import LoggedReplica
+    from laila.stores.replicated.storage.logged_replica import LoggedReplica
 
     assert config.path is not None  # `_replica` sets either a pool or a path
     return LoggedReplica(config.path.absolute(), trust, where=config.where, state=state, logs=True)
@@ -177,7 +177,7 @@ class PeerSurvey:
 
 def survey_peers(name: str, trust: TrustSet, policy: DefaultPolicy, discovery: Discovery) -> PeerSurvey:
     """Ask the configured peers for their replica `name`. Waits up to `PATIENCE` seconds for each one that is linked."""
-    from laila.stores.replicated.peer_replica import PeerReplica
+    from laila.stores.replicated.remote.peer_replica import PeerReplica
 
     def has_store(address: str, peer: Peer) -> bool:
         try:
@@ -347,7 +347,7 @@ class ServedReplica:
             self._over.wait(pause)
 
     def _open(self, open_store: Callable[[str], ReplicatedStore]) -> None:
-        from laila.stores.replicated.bootstrap import MembershipDiffers
+        from laila.stores.replicated.members.bootstrap import MembershipDiffers
 
         # The store is opened with only the local replica, under another address than peers use; the membership document
         # names the others.
@@ -369,7 +369,7 @@ class ServedReplica:
 
     def _compare(self, store: ReplicatedStore) -> float:
         """Compare all replicas; return the seconds until the next comparison."""
-        from laila.stores.replicated.member_connections import renew
+        from laila.stores.replicated.members.member_connections import renew
 
         started = time.monotonic()
         if len(self._secrets) > 1 and started >= self._renew_at:
@@ -405,7 +405,7 @@ def replica_counts(replica: Replica) -> dict[str, Any]:
 
     Raises: LailaError when the replica does not answer.
     """
-    from laila.stores.replicated.replica import ANY
+    from laila.stores.replicated.model.replica import ANY
 
     names = replica.names(ANY)
     return {

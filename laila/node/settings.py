@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
-from laila.common.home import expanded
 from laila.common.host_port import format_address, split_address
 from laila.common.limits import Limits
+from laila.common.system.home import expanded
 from laila.errors import BadConfig
 
 _WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 -- mapped away from, never bound here

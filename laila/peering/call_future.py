@@ -12,13 +12,13 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from ..codec import Buffer, Encoded
-from ..common import buffers
-from ..common.ids import split_reference
-from ..entries import Entry, entry_without_payload, payload, require_content
-from ..errors import EntryNotFound, LailaError, ProtocolError
-from ..futures import Future
-from .wire.messages import (
+from laila.codec import Buffer, Encoded
+from laila.common import buffers
+from laila.common.ids import split_reference
+from laila.entries import Entry, entry_without_payload, payload, require_content
+from laila.errors import EntryNotFound, LailaError, ProtocolError
+from laila.futures import Future
+from laila.peering.wire.messages import (
     EXISTS,
     FORGET,
     INVOKE,

@@ -14,15 +14,15 @@ import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from ..codec import Encoded
-from ..common.buffers import ReceiveBudget, private
-from ..common.display import Listed
-from ..common.host_port import split_address
-from ..common.limits import Limits
-from ..common.mutex import new_mutex
-from ..common.secret import check_secret
-from ..common.stats import Stats
-from ..errors import (
+from laila.codec import Encoded
+from laila.common.buffers import ReceiveBudget, private
+from laila.common.display.prompt import Listed
+from laila.common.host_port import split_address
+from laila.common.limits import Limits
+from laila.common.mutex import new_mutex
+from laila.common.secret import check_secret
+from laila.common.stats import Stats
+from laila.errors import (
     AuthenticationFailed,
     BadConfig,
     BadValue,
@@ -33,23 +33,23 @@ from ..errors import (
     PeerLost,
     SelfPeer,
 )
-from ..futures import Future
-from ..pools.pool_registry import PoolRegistry
-from ..version import VERSION
-from .call_future import CallFuture
-from .dialer import Dialer
-from .keyed_executor import KeyedExecutor
-from .memory_api import FORKED
-from .peer import Events, LinkInfo, Peer, PeerTable
-from .pool_operations import persist
-from .request_handler import AnswerBudget, RequestHandler
-from .services import AccessRules, Services
-from .transport.identity import Identity
-from .transport.link import Link
-from .transport.multiplexer import LinkState, finish_calls
-from .transport.reactor import Reactor
-from .transport.tcp import ContextCache, DefaultTCPIPProtocol, Listener, check_address
-from .wire.messages import Hello
+from laila.futures import Future
+from laila.peering.call_future import CallFuture
+from laila.peering.dialer import Dialer
+from laila.peering.keyed_executor import KeyedExecutor
+from laila.peering.memory_api import FORKED
+from laila.peering.peer import Events, LinkInfo, Peer, PeerTable
+from laila.peering.pool_operations import persist
+from laila.peering.request_handler import AnswerBudget, RequestHandler
+from laila.peering.services import AccessRules, Services
+from laila.peering.transport.identity import Identity
+from laila.peering.transport.link import Link
+from laila.peering.transport.multiplexer import LinkState, finish_calls
+from laila.peering.transport.reactor import Reactor
+from laila.peering.transport.tcp import ContextCache, DefaultTCPIPProtocol, Listener, check_address
+from laila.peering.wire.messages import Hello
+from laila.pools.pool_registry import PoolRegistry
+from laila.version import VERSION
 
 _HANDED_OVER = 5.0
 """Seconds without progress after which a program that ends no longer waits for the answers to its calls."""

@@ -11,15 +11,15 @@ from enum import Enum
 from functools import partial
 from typing import Protocol
 
-from ..common.host_port import format_address
-from ..common.limits import Limits
-from ..errors import Closed, LailaError, SelfPeer, Unreachable
-from ..futures import Future
-from .peer import Events
-from .transport.link import Link
-from .transport.multiplexer import LinkState
-from .transport.reactor import Reactor
-from .transport.tcp import ContextCache, is_literal, resolve, start_connect
+from laila.common.host_port import format_address
+from laila.common.limits import Limits
+from laila.errors import Closed, LailaError, SelfPeer, Unreachable
+from laila.futures import Future
+from laila.peering.peer import Events
+from laila.peering.transport.link import Link
+from laila.peering.transport.multiplexer import LinkState
+from laila.peering.transport.reactor import Reactor
+from laila.peering.transport.tcp import ContextCache, is_literal, resolve, start_connect
 
 _STEADY = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""

@@ -24,13 +24,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from ..codec import Buffer
-from ..common.mutex import new_mutex
-from ..errors import Busy, Closed, LailaError
+from laila.codec import Buffer
+from laila.common.mutex import new_mutex
+from laila.errors import Busy, Closed, LailaError
 
 if TYPE_CHECKING:
-    from ..pools.base import Pool
-    from .pool_operations import Put
+    from laila.peering.pool_operations import Put
+    from laila.pools.base import Pool
 
 MAX_GROUP = 2048
 """Most puts that are committed together."""

@@ -11,15 +11,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
-from ..common.display import Shown
-from ..common.ids import EVOLUTION, MEMBERS, nickname_id, split_reference
-from ..entries import Entry, Kind
-from ..errors import BadValue, LailaError, UnsupportedType
-from ..futures import Future, collect
-from ..pools.manifest_index import list_record
-from .call_future import CallFuture, CopyFuture
-from .pool_operations import copies
-from .wire.messages import (
+from laila.common.display.prompt import Shown
+from laila.common.ids import EVOLUTION, MEMBERS, nickname_id, split_reference
+from laila.entries import Entry, Kind
+from laila.errors import BadValue, LailaError, UnsupportedType
+from laila.futures import Future, collect
+from laila.peering.call_future import CallFuture, CopyFuture
+from laila.peering.pool_operations import copies
+from laila.peering.wire.messages import (
     EXISTS,
     FORGET,
     KEYS,
@@ -27,9 +26,10 @@ from .wire.messages import (
     REMEMBER,
     Opcode,
 )
+from laila.pools.manifest_index import list_record
 
 if TYPE_CHECKING:
-    from ..pools.base import Pool
+    from laila.pools.base import Pool
 
 Ids = str | Entry | Iterable[str | Entry]
 Entries = Entry | Iterable[Entry]

@@ -10,13 +10,13 @@ from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, Va
 from dataclasses import asdict, dataclass
 from typing import Any, NoReturn, Protocol
 
-from ..codec import Buffer, Encoded
-from ..common.display import Facts, Shown
-from ..common.formatting import plain, size
-from ..common.ids import has_name, ids_meant
-from ..common.limits import Limits
-from ..common.mutex import new_mutex
-from ..errors import (
+from laila.codec import Buffer, Encoded
+from laila.common.display.formatting import plain, size
+from laila.common.display.prompt import Facts, Shown
+from laila.common.ids import has_name, ids_meant
+from laila.common.limits import Limits
+from laila.common.mutex import new_mutex
+from laila.errors import (
     BadValue,
     Closed,
     DuplicateNode,
@@ -27,12 +27,12 @@ from ..errors import (
     UnsupportedType,
     VersionMismatch,
 )
-from .call_future import CallFuture
-from .memory_api import FORKED, MemoryApi
-from .transport.identity import Identity
-from .transport.link import Link
-from .transport.multiplexer import LinkState
-from .wire.messages import (
+from laila.peering.call_future import CallFuture
+from laila.peering.memory_api import FORKED, MemoryApi
+from laila.peering.transport.identity import Identity
+from laila.peering.transport.link import Link
+from laila.peering.transport.multiplexer import LinkState
+from laila.peering.wire.messages import (
     MEMORIZE,
     VERSION_FIRST,
     VERSION_LAST,

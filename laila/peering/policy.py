@@ -21,27 +21,27 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ..codec import Encoded
-from ..common.buffers import copy
-from ..common.closable import Closable
-from ..common.display import Facts
-from ..common.forks import unlocked_in_child
-from ..common.ids import has_name, ids_meant
-from ..errors import BadValue, Closed, EntryNotFound, UnknownPeer
-from ..futures import Future
-from .call_future import CallFuture, at_exit, left_to_parent, tell_unread
-from .memory_api import FORKED, MemoryApi
-from .pool_operations import Put, may_block, perform, persist
-from .wire.messages import Opcode
+from laila.codec import Encoded
+from laila.common.buffers import copy
+from laila.common.closable import Closable
+from laila.common.display.prompt import Facts
+from laila.common.ids import has_name, ids_meant
+from laila.common.system.forks import unlocked_in_child
+from laila.errors import BadValue, Closed, EntryNotFound, UnknownPeer
+from laila.futures import Future
+from laila.peering.call_future import CallFuture, at_exit, left_to_parent, tell_unread
+from laila.peering.memory_api import FORKED, MemoryApi
+from laila.peering.pool_operations import Put, may_block, perform, persist
+from laila.peering.wire.messages import Opcode
 
 if TYPE_CHECKING:
-    from ..common.limits import Limits
-    from ..pools.base import Pool
-    from .communication import Communication
-    from .keyed_executor import KeyedExecutor
-    from .peer import Peer
-    from .services import Services
-    from .transport.identity import Identity
+    from laila.common.limits import Limits
+    from laila.peering.communication import Communication
+    from laila.peering.keyed_executor import KeyedExecutor
+    from laila.peering.peer import Peer
+    from laila.peering.services import Services
+    from laila.peering.transport.identity import Identity
+    from laila.pools.base import Pool
 
 Node = TypeVar("Node", bound=MemoryApi)
 NO_TASKS = "laila runs no tasks, since they travel as code; use concurrent.futures, or offer the function as a service"
@@ -65,8 +65,8 @@ class DefaultPolicy(MemoryApi, Closable):
         limits: Limits | None = None,
     ) -> None:
         global _active, _why_new
-        from ..common.limits import Limits
-        from ..pools.pool_registry import PoolRegistry
+        from laila.common.limits import Limits
+        from laila.pools.pool_registry import PoolRegistry
 
         self.name = name
         self.limits = limits or Limits()
@@ -92,7 +92,7 @@ class DefaultPolicy(MemoryApi, Closable):
         """The identity key of this node, which it proves to its peers."""
         with self._making:
             if self._identity is None:
-                from .transport.identity import Identity
+                from laila.peering.transport.identity import Identity
 
                 directory = self._identity_dir
                 self._identity = (
@@ -112,7 +112,7 @@ class DefaultPolicy(MemoryApi, Closable):
             if self._communication is None:
                 if self._closed:
                     raise Closed(self._closed)
-                from .communication import Communication
+                from laila.peering.communication import Communication
 
                 self._communication = Communication(
                     self.identity, self.name, self.memory, self.limits, self.lanes
@@ -170,7 +170,7 @@ class DefaultPolicy(MemoryApi, Closable):
         """Worker threads for pools that wait for a disk or a network, started at the first use."""
         with self._making:
             if self._lanes is None:
-                from .keyed_executor import KeyedExecutor
+                from laila.peering.keyed_executor import KeyedExecutor
 
                 self._lanes = KeyedExecutor(self.limits.workers, self.name)
             return self._lanes
@@ -251,7 +251,7 @@ class DefaultPolicy(MemoryApi, Closable):
             return others[0]
 
     def _check_pool(self, pool: object) -> None:
-        from ..pools.base import Pool
+        from laila.pools.base import Pool
 
         if not isinstance(pool, Pool):
             raise BadValue(f"a pool is named by its nickname, its id or itself, not by {pool!r}")

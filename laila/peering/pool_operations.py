@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ..codec import Encoded
-from ..common.ids import COPY, DIGEST, MEMBERS, split_reference
-from ..entries import Entry
-from ..errors import EntryNotFound
-from ..pools import manifest_index
-from .wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
+from laila.codec import Encoded
+from laila.common.ids import COPY, DIGEST, MEMBERS, split_reference
+from laila.entries import Entry
+from laila.errors import EntryNotFound
+from laila.peering.wire.messages import EXISTS, FORGET, MEMORIZE, REMEMBER, Opcode
+from laila.pools import manifest_index
 
 if TYPE_CHECKING:
-    from ..pools.base import Pool
+    from laila.pools.base import Pool
 
 
 class Put(NamedTuple):
@@ -100,7 +100,7 @@ def _without_digest(reference: str) -> str:
 
 def _require(references: Sequence[str], found: Sequence[object], nickname: str | None) -> None:
     if missing := [one for one, there in zip(references, found, strict=True) if there is None]:
-        from ..pools.pool_registry import ALPHA  # `import laila` needs no pools
+        from laila.pools.pool_registry import ALPHA  # `import laila` needs no pools
 
         nickname = nickname or ALPHA
         shown = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")

@@ -19,23 +19,21 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from ..codec import Buffer, Encoded
-from ..common.activity import Abandoned, Activity
-from ..common.buffers import MAP_FROM, counted
-from ..common.ids import ids_meant
-from ..common.limits import Limits
-from ..common.stats import Stats
-from ..errors import Busy, Closed, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
-from ..pools.base import Pool
-from ..pools.pool_registry import ALPHA, PoolRegistry
-from .keyed_executor import KeyedExecutor, Postponed, may_wait
-from .peer import LinkInfo, PeerTable
-from .pool_operations import Put, may_block, perform
-from .services import AccessRules, Caller, Handler, Services
-from .transport.multiplexer import Multiplexer
-from .wire import frames as wire
-from .wire.frames import MAX_INLINE
-from .wire.messages import (
+from laila.codec import Buffer, Encoded
+from laila.common.activity import Abandoned, Activity
+from laila.common.buffers import MAP_FROM, counted
+from laila.common.ids import ids_meant
+from laila.common.limits import Limits
+from laila.common.stats import Stats
+from laila.errors import Busy, Closed, LailaError, LimitExceeded, PeerLost, ProtocolError, UnknownPeer
+from laila.peering.keyed_executor import KeyedExecutor, Postponed, may_wait
+from laila.peering.peer import LinkInfo, PeerTable
+from laila.peering.pool_operations import Put, may_block, perform
+from laila.peering.services import AccessRules, Caller, Handler, Services
+from laila.peering.transport.multiplexer import Multiplexer
+from laila.peering.wire import frames as wire
+from laila.peering.wire.frames import MAX_INLINE
+from laila.peering.wire.messages import (
     FORGET,
     INVOKE,
     MEMORIZE,
@@ -53,6 +51,8 @@ from .wire.messages import (
     split_records,
     unpack_call,
 )
+from laila.pools.base import Pool
+from laila.pools.pool_registry import ALPHA, PoolRegistry
 
 Out = tuple[bytes, Sequence[Buffer]]
 """The envelope and the buffers of an answer."""

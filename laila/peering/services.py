@@ -21,11 +21,11 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from ..codec import Buffer
-from ..common.mutex import new_mutex
-from ..errors import AccessDenied, BadConfig, BadValue, UnknownService
-from .keyed_executor import KeyedExecutor
-from .wire.messages import ServiceAnswer
+from laila.codec import Buffer
+from laila.common.mutex import new_mutex
+from laila.errors import AccessDenied, BadConfig, BadValue, UnknownService
+from laila.peering.keyed_executor import KeyedExecutor
+from laila.peering.wire.messages import ServiceAnswer
 
 _CACHE = 4096
 """Most access decisions that are kept."""

@@ -30,11 +30,11 @@ from typing import Any, ClassVar
 from laila.codec import Encoded
 from laila.common.buffers import readonly
 from laila.common.closable import Closable
-from laila.common.display import Facts, Shown
-from laila.common.forks import unlocked_in_child
-from laila.common.formatting import size
-from laila.common.home import expanded
+from laila.common.display.formatting import size
+from laila.common.display.prompt import Facts, Shown
 from laila.common.ids import split_reference
+from laila.common.system.forks import unlocked_in_child
+from laila.common.system.home import expanded
 from laila.entries import Entry, constant, payload
 from laila.errors import BadConfig, BadValue, Corrupt, EntryNotFound, LailaError, LimitExceeded, PoolClosed
 from laila.pools.variable_index import VariableIndex

@@ -9,11 +9,11 @@ shared.
     root/3f/f69bf63a-dc0f-5a54-a7bc-92438d0f83df.rec    an entry; 3f is the low byte of the key's crc32
     root/.tmp/<writer>.tmp                              empty; locked while the writer lives
     root/.tmp/<writer>.tmp.<random>                     an unfinished file
-    root/.format                                        the format of the directory (common/format_file.py)
+    root/.format                                        the format of the directory (common/system/format_file.py)
     root/.swap                                          empty; locked (flock) for an instant at a time
 
 Many entries are committed as a group: one sync of the file system replaces the fsyncs of all files, and a second one
-those of all directories, where common/syncfs.py allows it.
+those of all directories, where common/system/syncfs.py allows it.
 
 record_format.py describes the content and the names of the files, unfinished_files.py the directory `.tmp`.
 """
@@ -33,9 +33,9 @@ from pathlib import Path
 from typing import BinaryIO, ClassVar
 
 from laila.codec import Encoded
-from laila.common import syncfs
 from laila.common.buffers import same
-from laila.common.durable_files import (
+from laila.common.system import syncfs
+from laila.common.system.durable_files import (
     TEMPORARY,
     closing,
     identity,
@@ -47,9 +47,9 @@ from laila.common.durable_files import (
     share,
     sync_directory,
 )
-from laila.common.forks import unlocked_in_child
-from laila.common.format_file import POOL, FormatFile
-from laila.common.mounts import Disk, remember, require_mounted
+from laila.common.system.forks import unlocked_in_child
+from laila.common.system.format_file import POOL, FormatFile
+from laila.common.system.mounts import Disk, remember, require_mounted
 from laila.errors import LailaError, StorageError
 from laila.pools.base import PoolCapabilities, StoredPool, check_key, chosen_path
 from laila.pools.record_format import HASHED_SUFFIX, RECORD_SUFFIX, content, file_name, key_of, unpack

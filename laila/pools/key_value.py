@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 
 from laila.codec import Encoded
 from laila.common.buffers import same
-from laila.common.forks import unlocked_in_child
+from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadConfig, LailaError, StorageError
 from laila.pools.base import Pool, PoolCapabilities, check_key
 from laila.pools.record_format import pack, unpack

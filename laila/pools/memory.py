@@ -15,8 +15,8 @@ from typing import ClassVar
 
 from laila.codec import Encoded
 from laila.common.buffers import readonly, same
-from laila.common.forks import unlocked_in_child
 from laila.common.mutex import new_mutex
+from laila.common.system.forks import unlocked_in_child
 from laila.errors import LimitExceeded
 from laila.pools.base import Pool, PoolCapabilities, check_key
 

@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from types import MappingProxyType
 from typing import NamedTuple
 
-from laila.common.display import Facts, Shown
+from laila.common.display.prompt import Facts, Shown
 from laila.errors import BadValue, Closed, UnknownPool
 from laila.pools.base import Pool
 from laila.pools.memory import MemoryPool

@@ -20,9 +20,15 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Encoded
-from laila.common import buffers, forks
-from laila.common.postgres_session import SYNCHRONOUS_COMMIT, Failed, PostgresSession, PostgresSessions
-from laila.common.server_address import SEE_LOGIN, ServerAddress, UnsuitableServerError
+from laila.common import buffers
+from laila.common.servers.postgres_session import (
+    SYNCHRONOUS_COMMIT,
+    Failed,
+    PostgresSession,
+    PostgresSessions,
+)
+from laila.common.servers.server_address import SEE_LOGIN, ServerAddress, UnsuitableServerError
+from laila.common.system import forks
 from laila.errors import Corrupt
 from laila.pools.base import PoolCapabilities
 from laila.pools.record_format import pack, unpack

@@ -24,7 +24,7 @@ from typing import BinaryIO
 
 from laila.codec import Buffer, Encoded
 from laila.common import buffers
-from laila.common.durable_files import open_directory
+from laila.common.system.durable_files import open_directory
 from laila.errors import Corrupt
 
 MAX_STEM = 128

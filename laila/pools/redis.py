@@ -17,8 +17,8 @@ from typing import Any, ClassVar
 
 from laila.codec import Buffer, Encoded
 from laila.common import buffers
-from laila.common.redis_client import Command, RedisClient, RedisReply
-from laila.common.server_address import ServerAddress, UnsuitableServerError
+from laila.common.servers.redis_client import Command, RedisClient, RedisReply
+from laila.common.servers.server_address import ServerAddress, UnsuitableServerError
 from laila.errors import LimitExceeded
 from laila.pools.base import PoolCapabilities
 from laila.pools.record_format import pack, unpack

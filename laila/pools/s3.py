@@ -27,8 +27,9 @@ from typing import Any, ClassVar, TypeVar
 from urllib.parse import unquote, urlencode, urlsplit
 
 from laila.codec import Encoded
-from laila.common import buffers, forks
-from laila.common.server_address import ServerAddress
+from laila.common import buffers
+from laila.common.servers.server_address import ServerAddress
+from laila.common.system import forks
 from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities
 from laila.pools.record_format import (

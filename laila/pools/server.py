@@ -10,8 +10,8 @@ import os
 from abc import abstractmethod
 from typing import Any, ClassVar
 
-from laila.common.display import Facts
-from laila.common.server_address import SEE_LOGIN, ServerAddress, client_library, split
+from laila.common.display.prompt import Facts
+from laila.common.servers.server_address import SEE_LOGIN, ServerAddress, client_library, split
 from laila.errors import BadConfig, StorageError
 from laila.pools.base import NAME, StoredPool
 

@@ -29,9 +29,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from laila.common import forks
-from laila.common.durable_files import identity, make_directory, reported, share, sync_directory
-from laila.common.mounts import Disk, remember, require_mounted
+from laila.common.system import forks
+from laila.common.system.durable_files import identity, make_directory, reported, share, sync_directory
+from laila.common.system.mounts import Disk, remember, require_mounted
 from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError
 
 WAIT_SECONDS = 30.0

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from laila.codec import Encoded
-from laila.common.durable_files import TEMPORARY, flush_drive, make_directory, refuse_links, share
+from laila.common.system.durable_files import TEMPORARY, flush_drive, make_directory, refuse_links, share
 from laila.pools.record_format import pack
 
 _OPEN = 128  # files that are open at once

@@ -18,7 +18,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from laila.lab.trials.client import ClientResult, fail, ok, unknown
+    from laila.lab.run.client import ClientResult, fail, ok, unknown
     from laila.lab.workloads.base import Invocation
     from laila.testing.lab import Lab
     from laila.testing.node import Node, TrialResult
@@ -37,7 +37,7 @@ def __getattr__(name: str) -> Any:
     """Import a name on first use, because pytest imports this package in every run where laila is installed."""
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_WHERE.get(name, "laila.lab.trials.client")), name)
+    return getattr(import_module(_WHERE.get(name, "laila.lab.run.client")), name)
 
 
 def __dir__() -> list[str]:

@@ -12,23 +12,26 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import drivers, run_folder, run_registry, topology_file, workloads
-from laila.lab.checks import for_faults, links, starting_steps, trials
-from laila.lab.checks.base import CheckContext, CheckFailed, Step, thresholds_for
-from laila.lab.checks.trials import TrialOptions
+from laila.lab import drivers, run_registry, topology_file, workloads
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import healing
-from laila.lab.history import History
-from laila.lab.progress import ProgressDisplay
-from laila.lab.result import StepResult
-from laila.lab.run_folder import ENVIRONMENT, HISTORY, environment
-from laila.lab.runner import attempt, begin, write_result
+from laila.lab.history.record import History
+from laila.lab.report import run_folder
+from laila.lab.report.result import StepResult
+from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, environment
+from laila.lab.run import trial_steps as trials
+from laila.lab.run.client import Client, ObjectClient, raised
+from laila.lab.run.client_programs import chosen
+from laila.lab.run.plan import for_faults, starting_steps
+from laila.lab.run.progress import ProgressDisplay
+from laila.lab.run.runner import attempt, begin, write_result
+from laila.lab.run.steps import CheckContext, CheckFailed, Step, thresholds_for
+from laila.lab.run.trial_steps import TrialOptions
 from laila.lab.signals import undisturbed
 from laila.lab.topology import Topology
-from laila.lab.trials.client import Client, ObjectClient, raised
-from laila.lab.trials.client_programs import chosen
 from laila.lab.workloads.base import Who, Workload
+from laila.selfcheck.steps import links
 from laila.testing.manual import ManualActions
 from laila.testing.node import Node, TrialResult
 
@@ -111,7 +114,7 @@ class Lab:
         Raises BadConfig for an object that is no container and for an invalid node name, LabError for a container that
         does not run, that has no network of its own, or shares none with the others.
         """
-        import laila.lab.drivers.attached as adopted
+        import laila.lab.drivers.compose.attached as adopted
 
         shape, found = adopted.shape(containers)
         choice = Choice(adopted.NAME, "containers of a test")

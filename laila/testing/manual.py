@@ -14,9 +14,9 @@ from laila.lab.faults import fault_journal, known, well_written
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.faults.schedule import FaultSpec, schedule
 from laila.lab.faults.turns import ScheduledFault, broken
-from laila.lab.history import History
-from laila.lab.run_folder import HISTORY
-from laila.lab.trials.trial import Trial
+from laila.lab.history.record import History
+from laila.lab.report.run_folder import HISTORY
+from laila.lab.run.trial import Trial
 
 _OF_TRIAL = ("ready", "left", "dying", "holders", "writers", "hurry", "spared", "idle")
 """The fields of `FaultContext` by which faults work with the clients of a trial."""

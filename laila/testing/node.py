@@ -13,10 +13,11 @@ from typing import Any, Protocol
 from laila.common.deprecation import warn_renamed
 from laila.common.line_channel import Output
 from laila.errors import BadConfig
-from laila.lab import causes, client_errors, run_folder
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
-from laila.lab.trials.client import address_lookup
+from laila.lab.history import client_errors
+from laila.lab.report import causes, run_folder
+from laila.lab.run.client import address_lookup
 from laila.testing.manual import ManualActions
 
 

@@ -21,7 +21,7 @@ import pytest
 
 if TYPE_CHECKING:
     from laila.lab.checkers.operations import Op
-    from laila.lab.checks.trials import TrialOptions
+    from laila.lab.run.trial_steps import TrialOptions
     from laila.testing.lab import Lab
     from laila.testing.node import Node
 
@@ -155,7 +155,7 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab of the topology that the marker `lab` names, whose nodes are ready."""
     from laila.errors import LailaError
-    from laila.lab.checks import NEED_CLOCKS, NEED_DISK
+    from laila.lab.run.plan import NEED_CLOCKS, NEED_DISK
     from laila.testing.lab import EVIDENCE, Lab
 
     config = request.config
@@ -246,7 +246,7 @@ def _wanted(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
 
 def _order(request: pytest.FixtureRequest) -> tuple[TrialOptions, dict[str, Any]]:
     """Read the marker `faults`: the options, and `roles` and `hooks`. Raises BadConfig for a number out of range."""
-    from laila.lab.checks.trials import TrialOptions
+    from laila.lab.run.trial_steps import TrialOptions
 
     marker = request.node.get_closest_marker("faults")
     if marker is None:
@@ -292,7 +292,8 @@ def _failed(item: pytest.Item, failure: str, folders: list[Path], keep: Lab | No
 
 def _remove_attempts(item: pytest.Item, out: Path) -> None:
     """Remove the evidence and the kept labs of a test that has passed at last. The summary keeps each error."""
-    from laila.lab import persistent_labs, run_registry
+    from laila.lab import run_registry
+    from laila.lab.run import persistent_labs
 
     said, attempts = item.config.stash[_LABS].said, item.stash.get(_ATTEMPTS, [])
     while attempts:

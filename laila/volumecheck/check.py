@@ -11,13 +11,13 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from ..common.mounts import Mount
-from ..errors import BadValue, LailaError
-from .locking import FCNTL, FLOCK
-from .nodes import NodeLink
-from .participants import PATIENCE, NodeFailed, Participants, Tell
-from .probe_directory import LAILA
-from .verdict import (
+from laila.common.system.mounts import Mount
+from laila.errors import BadValue, LailaError
+from laila.volumecheck.locking import FCNTL, FLOCK
+from laila.volumecheck.nodes import NodeLink
+from laila.volumecheck.participants import PATIENCE, NodeFailed, Participants, Tell
+from laila.volumecheck.probe_directory import LAILA
+from laila.volumecheck.verdict import (
     BAD,
     FILE,
     NOTE,
@@ -31,7 +31,7 @@ from .verdict import (
     exclusion_checks,
     shows_stale,
 )
-from .volume_trials import ONE_VOLUME, RENAME, TRIALS, Unfit
+from laila.volumecheck.volume_trials import ONE_VOLUME, RENAME, TRIALS, Unfit
 
 LEAST_SECONDS, MOST_SECONDS = 1.0, 600.0
 _NOWHERE = Mount("unknown", "", (), "")

@@ -16,10 +16,10 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from ..common.closable import Closable
-from ..common.host_port import split_address
-from ..common.line_channel import JsonLineClient, LineChannel, LocalProgram
-from ..errors import (
+from laila.common.closable import Closable
+from laila.common.host_port import split_address
+from laila.common.line_channel import JsonLineClient, LineChannel, LocalProgram
+from laila.errors import (
     BadConfig,
     BadValue,
     DeadlineExceeded,
@@ -33,8 +33,8 @@ from ..errors import (
 )
 
 if TYPE_CHECKING:
-    from ..peering.peer import Peer
-    from ..peering.policy import DefaultPolicy
+    from laila.peering.peer import Peer
+    from laila.peering.policy import DefaultPolicy
 
 PROBE = ("laila", "volume", "probe")
 STARTS = {
@@ -230,7 +230,7 @@ class NodeLinks(ExitStack):
         return self.enter_context(link)
 
     def _dial(self, address: str) -> Peer:
-        from ..peering.policy import DefaultPolicy  # imports TLS, which only peering needs
+        from laila.peering.policy import DefaultPolicy  # imports TLS, which only peering needs
 
         secret = self._secret()
         if self._policy is None:

@@ -15,11 +15,11 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
-from ..common.mounts import Mount
-from ..common.tables import build
-from ..errors import BadValue, DeadlineExceeded, LailaError, LinkError, ProtocolError
-from .nodes import NodeLink, numbered
-from .steps import MAX_START, MAX_WAIT, boot_id
+from laila.common.system.mounts import Mount
+from laila.common.tables import build
+from laila.errors import BadValue, DeadlineExceeded, LailaError, LinkError, ProtocolError
+from laila.volumecheck.nodes import NodeLink, numbered
+from laila.volumecheck.steps import MAX_START, MAX_WAIT, boot_id
 
 PATIENCE = 15.0
 """Seconds beyond its own limit that a step may take on a slow volume; after that its node counts as hanging."""

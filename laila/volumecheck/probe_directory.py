@@ -17,9 +17,9 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from ..common import macos
-from ..common.durable_files import closing, fsync, open_or_create, reported
-from ..errors import BadValue, Denied, StorageError
+from laila.common.system import macos
+from laila.common.system.durable_files import closing, fsync, open_or_create, reported
+from laila.errors import BadValue, Denied, StorageError
 
 LAILA = ".laila"
 STALE = 3600.0

@@ -24,11 +24,11 @@ from pathlib import Path
 from types import FrameType
 from typing import IO, TYPE_CHECKING, Any
 
-from ..errors import BadValue, Busy, LailaError
-from .steps import StepRunner
+from laila.errors import BadValue, Busy, LailaError
+from laila.volumecheck.steps import StepRunner
 
 if TYPE_CHECKING:
-    from ..peering.services import Caller
+    from laila.peering.services import Caller
 
 MAX_LINE = 1 << 20
 """Maximum bytes of a step."""

@@ -29,14 +29,14 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from ..common import macos
-from ..common.durable_files import closing, reported
-from ..common.mounts import mount_of
-from ..errors import BadValue
-from . import locking
-from .locking import EXCLUSIVE, FLOCK, HOWS, MODES, refusal, release, take
-from .probe_directory import ProbeDirectory, version_bytes, version_of
-from .verdict import VolumeVerdict, keep
+from laila.common.system import macos
+from laila.common.system.durable_files import closing, reported
+from laila.common.system.mounts import mount_of
+from laila.errors import BadValue
+from laila.volumecheck import locking
+from laila.volumecheck.locking import EXCLUSIVE, FLOCK, HOWS, MODES, refusal, release, take
+from laila.volumecheck.probe_directory import ProbeDirectory, version_bytes, version_of
+from laila.volumecheck.verdict import VolumeVerdict, keep
 
 MAX_WAIT = 5.0
 """Maximum seconds that one step may wait or work; a coordinator that wants more asks again."""

@@ -16,11 +16,11 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..common.durable_files import closing, reported
-from ..common.mounts import Mount, mount_of
-from ..common.tables import build
-from ..errors import BadValue
-from .probe_directory import LAILA, open_laila, open_place, put_in_place, sync_names
+from laila.common.system.durable_files import closing, reported
+from laila.common.system.mounts import Mount, mount_of
+from laila.common.tables import build
+from laila.errors import BadValue
+from laila.volumecheck.probe_directory import LAILA, open_laila, open_place, put_in_place, sync_names
 
 SAFE, UNSAFE, UNKNOWN = "SAFE", "UNSAFE", "UNKNOWN"
 OK, BAD, NOTE = "ok", "bad", "note"

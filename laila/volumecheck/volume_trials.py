@@ -17,10 +17,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from .locking import EXCLUSIVE, FCNTL, FLOCK, SHARED
-from .participants import Participant, Participants, Request
-from .steps import MAX_WAIT, SPACE, number_in
-from .verdict import BAD, NOTE, OK, Evidence
+from laila.volumecheck.locking import EXCLUSIVE, FCNTL, FLOCK, SHARED
+from laila.volumecheck.participants import Participant, Participants, Request
+from laila.volumecheck.steps import MAX_WAIT, SPACE, number_in
+from laila.volumecheck.verdict import BAD, NOTE, OK, Evidence
 
 GRANT = 2.0
 """Seconds within which a node must get a free lock."""

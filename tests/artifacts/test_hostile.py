@@ -44,7 +44,7 @@ from laila.errors import (
 )
 from laila.peering.transport.identity import Identity
 from tests.artifacts import independent
-from tests.effort import amount
+from tests.support.effort import amount
 
 
 @pytest.fixture

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "node"))
-
-from running import Nodes  # found through the line above
+from tests.support.running_nodes import Nodes
 
 
 @pytest.fixture(scope="module")

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from running import LAILA, Nodes, Running, environment, laila, until
 
 from laila.common.ids import nickname_id
 from laila.common.secret import check_secret
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila, until
 
 pytestmark = pytest.mark.real
 
@@ -226,7 +226,7 @@ def test_every_help_has_examples(command: str) -> None:
     assert f"  laila {command}" in examples
 
 
-NEVER = "asyncio numpy http docker rich prometheus_client sqlite3 laila.node.daemon laila.lab.checks"
+NEVER = "asyncio numpy http docker rich prometheus_client sqlite3 laila.node.daemon laila.lab.run.plan"
 LIGHT = "ssl _ssl cryptography logging email concurrent msgpack laila.peering laila.lab"
 UNNEEDED = {
     "health": LIGHT,
@@ -237,8 +237,8 @@ UNNEEDED = {
     "artifact verify none": "ssl laila.stores.replicated laila.lab",
     "agents --store none": "ssl laila.stores.replicated laila.lab",
     "replicas status": "laila.stores.agents laila.stores.shared.store laila.lab "
-    "laila.stores.replicated.directory_replica laila.stores.replicated.pool_layout",
-    "lab status": "cryptography msgpack laila.lab.checkers laila.lab.drivers.docker",
+    "laila.stores.replicated.storage.directory_replica laila.stores.replicated.storage.pool_layout",
+    "lab status": "cryptography msgpack laila.lab.checkers laila.lab.drivers.docker.driver",
     "lab judge none --as cas": "ssl cryptography laila.lab.faults",
 }
 
@@ -261,7 +261,7 @@ def test_short_commands_import_nothing_heavy(command: str, tmp_path: Path) -> No
 
 def test_lab_without_its_extra_names_the_extra() -> None:
     """`laila lab` on a plain installation says what to install."""
-    code = "import sys\nsys.modules['rich'] = None\nsys.modules['laila.lab.cli'] = None\n"
+    code = "import sys\nsys.modules['rich'] = None\nsys.modules['laila.cli.lab'] = None\n"
     code += "from laila.cli.main import main\nsys.exit(main(['lab', 'check', 'replicated']))"
     done = subprocess.run(
         [sys.executable, "-c", code], env=environment(), capture_output=True, check=False, timeout=60

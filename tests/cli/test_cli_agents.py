@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from running import laila, until
 
 from laila.artifacts import TrustSet, create_maif
 from laila.common.secret import new_secret
 from laila.peering.transport.identity import Identity
 from laila.stores.agents import DistributedAgent
+from tests.support.running_nodes import laila, until
 
 pytestmark = pytest.mark.real
 

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from running import Nodes, laila, until
 
 from laila.cli.output import ProgressBar
 from laila.common.secret import new_secret
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.store import ReplicatedStore
+from tests.support.running_nodes import Nodes, laila, until
 
 pytestmark = pytest.mark.real
 

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "lab"))  # the conformance suite and what supports it
-
-from laila.lab.drivers import engine as docker_engine
-from laila.lab.drivers import fault_agents
+from laila.lab.drivers.docker import engine as docker_engine
+from laila.lab.drivers.docker import fault_agents
 from laila.lab.topology import replicated
+from tests.support.lab_home import lab_home  # noqa: F401  an autouse fixture
 
 
 def _need(image: str) -> None:
@@ -47,10 +44,3 @@ def faults_image(engine: Any) -> str:
     """The name of the image for side containers of fault agents, which the engine has."""
     _need(fault_agents.IMAGE)
     return fault_agents.IMAGE
-
-
-@pytest.fixture(autouse=True)
-def lab_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Path:
-    home = tmp_path_factory.mktemp("lab-home")
-    monkeypatch.setenv("LAILA_LAB_HOME", str(home))
-    return home

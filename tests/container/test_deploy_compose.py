@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import pages
+from tests.support import pages
 
 ROOT = Path(__file__).parents[2]
 IMAGE = f"laila-node:{os.environ.get('LAILA_IMAGE_TAG', 'dev')}"

@@ -6,10 +6,10 @@ import json
 from typing import Any
 
 import pytest
-from driver_conformance import DriverConformance
 
 from laila.lab.drivers.base import Driver
-from laila.lab.drivers.docker import DockerDriver
+from laila.lab.drivers.docker.driver import DockerDriver
+from tests.support.driver_conformance import DriverConformance
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 

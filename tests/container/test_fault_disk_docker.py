@@ -14,20 +14,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fault_conformance import FaultConformance
-from fault_holder import is_ready
-from lab_support import collects, lab, until
 
 from laila.errors import LabError
 from laila.lab import drivers, faults, run_registry
-from laila.lab.drivers import disks
 from laila.lab.drivers.base import Driver, FaultCapability
+from laila.lab.drivers.linux import disks
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext, NotHealed
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
+from tests.support.fault_conformance import FaultConformance
+from tests.support.fault_holder import is_ready
+from tests.support.labs import collects, lab, until
 
 pytestmark = [
     pytest.mark.container,

@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any, ClassVar
 
 import pytest
-from compose_support import need_engine
-from fault_conformance import FaultConformance
 
 from laila.lab.topology import Topology, replicated
+from tests.support.compose_projects import need_engine
+from tests.support.fault_conformance import FaultConformance
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 

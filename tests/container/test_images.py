@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 import laila
-from laila.lab.drivers import engine as docker_engine
+from laila.lab.drivers.docker import engine as docker_engine
 
 ROOT = Path(__file__).parents[2]
 TAG = os.environ.get("LAILA_IMAGE_TAG", "dev")

@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lab_support import QUICK, collects, command, interrupted, lab, run_check, typed
 
 from laila.lab import run_registry
-from laila.lab.checks import INSIDE, ON_MEMBERS, ON_REPLICAS, PEERING, READY, trials
-from laila.lab.checks.trials import TrialOptions
+from laila.lab.run import trial_steps as trials
+from laila.lab.run.plan import INSIDE, ON_MEMBERS, ON_REPLICAS, PEERING, READY
+from laila.lab.run.trial_steps import TrialOptions
 from laila.lab.topology import replicated
-from tests.effort import amount
+from tests.support.effort import amount
+from tests.support.labs import QUICK, collects, command, interrupted, lab, run_check, typed
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
-import fault_holder
 import pytest
-from fault_conformance import FaultConformance, made
-from lab_support import until
 
 from laila.errors import BadConfig, LabError
-from laila.lab import faults, persistent_labs, run_registry
+from laila.lab import faults, run_registry
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers import fault_agents
 from laila.lab.drivers.base import Driver, FaultCapability
-from laila.lab.drivers.engine import RUN_LABEL
-from laila.lab.drivers.fault_agents import AGENT_LABEL, CHOICE
+from laila.lab.drivers.docker import fault_agents
+from laila.lab.drivers.docker.engine import RUN_LABEL
+from laila.lab.drivers.docker.fault_agents import AGENT_LABEL, CHOICE
 from laila.lab.faults import fault_journal, healing
-from tests.effort import amount
+from laila.lab.run import persistent_labs
+from tests.support import fault_holder
+from tests.support.effort import amount
+from tests.support.fault_conformance import FaultConformance, made
+from tests.support.labs import until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from compose_support import IMAGE, write
 
 from laila.errors import LabError
-from laila.lab.drivers import podman
+from laila.lab.drivers.docker import podman
 from laila.lab.topology import replicated
 from laila.testing import Lab
+from tests.support.compose_projects import IMAGE, write
 
 pytestmark = [pytest.mark.container, pytest.mark.thorough]
 SERVICE = f"""

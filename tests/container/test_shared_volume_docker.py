@@ -1,7 +1,7 @@
 """The check of a shared volume across real containers, as a person runs it.
 
 On strict GlusterFS, and on sshfs, which must be shown for what it is. For other volumes see test_volumes.py, for the
-steps on a plain one tests/lab/test_lab_shared_volume.py.
+steps on a plain one tests/selfcheck/test_lab_shared_volume.py.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lab_support import run_check, typed
 
 from laila.lab.checkers.locks import OVERLAP, UNRISEN
-from laila.lab.checks import INSIDE, ON_THE_VOLUME, READY, trials
-from laila.lab.checks.base import NETWORKED
-from laila.lab.checks.trials import TrialOptions
+from laila.lab.run import trial_steps as trials
+from laila.lab.run.plan import INSIDE, ON_THE_VOLUME, READY
+from laila.lab.run.steps import NETWORKED
+from laila.lab.run.trial_steps import TrialOptions
 from laila.lab.topology import shared_volume
-from tests.effort import amount
+from tests.support.effort import amount
+from tests.support.labs import run_check, typed
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 

@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from lab_support import until
 from volume_nodes import Cluster, cluster
 
 import laila
 from laila.lab.drivers.base import NodeState
 from laila.lab.topology import NETWORK_KINDS, shared_volume
 from laila.volumecheck.verdict import BAD, SAFE, UNSAFE, VolumeVerdict
+from tests.support.labs import until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("volumes_image")]
 IMAGE = shared_volume().volumes_image

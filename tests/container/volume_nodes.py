@@ -11,9 +11,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from fault_holder import is_ready
-from lab_support import until
-
 from laila.common.line_channel import Output
 from laila.errors import DeadlineExceeded, PeerLost
 from laila.lab import drivers, run_registry
@@ -23,6 +20,8 @@ from laila.lab.topology import shared_volume
 from laila.volumecheck import check
 from laila.volumecheck.nodes import PROBE, NodeLink, failure
 from laila.volumecheck.verdict import VolumeVerdict
+from tests.support.fault_holder import is_ready
+from tests.support.labs import until
 
 VOLUME = "shared"
 START = 90.0

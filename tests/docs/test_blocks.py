@@ -23,13 +23,14 @@ import yaml
 import laila
 from laila.cli.main import make_parser
 from laila.errors import BadConfig
-from laila.lab import saved_history, topology_file
-from laila.lab.checks.trials import TrialOptions
+from laila.lab import topology_file
+from laila.lab.history import read as saved_history
+from laila.lab.run.trial_steps import TrialOptions
 from laila.node import config
-from tests import pages
-from tests.lab.compose_support import need_engine
-from tests.pages import ROOT, Block
-from tests.ports import free_port
+from tests.support import pages
+from tests.support.compose_projects import need_engine
+from tests.support.pages import ROOT, Block
+from tests.support.ports import free_port
 
 HERE = Path(__file__).parent
 FIXTURES = tomllib.loads((HERE / "fixtures.toml").read_text(encoding="utf-8"))
@@ -297,7 +298,7 @@ def test_the_examples_in_the_help_of_the_commands_are_accepted() -> None:
 
 @pytest.mark.real
 def test_the_examples_in_docstrings_run(tmp_path: Path) -> None:
-    """tests/agents runs the one of the agents."""
+    """tests/stores/agents runs the one of the agents."""
     program = (
         "import doctest, laila.locks, laila.pools.pool_registry as registry\n"
         "results = [doctest.testmod(module) for module in (laila, laila.locks, registry)]\n"

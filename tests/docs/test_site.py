@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from laila import errors
+from laila.cli import lab as lab_cli
 from laila.cli.main import COMMANDS
-from laila.lab import cli as lab_cli
-from tests import pages
-from tests.pages import ROOT
+from tests.support import pages
+from tests.support.pages import ROOT
 
 PUBLIC = ("laila", "laila.pools", "laila.locks", "laila.maif", "laila.testing", "laila.macros.defaults")
 

@@ -2,7 +2,8 @@
 laila-faults:dev are where its machines find them (LAILA_TEST_IMAGE names another node image).
 
 Without it they are skipped, in CI too: inside a container of CI no cluster of machines can be had, and what can be
-known of manifests and objects without one is tested in tests/k8s_manifests and tests/lab/test_kubernetes_objects.py.
+known of manifests and objects without one is tested in tests/k8s_manifests and in
+tests/lab/drivers/test_kubernetes_objects.py.
 Where a cluster has no default storage class, LAILA_TEST_HOSTPATH names a directory that its machines and these tests
 see.
 """
@@ -16,12 +17,11 @@ from pathlib import Path
 
 import pytest
 
-for beside in ("lab", "k8s_manifests"):
-    sys.path.append(str(Path(__file__).parents[1] / beside))
+sys.path.append(str(Path(__file__).parents[1] / "k8s_manifests"))
 
-from deployment import Deployment  # noqa: E402  which needs the path
+from deployment import Deployment
 
-from laila.lab.drivers.kubernetes.cluster import Cluster  # noqa: E402
+from laila.lab.drivers.kubernetes.cluster import Cluster
 
 HERE = Path(__file__).parent
 

@@ -10,8 +10,8 @@ import pytest
 from deployment import Deployment
 
 from laila.common.secret import new_secret
-from laila.lab.drivers import clock_shift
 from laila.lab.drivers.kubernetes import objects
+from laila.lab.drivers.linux import clock_shift
 
 ASK = """
 import urllib.error, urllib.request

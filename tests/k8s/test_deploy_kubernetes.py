@@ -15,7 +15,7 @@ from shelf import shelf
 
 from laila import ReplicatedStore
 from laila.lab.drivers.kubernetes.cluster import Cluster
-from tests.pages import blocks, commands
+from tests.support.pages import blocks, commands
 
 ROOT = Path(__file__).parents[2]
 NAMESPACE = "laila"

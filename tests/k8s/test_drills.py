@@ -16,7 +16,7 @@ from deployment import Deployment
 from laila import ReplicatedStore
 from laila.lab.drivers.kubernetes.cluster import Cluster
 from laila.maif import create_maif
-from tests.pages import blocks, commands
+from tests.support.pages import blocks, commands
 
 PODS = ["laila-0", "laila-1", "laila-2"]
 

@@ -6,14 +6,15 @@ import os
 from typing import ClassVar
 
 import pytest
-from driver_conformance import DriverConformance
 
-from laila.lab import persistent_labs, run_registry
+from laila.lab import run_registry
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.process_id import ProcessId
+from laila.lab.run import persistent_labs
 from laila.lab.topology import replicated
+from tests.support.driver_conformance import DriverConformance
 
 
 class TestKubernetesDriver(DriverConformance):

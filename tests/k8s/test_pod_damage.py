@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from test_fault_damage import DamageFaults
-from test_process_faults import LifeFaults
+from tests.lab.faults.test_fault_damage import DamageFaults
+from tests.lab.faults.test_process_faults import LifeFaults
 
 
 class TestDamageToPods(DamageFaults):

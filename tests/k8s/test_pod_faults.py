@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import ClassVar
 
 import pytest
-from fault_conformance import FaultConformance, made
-from lab_support import lab
 from shelf import shelf
 
 from laila.common.line_channel import run_to_end
@@ -23,6 +21,8 @@ from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.faults import fault_journal
 from laila.lab.topology import ClusterSpec, Topology, replicated
+from tests.support.fault_conformance import FaultConformance, made
+from tests.support.labs import lab
 
 KILL_AGENTS = """
 import os, signal

@@ -7,7 +7,7 @@ import pytest
 from policies import config_of
 from rendering import ROOT, Manifests, quantity
 
-from laila.lab.drivers.docker import NODE_UID
+from laila.lab.drivers.docker.driver import NODE_UID
 from laila.lab.topology import Topology, replicated, shared_volume
 
 pytestmark = pytest.mark.real

@@ -8,7 +8,7 @@ import pytest
 import yaml
 from rendering import Manifests, render, tree
 
-from tests.pages import blocks
+from tests.support.pages import blocks
 
 pytestmark = pytest.mark.real
 

@@ -7,11 +7,11 @@ import threading
 from typing import Any
 
 import pytest
-from lab_support import TestedEnd, until
 
 from laila.errors import LabError
 from laila.lab import client_connection
 from laila.lab.client_connection import Outcome, RemoteClient
+from tests.support.labs import TestedEnd, until
 
 
 def client() -> tuple[RemoteClient, TestedEnd]:

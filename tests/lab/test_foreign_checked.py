@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from compose_support import FOREIGN, ROOT, need_engine, project, redis_image
-from lab_support import command
 
-from tests.effort import THOROUGH
+from tests.support.compose_projects import FOREIGN, ROOT, need_engine, project, redis_image
+from tests.support.effort import THOROUGH
+from tests.support.labs import command
 
 pytestmark = pytest.mark.container
 AT_ONCE = 3

@@ -12,22 +12,22 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from compose_support import FOREIGN, ROOT, need_engine, new_run, redis_image
-from lab_support import until
 
 from laila.errors import BadConfig, LabError
 from laila.lab import client_connection, drivers, faults, workloads
 from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.drivers.compose import FILES_DIR, ComposeDriver, read_files
+from laila.lab.drivers.compose.driver import FILES_DIR, ComposeDriver, read_files
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.run.client import answer
 from laila.lab.topology import BESIDE, HERE, ClientSpec, replicated
 from laila.lab.topology_file import load
-from laila.lab.trials.client import answer
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation
+from tests.support.compose_projects import FOREIGN, ROOT, need_engine, new_run, redis_image
+from tests.support.labs import until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("lab")]
 REDIS = "redis"

@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import persistent_labs, run_registry, supervisor, topology
-from laila.lab.drivers import engine
+from laila.lab import run_registry, topology
+from laila.lab.drivers.docker import engine
 from laila.lab.process_id import ProcessId
+from laila.lab.remote import supervisor
+from laila.lab.run import persistent_labs
 from laila.lab.run_registry import Run
 
 

@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 from typing import Any, Self
 
-from tests.forked import Forked
+from tests.support.forked import Forked
 
 PATIENCE = 60.0
 """Seconds after which an answer of another process is overdue."""

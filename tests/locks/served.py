@@ -25,7 +25,7 @@ from servers import PASSWORD, Server, running
 from laila.errors import BadConfig, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
 from tests.locks.locker import Locker
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 TTL = 2.0
 """Seconds of a lease that a test waits for. It is lost when its holder gets no processor for 1.2 s."""

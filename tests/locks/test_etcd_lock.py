@@ -16,7 +16,7 @@ from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect
 from laila.locks.etcd_gateway import EtcdAddress, plain64, text64
 from laila.locks.etcd_lock import EtcdService
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real
 

@@ -26,11 +26,11 @@ from served import TTL, LeasedLock, _until
 from servers import PASSWORD, running, started
 
 from laila.errors import BadConfig, LockLost, LockUnavailable
-from laila.lab.clients.base import RequestRefused
 from laila.locks import connect
 from laila.locks.kubernetes_gateway import VERBS, KubernetesAddress
 from laila.locks.kubernetes_queue import QueueEntry, QueueState, object_name, state_of, version_of, written
 from laila.locks.lease_cache import LeaseCache
+from laila.selfcheck.clients.base import RequestRefused
 from tests.locks.locker import Locker
 
 pytestmark = pytest.mark.real
@@ -366,7 +366,7 @@ class TestKubernetesLock(LeasedLock):
 
     def test_the_lab_takes_such_locks(self, own):
         """Its program for locks (`laila lab subject locks --set service=URL`) takes this address as any other."""
-        from laila.lab.clients.volume import Locks
+        from laila.selfcheck.clients.volume import Locks
 
         one, two = Locks({"service": own.at()}), Locks({"service": own.at()})
         with closing(one), closing(two):

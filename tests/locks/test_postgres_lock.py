@@ -13,7 +13,7 @@ from lock_conformance import SOON
 from served import ServedLock, _until
 from servers import PASSWORD, PostgresServer, running, started
 
-from laila.common.postgres_session import PostgresSession, PostgresSessions
+from laila.common.servers.postgres_session import PostgresSession, PostgresSessions
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect, postgres_lock
 from laila.locks.postgres_lock import PostgresService

@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from browser import Browser, missing
-from running import Nodes
+
+from tests.support.browser import Browser, missing
+from tests.support.running_nodes import Nodes
 
 
 @pytest.fixture

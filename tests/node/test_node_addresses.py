@@ -8,16 +8,16 @@ import shutil
 from typing import Any
 
 import pytest
-from running import Nodes, Running, laila, until
 
 from laila.artifacts import TrustSet, create_maif
 from laila.errors import BadConfig, LinkError, MixedReplicas, QuorumLost
-from laila.stores.replicated import member_connections
-from laila.stores.replicated.bootstrap import MembershipDiffers
-from laila.stores.replicated.logged_replica import LoggedReplica
+from laila.stores.replicated.members import member_connections
+from laila.stores.replicated.members.bootstrap import MembershipDiffers
+from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.replicated.store import ReplicatedStore
 from tests.peering.slow_line import slow_line
-from tests.ports import free_port
+from tests.support.ports import free_port
+from tests.support.running_nodes import Nodes, Running, laila, until
 
 pytestmark = pytest.mark.real
 

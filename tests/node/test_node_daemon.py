@@ -16,13 +16,13 @@ from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
-from running import LAILA, Nodes, Running, environment, laila, until
 
 from laila import constant
 from laila.common.secret import new_secret
 from laila.errors import LailaError
-from laila.lab.drivers import clock_shift
+from laila.lab.drivers.linux import clock_shift
 from laila.macros.defaults import DefaultPolicy
+from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila, until
 
 pytestmark = pytest.mark.real
 

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import running
-from running import Nodes, until
 
 from laila import ReplicatedStore
 from laila.maif import create_maif, load_maif
 from laila.node.status import lacking
+from tests.support import running_nodes as running
+from tests.support.running_nodes import Nodes, until
 
 pytestmark = pytest.mark.real
 

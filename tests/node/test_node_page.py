@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from browser import Browser
-from running import Nodes, until
 
 from laila import constant
 from laila.macros.defaults import DefaultPolicy
+from tests.support.browser import Browser
+from tests.support.running_nodes import Nodes, until
 
 pytestmark = pytest.mark.real
 

@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from running import Nodes, laila, until
 
 from laila import constant
 from laila.errors import BadConfig
-from laila.lab.checks.base import Thresholds
-from laila.lab.checks.links import array_size
+from laila.lab.run.steps import Thresholds
 from laila.lab.topology import replicated
 from laila.macros.defaults import DefaultPolicy
 from laila.node.config import load
 from laila.node.pools import PoolConfig, open_pool, room
+from laila.selfcheck.steps.links import array_size
 from tests.locks.servers import PASSWORD, RedisServer, started
+from tests.support.running_nodes import Nodes, laila, until
 
 BASE = {"LAILA_SECRET_FILE": "/run/secret"}
 

@@ -6,12 +6,12 @@ import shutil
 from pathlib import Path
 
 import pytest
-from running import Nodes, Running, laila, until
 
 from laila.errors import LailaError, QuorumLost
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.store import ReplicatedStore
+from tests.support.running_nodes import Nodes, Running, laila, until
 
 pytestmark = pytest.mark.real
 

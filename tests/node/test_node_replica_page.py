@@ -11,18 +11,18 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from browser import Browser
-from running import Nodes, Running, until
 
 from laila.artifacts import TrustSet
 from laila.maif import create_maif
 from laila.node.replicas import BEHIND, OK, REBUILDING, UNREACHABLE, ServedReplica, completed, replica_counts
 from laila.peering.transport.identity import Identity
-from laila.stores.replicated.directory_replica import DirectoryReplica
-from laila.stores.replicated.replica import ReplicaIdentity
-from laila.stores.replicated.replica_service import ReplicaService
+from laila.stores.replicated.model.replica import ReplicaIdentity
+from laila.stores.replicated.remote.replica_service import ReplicaService
+from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.store import ReplicatedStore
-from tests.clock import ManualClock
+from tests.support.browser import Browser
+from tests.support.clock import ManualClock
+from tests.support.running_nodes import Nodes, Running, until
 
 pytestmark = pytest.mark.real
 

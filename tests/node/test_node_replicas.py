@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from running import Nodes, Running, laila, until
 
 from laila.artifacts import Artifact, Signer, TrustSet, create_maif
 from laila.common.secret import new_secret
@@ -19,11 +18,12 @@ from laila.macros.defaults import DefaultPolicy
 from laila.node.config import NodeConfig, load
 from laila.node.replicas import ReplicaConfig, trust_of
 from laila.peering.transport.identity import Identity
-from laila.stores.replicated.index import WORTH_SAVING
-from laila.stores.replicated.peer_replica import PeerReplica
-from laila.stores.replicated.replica import ReplicaIdentity
+from laila.stores.replicated.model.replica import ReplicaIdentity
+from laila.stores.replicated.model.version_file import VersionFile
+from laila.stores.replicated.remote.peer_replica import PeerReplica
+from laila.stores.replicated.storage.index import WORTH_SAVING
 from laila.stores.replicated.store import ReplicatedStore
-from laila.stores.replicated.version_file import VersionFile
+from tests.support.running_nodes import Nodes, Running, laila, until
 
 pytestmark = pytest.mark.real
 

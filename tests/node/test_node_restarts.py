@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from running import Nodes, Running, until
 
 from laila.artifacts import Artifact, create_maif
 from laila.common.limits import Limits
 from laila.macros.defaults import DefaultPolicy
 from laila.stores.replicated.store import ReplicatedStore
-from tests.effort import amount
+from tests.support.effort import amount
+from tests.support.running_nodes import Nodes, Running, until
 
 pytestmark = pytest.mark.real
 

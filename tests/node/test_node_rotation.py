@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from running import Nodes, Running, laila, until
 
 from laila.artifacts import Artifact, TrustSet, create_maif
 from laila.artifacts.trust import unpacked
@@ -14,6 +13,7 @@ from laila.common.secret import new_secret
 from laila.errors import LailaError, UntrustedSigner
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.store import ReplicatedStore
+from tests.support.running_nodes import Nodes, Running, laila, until
 
 pytestmark = pytest.mark.real
 

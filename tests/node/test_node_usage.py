@@ -6,7 +6,7 @@ from laila.common.clock import CachedGauge
 from laila.entries import constant
 from laila.node.status import complaints, pool_usage
 from laila.pools import MemoryPool
-from tests.clock import ManualClock
+from tests.support.clock import ManualClock
 
 
 class Counted(MemoryPool):

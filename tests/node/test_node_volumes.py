@@ -6,7 +6,8 @@ import json
 from pathlib import Path
 
 import pytest
-from running import Nodes, laila
+
+from tests.support.running_nodes import Nodes, laila
 
 pytestmark = pytest.mark.real
 

@@ -26,7 +26,7 @@ from laila.peering.transport.identity import Identity
 from laila.peering.transport.tls import make_context
 from laila.peering.wire.frames import HEADER, Flag, FrameKind, frame
 from laila.peering.wire.messages import Hello, Opcode, pack_call, pack_hello
-from tests.effort import amount
+from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
 

@@ -32,7 +32,7 @@ from laila.pools import MemoryPool, SqlitePool
 from tests.peering.support import SECRET, node, until
 from tests.peering.test_calls import held_up
 from tests.peering.test_slow_links import QUIET, HandMovedPeer, hand_moved
-from tests.wire.test_session import drained, opened
+from tests.peering.wire.test_session import drained, opened
 
 Pair = tuple[DefaultPolicy, Peer]
 HEAD = laila.constant("value").record.head

@@ -17,7 +17,7 @@ import laila
 from laila.common.limits import Limits
 from laila.errors import Closed, DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real
 

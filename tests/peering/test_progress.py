@@ -18,7 +18,7 @@ import anyio
 import pytest
 
 import laila
-from laila.common import progress
+from laila.common.display import progress
 from laila.common.limits import MIB
 from laila.errors import DeadlineExceeded, PeerLost
 from laila.futures import Future, FutureGroup

@@ -26,7 +26,7 @@ from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Hello, Opcode, pack, pack_call
 from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.support import SECRET, node, until
-from tests.sessions import FedSession
+from tests.support.sessions import FedSession
 
 QUIET = Limits(ping_interval=1000.0, dead_after=2000.0)
 """No ping wakes a link that stands still, and no call runs out of time but by `let_time_pass`."""

@@ -22,7 +22,7 @@ from laila.peering.memory_api import MemoryApi
 from laila.peering.peer import Peer
 from laila.pools import FilesystemPool, MemoryPool, Pool, variable_index
 from tests.peering.support import FAST, SECRET, node, until
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 Pair = tuple[DefaultPolicy, DefaultPolicy, Peer]
 

@@ -23,8 +23,9 @@ import pytest
 import laila
 from laila.artifacts import Artifact, TrustSet, input_buffer
 from laila.artifacts.file_writer import FileOutput
-from laila.common import buffers, durable_files
-from laila.common.mounts import mount_of
+from laila.common import buffers
+from laila.common.system import durable_files
+from laila.common.system.mounts import mount_of
 from laila.errors import BadName, Denied, LabError, LailaError, StorageError
 from laila.lab import drivers
 from laila.lab.process_id import ProcessId
@@ -33,13 +34,13 @@ from laila.locks import served
 from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
-from laila.stores.replicated.directory_layout import DirectoryLayout, Stripes
-from laila.stores.replicated.logged_replica import LoggedReplica
+from laila.stores.replicated.storage.directory_layout import DirectoryLayout, Stripes
+from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard
 from laila.volumecheck.probe_directory import open_place
-from tests.node.running import Running
-from tests.node.running import laila as command
 from tests.peering.support import SECRET, node
+from tests.support.running_nodes import Running
+from tests.support.running_nodes import laila as command
 
 LARGE = 5 << 20
 """Bytes from which a version travels in a file."""

@@ -20,11 +20,11 @@ from typing import Any
 import pytest
 import yaml
 
-from laila.lab.drivers import engine, fault_agents
-from laila.lab.drivers.endpoint import EngineEndpoint
+from laila.lab.drivers.docker import engine, fault_agents
+from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import replicated
-from tests.effort import amount
+from tests.support.effort import amount
 
 pytestmark = [pytest.mark.real, pytest.mark.linux]
 ROOT = Path(__file__).parents[2]

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from laila.common import forks
+from laila.common.system import forks
 from laila.errors import BadConfig, StorageError
 from laila.peering.transport import pollers
 from laila.peering.transport.identity import Identity

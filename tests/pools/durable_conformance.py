@@ -19,7 +19,7 @@ from pool_conformance import PoolConformance, content, record
 
 from laila import errors
 from laila.pools import Pool
-from tests.forked import Forked
+from tests.support.forked import Forked
 
 PROCESSES = 4
 

@@ -19,7 +19,7 @@ from laila.entries import constant
 from laila.manifests import Manifest
 from laila.peering.policy import DefaultPolicy
 from laila.pools import MemoryPool, Pool
-from tests.effort import amount
+from tests.support.effort import amount
 
 STRANGE_KEYS = [
     "", ".", "..", "../up", "a/b", "/etc/passwd", "nul\0inside", "\0", "CON", "a=2fb", "=", "%2f", "a.rec",

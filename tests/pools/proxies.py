@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from tests.locks.servers import PASSWORD, PATIENCE, DurablePostgresServer, PostgresServer
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 class Standby(DurablePostgresServer):

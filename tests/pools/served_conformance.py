@@ -28,7 +28,7 @@ from laila.common.limits import MIB, Limits
 from laila.peering.request_handler import AnswerBudget
 from laila.pools import Pool
 from tests.locks.servers import Server, started
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 PATIENCE = 60.0
 

@@ -16,12 +16,12 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import Encoded
-from laila.common import syncfs
-from laila.common.durable_files import sync_directory
 from laila.common.limits import Limits
-from laila.common.mounts import mount_of
+from laila.common.system import syncfs
+from laila.common.system.durable_files import sync_directory
+from laila.common.system.mounts import mount_of
 from laila.futures import FutureGroup
-from laila.lab.drivers import disks
+from laila.lab.drivers.linux import disks
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
 from laila.peering import keyed_executor
 from laila.peering.call_future import CallFuture

@@ -45,7 +45,7 @@ def test_clients_of_servers_are_imported_when_a_pool_is_made() -> None:
 
 @pytest.mark.real
 def test_stores_on_a_disk_are_imported_when_used() -> None:
-    late = ("sqlite3", "laila.common.durable_files")
+    late = ("sqlite3", "laila.common.system.durable_files")
     program = f"import laila.pools, sys; print(*(name in sys.modules for name in {late}))"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["False", "False"]

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from proxies import PgBouncer, Pgpool, Standby
 
-from laila.common import postgres_session
+from laila.common.servers import postgres_session
 from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks import connect, postgres_lock
 from laila.pools import PostgresPool

@@ -15,8 +15,8 @@ from laila import errors
 from laila.pools import S3Pool
 from laila.pools import s3 as s3_module
 from laila.pools.record_format import file_name, pack
-from tests.effort import amount
 from tests.locks.servers import PASSWORD, running, started
+from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
 

@@ -11,7 +11,7 @@ import pytest
 from laila.artifacts import Artifact, create_maif
 from laila.codec import Encoded
 from laila.errors import StorageError
-from laila.lab.drivers import disks
+from laila.lab.drivers.linux import disks
 from laila.pools import FilesystemPool
 
 MIB = 1 << 20

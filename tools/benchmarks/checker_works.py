@@ -18,11 +18,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from laila.lab import saved_history
 from laila.lab.checkers import atomic, integrity, locks, swaps, transactions
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict, judge_each, worst
 from laila.lab.checkers.wing_gong import Bounds
+from laila.lab.history import read as saved_history
 from laila.lab.workloads.base import Who
 from laila.lab.workloads.transactions import Transactions
 

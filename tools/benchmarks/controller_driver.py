@@ -13,10 +13,10 @@ from typing import Any
 from laila.lab import workloads
 from laila.lab.checkers.verdict import Verdict, worst
 from laila.lab.faults.base import FaultContext
-from laila.lab.history import History
-from laila.lab.trials.client import ClientResult, ObjectClient, ok
-from laila.lab.trials.exits import ExitWatch
-from laila.lab.trials.trial import Plan, Trial
+from laila.lab.history.record import History
+from laila.lab.run.client import ClientResult, ObjectClient, ok
+from laila.lab.run.exits import ExitWatch
+from laila.lab.run.trial import Plan, Trial
 from laila.lab.workloads.base import Invocation
 
 from .driver import say

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable
 
 from laila.errors import LailaError
-from laila.stores.replicated.version_file import CHUNK
+from laila.stores.replicated.model.version_file import CHUNK
 
 from .laila_replicas import STORE, Laila
 from .processes import Child

@@ -1,4 +1,4 @@
-"""The old place of `laila.lab.saved_history`, for one release."""
+"""The old place of `laila.lab.history.read`, for one release."""
 
 from __future__ import annotations
 
@@ -9,6 +9,6 @@ from laila.common.deprecation import warn_renamed
 
 
 def __getattr__(name: str) -> Any:
-    found = getattr(import_module("laila.lab.saved_history"), name)
-    warn_renamed(__name__, "laila.lab.saved_history")
+    found = getattr(import_module("laila.lab.history.read"), name)
+    warn_renamed(__name__, "laila.lab.history.read")
     return found

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from laila.common.macos import IS_MACOS
+from laila.common.system.macos import IS_MACOS
 from laila.errors import BadConfig, LabError
 
 if TYPE_CHECKING:  # the proxy imports this package too, and must start soon
@@ -28,12 +28,12 @@ DRIVERS: Mapping[str, str] = {
     "kubernetes": "pods of a Kubernetes cluster",
 }
 _CLASSES = {
-    "docker": "docker.DockerDriver",
-    "process": "process.ProcessDriver",
-    "compose": "compose.ComposeDriver",
+    "docker": "docker.driver.DockerDriver",
+    "process": "process.driver.ProcessDriver",
+    "compose": "compose.driver.ComposeDriver",
     "ssh": "ssh.driver.SshDriver",
     "kubernetes": "kubernetes.driver.KubernetesDriver",
-    "adopted": "attached.AttachedDriver",  # only Lab.adopt makes such runs; later commands load them here
+    "adopted": "compose.attached.AttachedDriver",  # only Lab.adopt makes such runs; later commands load them here
 }
 _NO_NETWORK_VOLUMES = {
     "compose": "the compose file defines its nodes",
@@ -65,7 +65,7 @@ def choose(wanted: str, topology: Topology) -> Choice:
         _require_volumes(name, topology)
         _class(name).check(topology)
         return Choice(name, "asked for" if wanted == name else reason)
-    from laila.lab.drivers import engine
+    from laila.lab.drivers.docker import engine
 
     hindrance = engine.hindrance(*topology.images)
     if hindrance is None:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from laila.lab.supervisor import stat_of
+from laila.lab.remote.supervisor import stat_of
 
 MAX_AGE = 0.5
 """Seconds."""

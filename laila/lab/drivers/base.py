@@ -17,20 +17,20 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
-import laila.lab.drivers.cgroups as cgroups
+import laila.lab.drivers.linux.cgroups as cgroups
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Output, Program, run_to_end
 from laila.common.secret import new_secret
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.address_cache import AddressCache
-from laila.lab.drivers.cgroups import Usage
-from laila.lab.drivers.disks import Disks
+from laila.lab.drivers.linux.cgroups import Usage
+from laila.lab.drivers.linux.disks import Disks
 from laila.lab.run_registry import Run
 from laila.lab.topology import PLAIN, NodeSpec, Topology, VolumeSpec
 
 if TYPE_CHECKING:
-    from laila.lab.drivers.proxy.control import ProxyControlClient
+    from laila.lab.drivers.process.proxy_control import ProxyControlClient
 
 LOOPBACK = "127.0.0.1"
 PEER_PORT = 7400
@@ -321,7 +321,7 @@ class Driver(abc.ABC):
         return frozenset()
 
     def lacks(self, feature: str) -> str:
-        """Why the fault agent lacks a packet feature here (a key of `laila.lab.faults.agent.FEATURES`). Empty when it
+        """Why the fault agent lacks a packet feature here (a key of `fault_agent.FEATURES`). Empty when it
         has the feature, or when only its use can show that.
         """
         return ""
@@ -367,7 +367,7 @@ class Driver(abc.ABC):
         return found
 
     def agent(self, name: str) -> LineChannel:
-        """Start the fault agent (`laila.lab.faults.agent`) as root in the node's namespaces. It undoes its faults when
+        """Start the fault agent (`fault_agent`) as root in the node's namespaces. It undoes its faults when
         its input ends. Raises LabError without PACKETS and MOUNTS.
         """
         raise LabError(f"{name}: {self.lever(FaultCapability.PACKETS)}")

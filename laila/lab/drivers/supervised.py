@@ -1,5 +1,5 @@
-"""Nodes that a supervisor (`laila.lab.supervisor`) starts and ends. The drivers process, ssh and kubernetes differ in
-how they reach it.
+"""Nodes that a supervisor (`laila.lab.remote.supervisor`) starts and ends. The drivers process, ssh and kubernetes
+differ in how they reach it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from functools import partial
 from importlib.resources import files
 from typing import Any
 
-import laila.lab.drivers.clock_shift as clock_shift
+import laila.lab.drivers.linux.clock_shift as clock_shift
 from laila.common.line_channel import LineChannel, Output, Program
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.client_connection import RemoteClient
@@ -29,7 +29,7 @@ from laila.lab.drivers.base import (
     node_environment,
 )
 from laila.lab.polling import wait_until
-from laila.lab.supervisor import NODE, RUN, SIGNALLED, TOKEN, last_line, until
+from laila.lab.remote.supervisor import NODE, RUN, SIGNALLED, TOKEN, last_line, until
 
 AGENT_LEASE = 10.0
 """Seconds after which a fault agent undoes its faults, unless its controller renews the lease."""
@@ -116,7 +116,7 @@ class SupervisorClient:
 
 def programs() -> dict[str, str]:
     """The lab's programs that are put beside nodes, by the names that they have there."""
-    sent = {"supervisor.py": ("supervisor.py",), "agent.py": ("faults", "agent.py")}
+    sent = {"supervisor.py": ("remote", "supervisor.py"), "agent.py": ("remote", "fault_agent.py")}
     return {name: files("laila.lab").joinpath(*path).read_text("utf-8") for name, path in sent.items()}
 
 

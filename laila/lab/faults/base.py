@@ -23,7 +23,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
-from laila.lab.supervisor import until
+from laila.lab.remote.supervisor import until
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")

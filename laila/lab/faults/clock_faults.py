@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers import clock_shift
 from laila.lab.drivers.base import Driver, FaultCapability
+from laila.lab.drivers.linux import clock_shift
 from laila.lab.faults.base import (
     FaultHadNoEffect,
     NodeFault,

@@ -22,7 +22,7 @@ from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option
 from laila.lab.faults.probes import ask
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.supervisor import until
+from laila.lab.remote.supervisor import until
 
 KEPT = ".laila-lab-kept"
 GONE = "gone"

@@ -19,8 +19,8 @@ from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.client_connection import AgentClient
-from laila.lab.drivers import disks, volume_mounts
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
+from laila.lab.drivers.linux import disks, volume_mounts
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, NotHealed, Option, undo_by_agents
 from laila.lab.faults.probes import ask, free_kib, fsync_seconds, reason, shell, written
 from laila.lab.faults.schedule import FaultSpec

@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from laila.common.durable_files import replace_durably
+from laila.common.system.durable_files import replace_durably
 from laila.errors import LailaError
 from laila.lab.faults.base import Fault
 from laila.lab.process_id import ProcessId

@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, Ending, FaultCapability, NodeState
-from laila.lab.drivers.cgroups import Usage
+from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.faults.base import (
     FaultHadNoEffect,
     NotHealed,

@@ -15,9 +15,8 @@ from typing import Any, ClassVar, TypeVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
-from laila.lab.drivers.proxy.control import REFUSED, RESET, Dial
+from laila.lab.drivers.process.proxy_control import REFUSED, RESET, Dial
 from laila.lab.faults import fault_journal, link_selection
-from laila.lab.faults.agent import HOLD
 from laila.lab.faults.base import (
     Fault,
     FaultContext,
@@ -30,6 +29,7 @@ from laila.lab.faults.base import (
 from laila.lab.faults.link_selection import LinkSelection, Way, shown
 from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyControl, by_packets
 from laila.lab.faults.schedule import FaultSpec
+from laila.lab.remote.fault_agent import HOLD
 
 T = TypeVar("T")
 QUICK = 0.8

@@ -24,12 +24,12 @@ from typing import Any, ClassVar
 from laila.errors import LabError
 from laila.lab.client_connection import AgentClient
 from laila.lab.drivers.base import Driver, FaultCapability
-from laila.lab.drivers.proxy.control import CONNECTED, RESET, TIMED_OUT, Dial, Pipe
+from laila.lab.drivers.process.proxy_control import CONNECTED, RESET, TIMED_OUT, Dial, Pipe
 from laila.lab.faults import packet_rules
-from laila.lab.faults.agent import PROBE_PORTS
 from laila.lab.faults.base import FaultContext, at_once
 from laila.lab.faults.link_selection import Way
 from laila.lab.faults.packet_rules import IN, OUT, Addresses, Match
+from laila.lab.remote.fault_agent import PROBE_PORTS
 
 ANSWERED = "answered"
 _MARGIN = 10.0

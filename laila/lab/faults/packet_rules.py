@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from laila.lab.drivers.base import Driver, Interface, PublishedPort
-from laila.lab.faults.agent import PROBE_PORTS
 from laila.lab.faults.link_selection import Way
+from laila.lab.remote.fault_agent import PROBE_PORTS
 
 IN, OUT = "in", "out"
 _NOT_A_PROBE = f"-m multiport ! --ports {PROBE_PORTS[0]}:{PROBE_PORTS[-1]}"

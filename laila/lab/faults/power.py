@@ -15,10 +15,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from laila.common.durable_files import sync_directory
+from laila.common.system.durable_files import sync_directory
 from laila.errors import LabError
 from laila.lab.drivers.base import ALIVE, Driver, FaultCapability, NodeState, Storage
-from laila.lab.drivers.disks import FACT
+from laila.lab.drivers.linux.disks import FACT
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NotHealed, at_once
 from laila.lab.faults.probes import fsync_seconds
 from laila.lab.faults.process_faults import ProcessFault

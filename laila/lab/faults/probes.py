@@ -20,7 +20,7 @@ from laila.common.host_port import format_address, split_address
 from laila.common.line_channel import Output
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults.agent import PROBE_PORTS
+from laila.lab.remote.fault_agent import PROBE_PORTS
 
 PATIENCE = 30.0
 """Maximum seconds for a small program beside a node, on a busy machine."""

@@ -19,7 +19,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults.base import FaultContext, NodeFault, Option, Unrecovered, at_once
 from laila.lab.faults.schedule import HEALED, HOOK, FaultSpec
-from laila.lab.supervisor import last_line, until
+from laila.lab.remote.supervisor import last_line, until
 
 EVERY = "every-"
 NEW = "new-"

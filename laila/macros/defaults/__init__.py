@@ -9,10 +9,10 @@ place. So `import laila` still reaches the check in `errors` after laila-core ha
 
 from __future__ import annotations
 
-from ...peering.policy import DefaultPolicy
-from ...peering.transport.tcp import DefaultTCPIPProtocol
-from ...pools.memory import MemoryPool as DefaultPool
-from ..modules import refuse
+from laila.macros.modules import refuse
+from laila.peering.policy import DefaultPolicy
+from laila.peering.transport.tcp import DefaultTCPIPProtocol
+from laila.pools.memory import MemoryPool as DefaultPool
 
 DefaultTCPProtocol = DefaultTLSProtocol = DefaultWebSocketProtocol = DefaultLoopbackProtocol = (
     DefaultTCPIPProtocol

@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from ... import errors
-from ...common.buffers import ReceiveBudget
-from ...common.limits import Limits
-from ...errors import (
+from laila import errors
+from laila.common.buffers import ReceiveBudget
+from laila.common.limits import Limits
+from laila.errors import (
     AuthenticationFailed,
     Closed,
     LailaError,
@@ -24,12 +24,12 @@ from ...errors import (
     PeerLost,
     Unreachable,
 )
-from ..wire import frames as wire
-from ..wire.messages import VERSION_BATCHES, Hello
-from ..wire.session import Phase
-from .multiplexer import LinkState, Multiplexer, RequestServer
-from .reactor import Reactor
-from .tls import explain, peer_identity
+from laila.peering.transport.multiplexer import LinkState, Multiplexer, RequestServer
+from laila.peering.transport.reactor import Reactor
+from laila.peering.transport.tls import explain, peer_identity
+from laila.peering.wire import frames as wire
+from laila.peering.wire.messages import VERSION_BATCHES, Hello
+from laila.peering.wire.session import Phase
 
 _LEAST_TICKS = 4
 _IDLE_BYTES = 128

@@ -17,11 +17,11 @@ from enum import Enum
 from functools import partial
 from typing import Any, Protocol
 
-from ...codec import Buffer
-from ...common.activity import Activity
-from ...common.buffers import ReceiveBudget
-from ...common.limits import Limits
-from ...errors import (
+from laila.codec import Buffer
+from laila.common.activity import Activity
+from laila.common.buffers import ReceiveBudget
+from laila.common.limits import Limits
+from laila.errors import (
     Busy,
     DeadlineExceeded,
     LailaError,
@@ -29,15 +29,15 @@ from ...errors import (
     PeerLost,
     ProtocolError,
 )
-from ...futures import Future
-from ..call_future import CallFuture
-from ..keyed_executor import EntryOrder, PendingCall
-from ..wire import frames as wire
-from ..wire.frames import MAX_INLINE, FrameKind, needs_credit
-from ..wire.messages import MEMORIZE, REMEMBER, Hello, Opcode, pack_error, pack_item, unpack_error
-from .channel import Channel
-from .reactor import Reactor
-from .round_trips import RoundTrips
+from laila.futures import Future
+from laila.peering.call_future import CallFuture
+from laila.peering.keyed_executor import EntryOrder, PendingCall
+from laila.peering.transport.channel import Channel
+from laila.peering.transport.reactor import Reactor
+from laila.peering.transport.round_trips import RoundTrips
+from laila.peering.wire import frames as wire
+from laila.peering.wire.frames import MAX_INLINE, FrameKind, needs_credit
+from laila.peering.wire.messages import MEMORIZE, REMEMBER, Hello, Opcode, pack_error, pack_item, unpack_error
 
 _COALESCE = 700
 """While answers are pending, small requests are collected up to this many bytes (about twelve requests) before they are

@@ -13,10 +13,10 @@ import selectors
 import socket
 import time
 
-from ...common import forks
-from ...common.green_threads import require_poll
-from ...common.mutex import new_mutex
-from ...errors import BadConfig
+from laila.common.green_threads import require_poll
+from laila.common.mutex import new_mutex
+from laila.common.system import forks
+from laila.errors import BadConfig
 
 FORCE = "LAILA_PORTABLE_LINKS"
 

@@ -17,7 +17,7 @@ from enum import Enum
 from functools import partial
 from typing import Protocol
 
-from .pollers import new_poller
+from laila.peering.transport.pollers import new_poller
 
 _MOST_SKIPS = 256
 _FEW = 3

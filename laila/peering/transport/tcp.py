@@ -12,13 +12,13 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...common.host_port import format_address
-from ...common.secret import check_secret, new_secret
-from ...errors import BadConfig, Unreachable
-from .identity import Identity
-from .pollers import READ
-from .reactor import Patrol, Reactor
-from .tls import make_context
+from laila.common.host_port import format_address
+from laila.common.secret import check_secret, new_secret
+from laila.errors import BadConfig, Unreachable
+from laila.peering.transport.identity import Identity
+from laila.peering.transport.pollers import READ
+from laila.peering.transport.reactor import Patrol, Reactor
+from laila.peering.transport.tls import make_context
 
 _ACCEPTS = 8
 _RENEW = 24 * 3600.0

@@ -22,14 +22,14 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from ...common.ids import node_id
-from ...errors import AuthenticationFailed
-from .identity import Identity
-from .pollers import forced
+from laila.common.ids import node_id
+from laila.errors import AuthenticationFailed
+from laila.peering.transport.identity import Identity
+from laila.peering.transport.pollers import forced
 
 if TYPE_CHECKING:
-    from ..wire.frames import Event
-    from ..wire.session import Session
+    from laila.peering.wire.frames import Event
+    from laila.peering.wire.session import Session
 
 SCHEME = b"laila peering authority, version 1"
 LEAF_LIFETIME = datetime.timedelta(days=7)
@@ -149,7 +149,7 @@ def _load_encrypted(context: ssl.SSLContext, certificate: bytes, identity: Ident
     """Load the key from a temporary file. Its random password is never on a disk. Raises StorageError."""
     import tempfile
 
-    from ...common.durable_files import reported
+    from laila.common.system.durable_files import reported
 
     password = os.urandom(32).hex().encode()
     with (

@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from enum import IntEnum, IntFlag
 from typing import Any, NamedTuple
 
-from ...codec import Buffer
-from ...common.buffers import allocate
-from ...errors import ProtocolError
-from .messages import Hello, Opcode
+from laila.codec import Buffer
+from laila.common.buffers import allocate
+from laila.errors import ProtocolError
+from laila.peering.wire.messages import Hello, Opcode
 
 HEADER = struct.Struct(">IBBHI")
 HEADER_SIZE = HEADER.size

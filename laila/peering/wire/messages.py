@@ -13,10 +13,10 @@ from typing import Any, NamedTuple, cast
 
 import msgpack
 
-from ... import errors
-from ...codec import Buffer, Encoded
-from ...codec.msgpack_head import prove
-from ...errors import BadValue, LailaError, ProtocolError, RemoteError
+from laila import errors
+from laila.codec import Buffer, Encoded
+from laila.codec.msgpack_head import prove
+from laila.errors import BadValue, LailaError, ProtocolError, RemoteError
 
 VERSION_FIRST = 1
 VERSION_LAST = 2

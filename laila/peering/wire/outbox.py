@@ -15,9 +15,9 @@ from typing import Any
 
 import msgpack
 
-from ...codec import Buffer
-from ...errors import LimitExceeded, ProtocolError
-from .frames import (
+from laila.codec import Buffer
+from laila.errors import LimitExceeded, ProtocolError
+from laila.peering.wire.frames import (
     CHUNK,
     HEADER,
     HEADER_SIZE,
@@ -34,7 +34,15 @@ from .frames import (
     frame,
     table,
 )
-from .messages import MAX_BATCH_ITEMS, MAX_BATCH_POOL, REMEMBER, Hello, Opcode, pack_goodbye, pack_hello
+from laila.peering.wire.messages import (
+    MAX_BATCH_ITEMS,
+    MAX_BATCH_POOL,
+    REMEMBER,
+    Hello,
+    Opcode,
+    pack_goodbye,
+    pack_hello,
+)
 
 # These are needed for every message, and looking up members of an enum is slow.
 _REQUEST, _REPLY = int(FrameKind.REQUEST), int(FrameKind.REPLY)

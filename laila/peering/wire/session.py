@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from enum import Enum
 
-from ...errors import DeadlineExceeded, ProtocolError
-from .frames import (
+from laila.errors import DeadlineExceeded, ProtocolError
+from laila.peering.wire.frames import (
     HEADER,
     HEADER_SIZE,
     MAX_CHUNK,
@@ -36,7 +36,7 @@ from .frames import (
     frame,
     parse_table,
 )
-from .messages import (
+from laila.peering.wire.messages import (
     MAX_BATCH_ITEMS,
     Hello,
     new_tuple,
@@ -46,7 +46,7 @@ from .messages import (
     unpack_goodbye,
     unpack_hello,
 )
-from .outbox import Outbox
+from laila.peering.wire.outbox import Outbox
 
 SCRATCH = 128 * 1024
 # These are needed for every message, and looking up members of an enum is slow.

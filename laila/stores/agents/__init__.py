@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from .agent import DistributedAgent
+from laila.stores.agents.agent import DistributedAgent
 
 __all__ = ["DistributedAgent"]

@@ -28,20 +28,18 @@ from typing import TYPE_CHECKING, Any, Self
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from ...artifacts import Signer, TrustSet, default_identity
-from ...artifacts.signing import agent_id_of
-from ...artifacts.trust import further_secrets, known_secret
-from ...common.clock import SYSTEM, Clock
-from ...common.closable import Closable
-from ...common.durable_files import reported
-from ...common.forks import unlocked_in_child
-from ...common.name_rules import check_name
-from ...errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
-from ...peering.transport.identity import Identity
-from ..shared.store_directory import admit
-from ..shared.store_locks import StoreLocks
-from .liveness import Heartbeat, HeartbeatThread, VolumeClock, note
-from .records import (
+from laila.artifacts import Signer, TrustSet, default_identity
+from laila.artifacts.signing import agent_id_of
+from laila.artifacts.trust import further_secrets, known_secret
+from laila.common.clock import SYSTEM, Clock
+from laila.common.closable import Closable
+from laila.common.name_rules import check_name
+from laila.common.system.durable_files import reported
+from laila.common.system.forks import unlocked_in_child
+from laila.errors import ArtifactNotFound, BadValue, Closed, DeadlineExceeded, Denied
+from laila.peering.transport.identity import Identity
+from laila.stores.agents.liveness import Heartbeat, HeartbeatThread, VolumeClock, note
+from laila.stores.agents.records import (
     ACTIVE,
     MAX_METADATA,
     MAX_RESULT,
@@ -51,13 +49,15 @@ from .records import (
     check_capabilities,
     iso,
 )
-from .registry import AgentRegistry
-from .results import Results
-from .signed_files import AgentFiles
-from .summary import Summary
+from laila.stores.agents.registry import AgentRegistry
+from laila.stores.agents.results import Results
+from laila.stores.agents.signed_files import AgentFiles
+from laila.stores.agents.summary import Summary
+from laila.stores.shared.store_directory import admit
+from laila.stores.shared.store_locks import StoreLocks
 
 if TYPE_CHECKING:
-    from ...locks import LockService
+    from laila.locks import LockService
 
 EXPIRY = 30.0
 _LEAST_EXPIRY, _MOST_EXPIRY = 0.1, 30 * 86_400.0
@@ -221,7 +221,7 @@ class DistributedAgent(AgentDirectory, Closable):
         node: str = "",
         clock: Clock = SYSTEM,
     ) -> None:
-        from ...locks.callers import node_name
+        from laila.locks.callers import node_name
 
         self.agent_id = check_name("agent", agent_id)
         self.expiry = _seconds("expiry", expiry, _LEAST_EXPIRY, _MOST_EXPIRY)

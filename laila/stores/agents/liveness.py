@@ -35,10 +35,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...common.clock import Clock
-from ...common.durable_files import closing, make_directory, open_shared, reported, told
-from ...common.forks import unlocked_in_child
-from ...errors import ArtifactNotFound, Denied, LailaError
+from laila.common.clock import Clock
+from laila.common.system.durable_files import closing, make_directory, open_shared, reported, told
+from laila.common.system.forks import unlocked_in_child
+from laila.errors import ArtifactNotFound, Denied, LailaError
 
 GRAIN = 50
 """Milliseconds: a value is published only when it is at least this much later than the current one."""

@@ -13,10 +13,10 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from ...artifacts.canonical import check_keys, json_bytes
-from ...common.name_rules import check_name
-from ...common.tables import build
-from ...errors import BadValue, LimitExceeded, UnsupportedType
+from laila.artifacts.canonical import check_keys, json_bytes
+from laila.common.name_rules import check_name
+from laila.common.tables import build
+from laila.errors import BadValue, LimitExceeded, UnsupportedType
 
 ACTIVE, GONE = "active", "gone"
 REGISTRATION, RESULT = "Agent Registration", "Result"

@@ -17,11 +17,11 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from ...artifacts import create_maif
-from ...artifacts.signing import agent_id_of
-from ...common.durable_files import reported, sync_directory
-from ...common.name_rules import refuse_case_clash
-from ...errors import (
+from laila.artifacts import create_maif
+from laila.artifacts.signing import agent_id_of
+from laila.common.name_rules import refuse_case_clash
+from laila.common.system.durable_files import reported, sync_directory
+from laila.errors import (
     ArtifactCorrupt,
     ArtifactError,
     ArtifactNotFound,
@@ -32,10 +32,10 @@ from ...errors import (
     Unsigned,
     UntrustedSigner,
 )
-from ..shared.store_directory import SUFFIX, names_in
-from .liveness import Heartbeat, VolumeClock, note
-from .records import ACTIVE, GONE, MAX_FORMER_KEYS, REGISTRATION, Registration, iso
-from .signed_files import BEAT_SUFFIX, AgentFiles, FencedHold, SignedFile
+from laila.stores.agents.liveness import Heartbeat, VolumeClock, note
+from laila.stores.agents.records import ACTIVE, GONE, MAX_FORMER_KEYS, REGISTRATION, Registration, iso
+from laila.stores.agents.signed_files import BEAT_SUFFIX, AgentFiles, FencedHold, SignedFile
+from laila.stores.shared.store_directory import SUFFIX, names_in
 
 _ATTEMPTS = 5  # another process may register after an invalid file was moved to quarantine
 EXPIRED = "expired"

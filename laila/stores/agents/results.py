@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...artifacts import create_maif
-from ...artifacts.signing import agent_id_of
-from ...common.durable_files import reported, sync_directory, told
-from ...common.name_rules import refuse_case_clash
-from ...errors import (
+from laila.artifacts import create_maif
+from laila.artifacts.signing import agent_id_of
+from laila.common.name_rules import refuse_case_clash
+from laila.common.system.durable_files import reported, sync_directory, told
+from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
     ArtifactError,
@@ -28,10 +28,10 @@ from ...errors import (
     StorageError,
     UntrustedSigner,
 )
-from ..shared.store_directory import SUFFIX, names_in
-from .records import RESULT, Result
-from .registry import AgentRegistry, status_of
-from .signed_files import AgentFiles, SignedFile
+from laila.stores.agents.records import RESULT, Result
+from laila.stores.agents.registry import AgentRegistry, status_of
+from laila.stores.agents.signed_files import AgentFiles, SignedFile
+from laila.stores.shared.store_directory import SUFFIX, names_in
 
 _BROKEN = ("damaged", "unsigned")
 

@@ -47,14 +47,16 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from ...artifacts import Signer, TrustSet
-from ...artifacts.canonical import parse_metadata
-from ...artifacts.input_buffer import InputBuffer
-from ...artifacts.layout import Version, Versioned, footer_digest
-from ...artifacts.reading import ParsedFile, read
-from ...artifacts.verification import Verification, raise_for, untrusted
-from ...common.closable import Closable
-from ...common.durable_files import (
+from laila.artifacts import Signer, TrustSet
+from laila.artifacts.canonical import parse_metadata
+from laila.artifacts.input_buffer import InputBuffer
+from laila.artifacts.layout import Version, Versioned, footer_digest
+from laila.artifacts.reading import ParsedFile, read
+from laila.artifacts.verification import Verification, raise_for, untrusted
+from laila.common.closable import Closable
+from laila.common.ids import node_id
+from laila.common.name_rules import check_name
+from laila.common.system.durable_files import (
     AtomicWrite,
     add_name,
     make_directory,
@@ -63,16 +65,14 @@ from ...common.durable_files import (
     reported,
     told,
 )
-from ...common.ids import node_id
-from ...common.name_rules import check_name
-from ...errors import ArtifactCorrupt, ArtifactError, ArtifactNotFound, LockLost
-from ..shared.certificate_file import CertificateFile
-from ..shared.store_directory import SUFFIX, StoreDirectory
-from ..shared.store_locks import StoreLocks
-from ..shared.version_reader import head_of, settled
+from laila.errors import ArtifactCorrupt, ArtifactError, ArtifactNotFound, LockLost
+from laila.stores.shared.certificate_file import CertificateFile
+from laila.stores.shared.store_directory import SUFFIX, StoreDirectory
+from laila.stores.shared.store_locks import StoreLocks
+from laila.stores.shared.version_reader import head_of, settled
 
 if TYPE_CHECKING:
-    from ...locks import Hold
+    from laila.locks import Hold
 
 log = logging.getLogger("laila.stores.agents")
 ABANDONED = 3_600_000

@@ -30,16 +30,24 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from ...artifacts import create_maif
-from ...artifacts.layout import unpack_file_header
-from ...common.durable_files import reported, told
-from ...errors import ArtifactError, BadName
-from ..shared.store_directory import SUFFIX, names_in
-from ..shared.version_reader import head_of
-from .liveness import VolumeClock, note
-from .records import ACTIVE, GONE, REGISTRATION, Registration
-from .registry import AgentRegistry, Enrolled, listed, status_of
-from .signed_files import ABANDONED, MAX_SUMMARY, SUMMARY, AgentFiles, FencedHold, SignedFile, Text
+from laila.artifacts import create_maif
+from laila.artifacts.layout import unpack_file_header
+from laila.common.system.durable_files import reported, told
+from laila.errors import ArtifactError, BadName
+from laila.stores.agents.liveness import VolumeClock, note
+from laila.stores.agents.records import ACTIVE, GONE, REGISTRATION, Registration
+from laila.stores.agents.registry import AgentRegistry, Enrolled, listed, status_of
+from laila.stores.agents.signed_files import (
+    ABANDONED,
+    MAX_SUMMARY,
+    SUMMARY,
+    AgentFiles,
+    FencedHold,
+    SignedFile,
+    Text,
+)
+from laila.stores.shared.store_directory import SUFFIX, names_in
+from laila.stores.shared.version_reader import head_of
 
 AUTHOR = "agent-states"
 """The agent id with which public MAIF programs create the file."""

@@ -19,14 +19,14 @@ from functools import cached_property, partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from ...artifacts import Artifact, Signer, TrustSet, Version, default_identity
-from ...artifacts.artifact import require_artifact
-from ...artifacts.trust import known_secret
-from ...common.clock import RateLimit
-from ...common.closable import Closable
-from ...common.durable_files import cache_home, private_directory
-from ...common.name_rules import check_name
-from ...errors import (
+from laila.artifacts import Artifact, Signer, TrustSet, Version, default_identity
+from laila.artifacts.artifact import require_artifact
+from laila.artifacts.trust import known_secret
+from laila.common.clock import RateLimit
+from laila.common.closable import Closable
+from laila.common.name_rules import check_name
+from laila.common.system.durable_files import cache_home, private_directory
+from laila.errors import (
     AlreadyPublished,
     ArtifactNotFound,
     BadConfig,
@@ -37,20 +37,30 @@ from ...errors import (
     QuorumLost,
     StorageError,
 )
-from ...locks.callers import in_thread
-from ...peering.policy import policies
-from .anti_entropy import AntiEntropyWorker, scrub
-from .bootstrap import Bootstrap
-from .configuration import NAME, WRITE, Configuration, Member, Quorums
-from .hinted_handoff import Hints
-from .member_connections import VETTED
-from .quorum_register import QuorumRegister
-from .reconfiguration import FINISH_OR_UNDO, Reconfiguration
-from .recovery import recover
-from .repair import Repair
-from .replica import RESTORED, Replica
-from .replica_addresses import SCHEME, ReplicaAddresses, ReplicaPlace, close_quietly, where_of
-from .reports import (
+from laila.locks.callers import in_thread
+from laila.peering.policy import policies
+from laila.stores.replicated.members.bootstrap import Bootstrap
+from laila.stores.replicated.members.member_connections import VETTED
+from laila.stores.replicated.members.reconfiguration import FINISH_OR_UNDO, Reconfiguration
+from laila.stores.replicated.members.replica_addresses import (
+    SCHEME,
+    ReplicaAddresses,
+    ReplicaPlace,
+    close_quietly,
+    where_of,
+)
+from laila.stores.replicated.model.configuration import NAME, WRITE, Configuration, Member, Quorums
+from laila.stores.replicated.model.replica import RESTORED, Replica
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.upload_order import UploadOrder
+from laila.stores.replicated.model.version_file import SMALL, VersionFile
+from laila.stores.replicated.model.versions import Suspect, follow, tombstone
+from laila.stores.replicated.register.quorum_register import QuorumRegister
+from laila.stores.replicated.repair.anti_entropy import AntiEntropyWorker, scrub
+from laila.stores.replicated.repair.hinted_handoff import Hints
+from laila.stores.replicated.repair.recovery import recover
+from laila.stores.replicated.repair.repair import Repair
+from laila.stores.replicated.repair.reports import (
     Comparison,
     Progress,
     RepairReport,
@@ -60,14 +70,10 @@ from .reports import (
     compare_all,
     describe,
 )
-from .time_limit import TimeLimit
-from .upload_order import UploadOrder
-from .version_file import SMALL, VersionFile
-from .versions import Suspect, follow, tombstone
 
 if TYPE_CHECKING:
-    from ...peering.policy import DefaultPolicy
-    from ...peering.transport.identity import Identity
+    from laila.peering.policy import DefaultPolicy
+    from laila.peering.transport.identity import Identity
 
 
 P = ParamSpec("P")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from .store_directory import UnprobedVolume
+from laila.stores.shared.store_directory import UnprobedVolume
 
 if TYPE_CHECKING:
-    from .store import SharedArtifactStore
+    from laila.stores.shared.store import SharedArtifactStore
 
 __all__ = ["SharedArtifactStore", "UnprobedVolume"]
 
@@ -16,6 +16,6 @@ def __getattr__(name: str) -> type[SharedArtifactStore]:
     """Import the store at its first use: the replicated store needs only `store_directory` of this package."""
     if name != "SharedArtifactStore":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from .store import SharedArtifactStore
+    from laila.stores.shared.store import SharedArtifactStore
 
     return SharedArtifactStore

@@ -29,12 +29,12 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable
 from pathlib import Path
 
-from ...artifacts import Artifact, Head, TrustSet, read_head
-from ...artifacts.layout import FOOTER
-from ...common.durable_files import AtomicWrite, remove_unlocked, reported, sweep, told
-from ...common.forks import unlocked_in_child
-from ...errors import ArtifactCorrupt, ArtifactError, StorageError
-from .store_directory import SETTLED, Fingerprint
+from laila.artifacts import Artifact, Head, TrustSet, read_head
+from laila.artifacts.layout import FOOTER
+from laila.common.system.durable_files import AtomicWrite, remove_unlocked, reported, sweep, told
+from laila.common.system.forks import unlocked_in_child
+from laila.errors import ArtifactCorrupt, ArtifactError, StorageError
+from laila.stores.shared.store_directory import SETTLED, Fingerprint
 
 _CHUNK = 16 << 20
 

@@ -11,14 +11,14 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...artifacts import TrustSet
-from ...artifacts.head import read_head
-from ...artifacts.signing import certify
-from ...artifacts.trust import MOST, RECORD, Pair, packed, unpacked
-from ...common.durable_files import make_directory, replace_durably, told
-from ...common.format_file import REPLICA, SHARED, FormatFile
-from ...errors import ArtifactError
-from .store_directory import FORMAT, SUFFIX, Fingerprint
+from laila.artifacts import TrustSet
+from laila.artifacts.head import read_head
+from laila.artifacts.signing import certify
+from laila.artifacts.trust import MOST, RECORD, Pair, packed, unpacked
+from laila.common.system.durable_files import make_directory, replace_durably, told
+from laila.common.system.format_file import REPLICA, SHARED, FormatFile
+from laila.errors import ArtifactError
+from laila.stores.shared.store_directory import FORMAT, SUFFIX, Fingerprint
 
 
 class CertificateFile:

@@ -21,10 +21,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...artifacts import Artifact, Head, Signer, create_maif, read_head
-from ...artifacts.signing import agent_id_of
-from ...common.durable_files import share, storage_error, sync_directory, sync_file, told
-from ...errors import (
+from laila.artifacts import Artifact, Head, Signer, create_maif, read_head
+from laila.artifacts.signing import agent_id_of
+from laila.common.system.durable_files import share, storage_error, sync_directory, sync_file, told
+from laila.errors import (
     AlreadyPublished,
     ArtifactError,
     BadValue,
@@ -33,12 +33,12 @@ from ...errors import (
     RolledBack,
     StorageError,
 )
-from .rollback_guard import HighWaterMark
-from .store_directory import Fingerprint
-from .version_reader import VersionReader, head_of
+from laila.stores.shared.rollback_guard import HighWaterMark
+from laila.stores.shared.store_directory import Fingerprint
+from laila.stores.shared.version_reader import VersionReader, head_of
 
 if TYPE_CHECKING:
-    from ...locks import Hold
+    from laila.locks import Hold
 
 
 @dataclass(frozen=True, slots=True)

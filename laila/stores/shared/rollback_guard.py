@@ -19,10 +19,10 @@ import threading
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...common.durable_files import reported, storage_error
-from ...common.forks import unlocked_in_child
-from ...common.macos import IS_MACOS
-from ...errors import RolledBack, StorageError
+from laila.common.system.durable_files import reported, storage_error
+from laila.common.system.forks import unlocked_in_child
+from laila.common.system.macos import IS_MACOS
+from laila.errors import RolledBack, StorageError
 
 log = logging.getLogger("laila.stores.shared")
 _MARK = re.compile(r"([1-9][0-9]{0,18})\.([0-9a-f]{8,128})", re.ASCII)

@@ -13,25 +13,25 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...artifacts import Artifact, Signer, TrustSet, create_maif, default_identity
-from ...artifacts.artifact import require_artifact
-from ...artifacts.signing import agent_id_of
-from ...artifacts.trust import known_secret
-from ...common.closable import Closable
-from ...common.durable_files import cache_home, make_directory, private_directory, told
-from ...common.limits import GIB
-from ...errors import AlreadyPublished, ArtifactNotFound, BadValue
-from .cache import Cache
-from .certificate_file import CertificateFile
-from .publisher import Publisher
-from .rollback_guard import RollbackGuard
-from .store_directory import SUFFIX, StoreDirectory, admit, names_in
-from .store_locks import StoreLocks
-from .version_reader import RESTORED
+from laila.artifacts import Artifact, Signer, TrustSet, create_maif, default_identity
+from laila.artifacts.artifact import require_artifact
+from laila.artifacts.signing import agent_id_of
+from laila.artifacts.trust import known_secret
+from laila.common.closable import Closable
+from laila.common.limits import GIB
+from laila.common.system.durable_files import cache_home, make_directory, private_directory, told
+from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue
+from laila.stores.shared.cache import Cache
+from laila.stores.shared.certificate_file import CertificateFile
+from laila.stores.shared.publisher import Publisher
+from laila.stores.shared.rollback_guard import RollbackGuard
+from laila.stores.shared.store_directory import SUFFIX, StoreDirectory, admit, names_in
+from laila.stores.shared.store_locks import StoreLocks
+from laila.stores.shared.version_reader import RESTORED
 
 if TYPE_CHECKING:
-    from ...locks import Holder, LockService
-    from ...peering.transport.identity import Identity
+    from laila.locks import Holder, LockService
+    from laila.peering.transport.identity import Identity
 
 CACHE_BYTES = 4 * GIB
 

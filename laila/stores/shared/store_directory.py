@@ -26,12 +26,12 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from pathlib import Path
 
-from ...common.durable_files import identity, make_directory, refuse_links, told
-from ...common.forks import unlocked_in_child
-from ...common.format_file import SHARED, FormatFile
-from ...common.mounts import Mount, mount_of, remember, require_mounted
-from ...common.name_rules import check_name, is_name
-from ...errors import StorageError, UnsafeVolume
+from laila.common.name_rules import check_name, is_name
+from laila.common.system.durable_files import identity, make_directory, refuse_links, told
+from laila.common.system.forks import unlocked_in_child
+from laila.common.system.format_file import SHARED, FormatFile
+from laila.common.system.mounts import Mount, mount_of, remember, require_mounted
+from laila.errors import StorageError, UnsafeVolume
 
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
@@ -181,7 +181,7 @@ def admit(
     files, where no lock helps. Warns once per process and volume when nothing is known. `example`: code for the error
     message that opens the same store with a lock service.
     """
-    from ...volumecheck.verdict import UNKNOWN, UNSAFE, assess
+    from laila.volumecheck.verdict import UNKNOWN, UNSAFE, assess
 
     verdict = assess(path)
     if verdict.stale:

@@ -31,12 +31,12 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
-from ...common.durable_files import make_directory, replace_durably, told
-from ...errors import LockUnavailable
-from .store_directory import StoreDirectory
+from laila.common.system.durable_files import make_directory, replace_durably, told
+from laila.errors import LockUnavailable
+from laila.stores.shared.store_directory import StoreDirectory
 
 if TYPE_CHECKING:
-    from ...locks import Hold, Lock, LockService
+    from laila.locks import Hold, Lock, LockService
 
 log = logging.getLogger("laila.stores.shared")
 
@@ -50,8 +50,8 @@ class StoreLocks:
     def __init__(
         self, place: StoreDirectory, locks: LockService | str | None, *, timeout: float | None, node: str
     ) -> None:
-        from ...locks import FlockService, connect
-        from ...locks.callers import Deadline
+        from laila.locks import FlockService, connect
+        from laila.locks.callers import Deadline
 
         Deadline(timeout)
         self._place = place

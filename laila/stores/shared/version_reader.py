@@ -21,11 +21,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from ...artifacts import Artifact, Head, TrustSet, Version, read_head
-from ...artifacts.input_buffer import READ_UP_TO
-from ...common.durable_files import storage_error, sync_directory, told
-from ...common.name_rules import refuse_case_clash
-from ...errors import (
+from laila.artifacts import Artifact, Head, TrustSet, Version, read_head
+from laila.artifacts.input_buffer import READ_UP_TO
+from laila.common.name_rules import refuse_case_clash
+from laila.common.system.durable_files import storage_error, sync_directory, told
+from laila.errors import (
     ArtifactCorrupt,
     ArtifactError,
     ArtifactNotFound,
@@ -35,10 +35,10 @@ from ...errors import (
     LockUnavailable,
     RolledBack,
 )
-from .cache import Cache
-from .rollback_guard import HighWaterMark, RollbackGuard, rolled_back
-from .store_directory import StoreDirectory
-from .store_locks import StoreLocks
+from laila.stores.shared.cache import Cache
+from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard, rolled_back
+from laila.stores.shared.store_directory import StoreDirectory
+from laila.stores.shared.store_locks import StoreLocks
 
 T = TypeVar("T")
 RESTORED = "laila-restored"

@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 
 from laila.common.line_channel import LineChannel, Program, started
 from laila.errors import DeadlineExceeded, LabError
-from laila.lab import run_registry, supervisor
+from laila.lab import run_registry
 from laila.lab.drivers.base import (
     ALIVE,
     DOWN,
@@ -43,6 +43,7 @@ from laila.lab.drivers.supervised import (
     with_marks,
 )
 from laila.lab.polling import wait_until
+from laila.lab.remote import supervisor
 from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 

@@ -12,8 +12,8 @@ import base64
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from laila.lab import supervisor
 from laila.lab.drivers.base import PEER_PORT, STATUS_PORT, node_environment
+from laila.lab.remote import supervisor
 from laila.lab.run_registry import Run
 from laila.lab.topology import Topology
 

@@ -19,8 +19,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from laila.common.home import expanded
 from laila.common.host_port import format_address
+from laila.common.system.home import expanded
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.ssh.known_hosts import KnownKeys, parse
 from laila.lab.topology import HostSpec

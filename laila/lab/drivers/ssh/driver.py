@@ -14,7 +14,7 @@ import platform
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
-import laila.lab.drivers.clock_shift as clock_shift
+import laila.lab.drivers.linux.clock_shift as clock_shift
 from laila.common.host_port import format_address
 from laila.common.line_channel import LineChannel, Program, started
 from laila.errors import LabError

@@ -23,7 +23,7 @@ from laila.common.line_channel import STDERR, STDOUT, Program
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.ssh import connection
 from laila.lab.drivers.supervised import AGENT_LEASE, SupervisorClient, programs, with_marks
-from laila.lab.supervisor import HELPER, RUN, TOKEN, last_line
+from laila.lab.remote.supervisor import HELPER, RUN, TOKEN, last_line
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
 
 T = TypeVar("T")

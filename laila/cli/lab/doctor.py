@@ -1,0 +1,154 @@
+"""`laila lab doctor`: which parts of the lab work on this machine, with reasons and remedies. Starts nothing."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import asdict, dataclass, replace
+from importlib import util
+
+from laila.cli.output import tell
+from laila.common.display.formatting import table
+from laila.common.system.macos import IS_MACOS
+from laila.errors import LailaError
+from laila.lab import drivers, faults, run_registry, topology_file
+from laila.lab.drivers.compose.project import SHIPPED_FILES
+from laila.lab.drivers.ssh import connection
+from laila.lab.process_id import ProcessId
+from laila.lab.topology import Topology, replicated
+
+PROGRAMS: Mapping[str, str] = {
+    "nsenter": "entering a container's namespaces (Debian: util-linux)",
+    "iptables": "faults of the network in containers and on hosts (Debian: iptables)",
+    "losetup": "disks that can be full or lose power (Debian: mount)",
+    "mkfs.ext4": "disks that can be full or lose power (Debian: e2fsprogs)",
+    "cc": "clocks that jump (Debian: gcc and libc6-dev)",
+}
+MODULES: Mapping[str, tuple[str, str]] = {
+    "docker": ("the drivers docker and compose", "lab"),
+    "paramiko": ("the driver ssh", "lab"),
+    "kubernetes": ("the driver kubernetes", "kubernetes"),
+    "rich": ("live progress", "lab"),
+    "pytest": ("the pytest plugin laila.testing", "test"),
+}
+"""The purpose of each package, and the extra that has it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """The result for one thing that was examined. `remedy` says what to do when it is missing."""
+
+    about: str
+    what: str
+    fine: bool | None
+    """None when it is unknown."""
+    detail: str = ""
+    remedy: str = ""
+
+
+def doctor(options: argparse.Namespace) -> int:
+    """Examine first the machine, then the drivers, each with its faults."""
+    if options.topology:
+        shape = topology_file.load(options.topology)
+    else:
+        shape = replace(replicated(), state_mib=64, clocks=True)
+    findings = [*_machine(), *_tools(), *_drivers(shape)]
+    usable = any(one.fine for one in findings if one.about == "driver")
+    tell(
+        options,
+        {"usable": usable, "findings": [asdict(one) for one in findings]},
+        "\n".join(_lines(findings)),
+    )
+    return 0 if usable else 2
+
+
+def _machine() -> Iterator[Diagnosis]:
+    lacking = (
+        "the process driver and faults of disks, mounts and clocks need Linux (docs/library/platforms.md)"
+    )
+    yield Diagnosis("machine", "system", platform.system() == "Linux", platform.platform(), lacking)
+    root = os.geteuid() == 0
+    if not IS_MACOS:  # there root can do no more for the lab than any user
+        yield Diagnosis(
+            "machine",
+            "root",
+            root,
+            "yes" if root else f"no, uid {os.geteuid()}",
+            "faults inside containers need root here, or a side container (tools/faults-image); disks and mounts "
+            "need root",
+        )
+    yield Diagnosis(
+        "machine", "processors", (os.cpu_count() or 1) >= 2, str(os.cpu_count()), "timing will be coarse"
+    )
+
+
+def _tools() -> Iterator[Diagnosis]:
+    path = os.environ.get("PATH", "") + os.pathsep + "/usr/sbin:/sbin"
+    for program, purpose in () if IS_MACOS else PROGRAMS.items():
+        found = shutil.which(program, path=path)
+        yield Diagnosis("program", program, found is not None, found or "absent", f"needed for {purpose}")
+    for module, (purpose, extra) in MODULES.items():
+        there = util.find_spec(module) is not None
+        remedy = f"needed for {purpose}: pip install 'laila-kit[{extra}]'"
+        yield Diagnosis("package", module, there, "installed" if there else "absent", remedy)
+
+
+def _drivers(shape: Topology) -> Iterator[Diagnosis]:
+    for name, text in drivers.DRIVERS.items():
+        run = run_registry.Run(
+            run_registry.new_run_id(), name, shape.to_dict(), "check", ProcessId.of(os.getpid())
+        )
+        try:
+            if name == "ssh" and not any(node.host for node in shape.nodes):
+                connection.library()  # raises LabError when the driver's package is missing
+                remedy = "ask again with a topology that names hosts: laila lab doctor mine.toml"
+                yield Diagnosis("driver", name, None, text, remedy)
+                continue
+            if name == "compose" and not (shape.compose or shape.attach or SHIPPED_FILES.is_dir()):
+                remedy = "ask again with a topology that names your compose file: laila lab doctor app.toml"
+                yield Diagnosis("driver", name, None, text, remedy)
+                continue
+            drivers.choose(name, shape)
+            driver = drivers.make(run, shape)
+        except LailaError as error:
+            yield Diagnosis("driver", name, False, str(error))
+            continue
+        yield Diagnosis("driver", name, True, text)
+        with closing(driver):
+            for kind, fault in faults.KINDS.items():
+                why = fault.hindrance(driver)
+                yield Diagnosis(driver.name, kind, not why, why or fault.summary, why)
+
+
+GENERAL = ("machine", "program", "package", "driver")
+"""The findings that are printed before the faults."""
+
+
+def _lines(findings: Sequence[Diagnosis]) -> Iterator[str]:
+    """The findings, then the faults as a table by driver, and the reasons below it."""
+    about = ""
+    for one in (found for found in findings if found.about in GENERAL):
+        if one.about != about:
+            about = one.about
+            yield about
+        yield f"  {_mark(one.fine)} {one.what:<12} {one.detail}"
+        if not one.fine and one.remedy:
+            yield f"    {'':<12} {one.remedy}"
+    by_driver: dict[str, dict[str, Diagnosis]] = {}
+    for one in (found for found in findings if found.about not in GENERAL):
+        by_driver.setdefault(one.about, {})[one.what] = one
+    if by_driver:  # each of them has a finding for every kind
+        rows = [[kind, *(_mark(found[kind].fine) for found in by_driver.values())] for kind in faults.KINDS]
+        yield "\n" + table(["fault", *by_driver], rows)
+    for driver, found in by_driver.items():
+        for why in dict.fromkeys(one.detail for one in found.values() if not one.fine):
+            lacking = [kind for kind, one in found.items() if not one.fine and one.detail == why]
+            yield f"{driver}, {', '.join(lacking)}: {why}"
+
+
+def _mark(fine: bool | None) -> str:
+    return "?" if fine is None else "✔" if fine else "✘"

@@ -1,0 +1,50 @@
+"""The commands that start no node: `recheck` judges the history of a run again, `report` draws its page again, and
+`judge` takes a history file of any tool.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from pathlib import Path
+
+from laila.cli.output import tell
+from laila.errors import BadConfig
+from laila.lab.checkers.wing_gong import Bounds
+from laila.lab.history import edn
+from laila.lab.history.judge import JudgeOptions, judge_file
+from laila.lab.report import recheck as rechecking
+from laila.lab.report import render as page
+from laila.lab.report import run_folder
+
+
+def recheck(options: argparse.Namespace) -> int:
+    found = rechecking.recheck(options.folder, write=options.write)
+    judged = [one.to_dict() for one in found.judgements]
+    told = {"verdict": found.verdict.value, "same": found.same, "judgements": judged, "causes": found.causes}
+    tell(options, told, found.text)
+    return found.verdict.exit_code
+
+
+def judge(options: argparse.Namespace) -> int:
+    if not 0 < options.search < math.inf:
+        raise BadConfig(f"--search takes seconds above 0, not {options.search:g}")
+    try:
+        ((_, initial),) = edn.values(options.initial)
+    except ValueError:
+        raise BadConfig(f'--initial takes one value, such as 0 or "a", not {options.initial!r}') from None
+    found = judge_file(
+        options.file, options.model, JudgeOptions(initial, Bounds(options.search), options.isolation or "")
+    )
+    judged = [one.to_dict() for one in found.judgements]
+    tell(options, {"verdict": found.verdict.value, "judgements": judged}, found.text)
+    return {"ok": 0, "illegal": 1, "unknown": 2}[found.verdict.value]
+
+
+def report(options: argparse.Namespace) -> None:
+    out = Path(options.out) if options.out else Path(options.folder, run_folder.REPORT)
+    try:
+        out.write_text(page.from_folder(options.folder), encoding="utf-8")
+    except OSError as error:
+        raise BadConfig(f"cannot write {out}: {error.strerror}; choose another with --out") from error
+    tell(options, {"report": str(out)}, f"report: {out}")

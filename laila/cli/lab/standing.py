@@ -1,0 +1,256 @@
+"""The commands for labs that stay: `status`, `logs`, `exec`, `fault` and `down`; and `gc` for abandoned runs.
+
+They are short, and so import neither the checks nor the checkers.
+"""
+
+from __future__ import annotations
+
+import argparse
+import random
+import secrets
+import subprocess
+import sys
+import time
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
+from typing import Any
+
+from laila.cli.output import show, tell
+from laila.common.display.formatting import table
+from laila.errors import BadConfig, LabError
+from laila.lab import faults, run_registry
+from laila.lab.drivers.base import Driver
+from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import FaultContext
+from laila.lab.faults.fault_journal import JournalEntry
+from laila.lab.faults.restarts import Follower, RestartWatch, restarted, start_ids
+from laila.lab.faults.roles import Roles
+from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec
+from laila.lab.run import persistent_labs
+from laila.lab.signals import interruptible
+
+
+def status(options: argparse.Namespace) -> None:
+    run = persistent_labs.find(options.run_id)
+    with persistent_labs.attached(run) as driver:
+        nodes = persistent_labs.view(driver)
+    rows = [
+        [one["name"], one["state"], one["address"], ", ".join(one["peers"]) or "-", one["page"]]
+        for one in nodes
+    ]
+    text = f"{run.run_id} ({run.driver} driver)\n{table(['node', 'state', 'address', 'sees', 'page'], rows)}"
+    tell(options, {"run_id": run.run_id, "driver": run.driver, "nodes": nodes}, text)
+
+
+def logs(options: argparse.Namespace) -> None:
+    with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver:
+        text = driver.logs(options.node)
+    if options.json:
+        show({"node": options.node, "text": text.decode(errors="replace")})
+    else:
+        sys.stdout.buffer.write(text)
+
+
+def execute(options: argparse.Namespace) -> int:
+    argv = options.argv[1:] if options.argv[:1] == ["--"] else options.argv
+    if not argv:
+        raise BadConfig("the command is missing; for example: laila lab exec node1 -- laila peers")
+    with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver:
+        output = driver.exec(options.node, argv, timeout=options.timeout)
+    if options.json:
+        texts = {name: getattr(output, name).decode(errors="replace") for name in ("stdout", "stderr")}
+        show({"code": output.code, **texts})
+        return output.code
+    sys.stdout.buffer.write(output.stdout)
+    sys.stderr.buffer.write(output.stderr)
+    return output.code if output.code >= 0 else 128 - output.code
+
+
+def down(options: argparse.Namespace) -> None:
+    run = persistent_labs.find(options.run_id)
+    persistent_labs.down(run)
+    tell(options, {"run_id": run.run_id, "removed": True}, f"down: {run.run_id}")
+
+
+def gc(options: argparse.Namespace) -> int:
+    done = persistent_labs.collect(everything=options.everything)
+    lines = []
+    for item in done:
+        found = {"healed": ", ".join(item.healed), "left": ", ".join(item.left)}
+        what = "; ".join(f"{key}: {names}" for key, names in found.items() if names) or "removed"
+        lines.append(f"{item.run_id} ({item.driver}): {what}")
+    tell(options, [asdict(item) for item in done], "\n".join(lines) or "nothing to remove")
+    return 2 if any(item.left for item in done) else 0
+
+
+# -- faults ---------------------------------------------------------------------------------------------------
+
+
+def inject(options: argparse.Namespace) -> None:
+    spec = FaultSpec.parse(options.fault)
+    if options.seconds is not None and not options.seconds > 0:
+        raise BadConfig(f"--for takes seconds above 0, not {options.seconds:g}")
+    if spec.timing.later or spec.timing.until:
+        raise BadConfig(
+            f"{spec}: when, delay, until and repeat are for the schedule of `laila lab check --faults`"
+        )
+    if options.seconds and spec.timing.lasts:
+        raise BadConfig(f"{spec} has a duration already; leave out --for")
+    seconds = options.seconds or spec.timing.lasts or None
+    with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver, interruptible():
+        seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
+        faults.well_written(context := _context(driver, seed), spec)
+        with _following(driver):
+            entry, proof = _inject_to_stay(driver, seed, Roles(context).resolved(spec), seconds)
+    until = (
+        f" for {seconds:g} s" if seconds else "; heal it with `laila lab fault heal`" * (spec.kind != HOOK)
+    )
+    told = {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "proof": proof}
+    tell(options, told, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
+
+
+def _context(driver: Driver, seed: int, until: float = 0.0) -> FaultContext:
+    chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+    return FaultContext(driver, driver.topology.names, chance, ready=driver.wait_ready, until=until)
+
+
+@contextmanager
+def _following(driver: Driver, but: Collection[str] = ()) -> Iterator[None]:
+    """Let the faults of earlier commands follow the restarts since then, and those in the block. `but` has the ids of
+    faults that the block heals. Raises LabError when a fault cannot be applied again.
+    """
+    watch = RestartWatch(driver, driver.topology.names)
+    with ExitStack() as stack:
+        for entry in fault_journal.open_entries(driver.run):
+            if entry.starts and entry.id not in but:
+                fault = faults.make(_context(driver, entry.seed, entry.until), FaultSpec.parse(entry.spec))
+                fault.id, fault.facts = entry.fault_id, entry.facts
+                watch.add(follower := Follower(fault, entry.starts))
+                stack.callback(_hand_over_again, follower, entry)
+        with watch.watching():
+            watch.update()
+            yield
+            watch.update()
+
+
+def _hand_over_again(follower: Follower, entry: JournalEntry) -> None:
+    """Let what a follower has applied outlast this command; undo it if the fault was healed meanwhile."""
+    context = follower.fault.context
+    try:
+        if follower.gaps and not entry.path.exists():
+            follower.fault.undo(context.driver, entry.facts)
+        elif follower.starts != entry.starts and entry.path.exists():
+            _detach_agents(context)
+            entry.hand_over(entry.fault_id, entry.seed, follower.starts)
+    finally:
+        context.dismiss()
+    if follower.error is not None:
+        raise LabError(f"{entry.spec} could not be applied again after a restart; heal it: {follower.error}")
+
+
+def _detach_agents(context: FaultContext) -> None:
+    for agent in context.agents.values():
+        if not agent.stale:
+            agent.must("detach", seconds=max(0.0, context.until - time.time()))
+
+
+def _inject_to_stay(
+    driver: Driver, seed: int, spec: FaultSpec, seconds: float | None
+) -> tuple[JournalEntry, str]:
+    """Inject a fault that outlasts this command, until it is healed or its time is over, and prove it.
+
+    Returns its journal entry and the proof. Raises FaultHadNoEffect after undoing it, and LabError when it cannot be
+    injected here.
+    """
+    lasts = min(seconds or LONGEST, LONGEST)
+    context = _context(driver, seed, time.time() + lasts)
+    fault = faults.make(context, spec)
+    if why := fault.hindrance(context.driver, spec):
+        raise LabError(f"{spec.kind} cannot be done here: {why}")
+    entry = fault_journal.inject(fault, context.until)
+    try:
+        proof = fault.prove()
+        _detach_agents(context)
+        entry.hand_over(fault.id, seed, start_ids(driver, context.names))
+    except BaseException:
+        fault_journal.heal(fault, entry)
+        raise
+    finally:
+        context.dismiss()
+    if spec.kind == HOOK:  # nothing is broken
+        fault_journal.heal(fault, entry)
+    elif seconds is not None:
+        _heal_later(context, entry, lasts)
+    return entry, proof
+
+
+def _heal_later(context: FaultContext, entry: JournalEntry, seconds: float) -> None:
+    """Start a separate program that heals the fault in time, because not every fault ends by itself."""
+    words = ["lab", "fault", "heal", "--run", context.driver.run.run_id, "--after", f"{seconds:g}", entry.id]
+    subprocess.Popen(
+        [sys.executable, "-m", "laila.cli.main", *words],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        start_new_session=True,
+    ).returncode = 0  # the program outlives this command: no ResourceWarning
+
+
+def heal(options: argparse.Namespace) -> None:
+    if not 0 <= options.after <= LONGEST:
+        raise BadConfig(f"--after takes seconds from 0 to {LONGEST:g}, not {options.after:g}")
+    time.sleep(options.after)
+    run = persistent_labs.find(options.run_id)
+    known = {entry.id: entry for entry in fault_journal.open_entries(run)}
+    if unknown := [one for one in options.ids if one not in known]:
+        raise BadConfig(f"no fault {unknown[0]!r} is in effect; there are {', '.join(known) or 'none'}")
+    with persistent_labs.attached(run) as driver, _following(driver, but=options.ids or known):
+        left = healing.heal_all(driver, options.ids or None)
+    if left:
+        raise LabError(f"could not undo {'; '.join(left)}")
+    healed = [known[one].spec for one in options.ids or known]
+    tell(options, {"healed": healed}, "\n".join(f"healed: {one}" for one in healed) or "nothing is broken")
+
+
+def list_faults(options: argparse.Namespace) -> None:
+    """List the kinds of faults; with a lab, also whether it can have them, and those in effect."""
+    run = None
+    if options.run_id or sum(one.state == "standing" for one in run_registry.runs()) == 1:
+        run = persistent_labs.find(options.run_id)
+    hindrances: dict[str, str] = {}
+    broken: list[dict[str, Any]] = []
+    if run is not None:
+        with persistent_labs.attached(run) as driver:
+            hindrances = {name: fault.hindrance(driver) for name, fault in faults.KINDS.items()}
+            starts = start_ids(driver, driver.topology.names)
+        for entry in fault_journal.open_entries(run):
+            seconds = round(entry.until - time.time(), 1) if entry.until else None
+            broken.append(
+                {
+                    "id": entry.id,
+                    "fault": entry.spec,
+                    "nodes": entry.nodes,
+                    "seconds_left": seconds,
+                    "restarted": restarted(entry.starts, starts),
+                }
+            )
+    kinds, rows = [], []
+    for name, fault in faults.KINDS.items():
+        known = {key: f"{one.text} (default {one.default}{one.unit})" for key, one in fault.options.items()}
+        why = hindrances.get(name)
+        kinds.append({"kind": name, "breaks": fault.summary, "options": known, "hindrance": why})
+        rows.append([name, fault.summary, " ".join(known) or "-", "" if run is None else why or "yes"])
+    lines = [table(["fault", "what breaks", "options", "" if run is None else "can be done here"], rows)]
+    for one in broken:
+        left = f", {one['seconds_left']} s left" if one["seconds_left"] else ""
+        if one["restarted"]:
+            left += f"; it may be gone, because {', '.join(one['restarted'])} restarted since the last inject or heal"
+        lines.append(f"broken now: {one['id']} {one['fault']} on {', '.join(one['nodes'])}{left}")
+    told = {"run_id": run.run_id if run else None, "kinds": kinds, "broken": broken}
+    tell(options, told, "\n".join(lines))
+    if run is None and not options.json:
+        print(
+            "\nNo lab stands here (laila lab up); laila lab doctor says what this machine can do.",
+            file=sys.stderr,
+        )

@@ -1,0 +1,1 @@
+"""Output for people: formatting, HTML, tab completion and progress."""

@@ -1,0 +1,1 @@
+"""Addresses of database servers, and sessions with them."""

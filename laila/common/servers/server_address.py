@@ -1,0 +1,166 @@
+"""Addresses of database and storage servers (`scheme://user:secret@host/path?options`), and their error messages.
+
+No message, representation or cause of an error shows a password.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import re
+import traceback
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from types import ModuleType
+from typing import Any, TypeVar
+from urllib.parse import quote, unquote_plus, unquote_to_bytes
+
+from laila.errors import BadConfig, LailaError, LockUnavailable
+
+SEE_LOGIN = "see that it runs and lets this user in"
+_HIDDEN = "***"
+Raised = TypeVar("Raised", bound=LailaError)
+_HOST = r"(?:\[[^]@/?#]*\]|[^]:@/?#,[]*)(?::\d*)?"
+_PLACE = re.compile(rf"({_HOST}(?:,{_HOST})*)((?:/[^?#]*)?)(?:\?(?:\w+=.*)?)?", re.DOTALL)
+"""Hosts, path and options: what follows a login."""
+_LEAST_SECONDS = {"ttl": 0.5, "timeout": 0.05}
+
+
+def quoted(url: str) -> str:
+    """The address with each special letter of its user and password written as %XX.
+
+    About half of all S3 secrets contain a slash. Unquoted, it would end the host: the beginning of the secret would be
+    read as the name of the bucket, and shown in messages. Raises BadConfig when the end of the password is not clear.
+    """
+    scheme, mark, rest = url.partition("://")
+    end = _login_end(rest) if mark else 0
+    if not end:
+        return url
+    login = (quote(unquote_to_bytes(word), safe="") for word in rest[: end - 1].split(":", 1))
+    return f"{scheme}://{':'.join(login)}@{rest[end:]}"
+
+
+def _login_end(rest: str) -> int:
+    """Length of `user:password@` at the beginning of an address without its scheme; 0 when it has none.
+
+    The first @ ends it that hosts, a path and options can follow. An @ after `?name=` is part of an option.
+    """
+    if "@" not in rest:
+        return 0
+    for end in (0, *(found.end() for found in re.finditer("@", rest))):
+        place = _PLACE.fullmatch(rest, end)
+        if place is None:
+            continue
+        at = rest.rfind("@", *place.span(2))
+        if at < 0 or ":" not in rest[:at]:
+            return end
+        if end or ":" not in place[1] or "[" in place[1]:
+            break  # `me:a@b/c@d`: the password is a, or a@b/c
+        # `KEY:7/b@bucket`: this is no port, but the beginning of the secret
+    raise BadConfig(
+        "it is not clear where the password in this address ends; write @ as %40, : as %3A, / as %2F, ? as %3F, "
+        "# as %23 and % as %25 in the user, the password and the path"
+    )
+
+
+def split(
+    owner: str,
+    url: str | None,
+    names: tuple[str, ...],
+    arguments: Mapping[str, Any],
+    login: tuple[str, str] | None = None,
+) -> tuple[dict[str, Any], str]:
+    """Split an address into the options with these names, and the address without them. Raises BadConfig.
+
+    `arguments` other than None take precedence over the address. `ttl` and `timeout` become seconds. `owner`, such as
+    "a pool", is for messages. `login`: user and password for an address without them.
+    """
+    if not isinstance(url, str):
+        raise BadConfig(f"the address of a server is text, not {type(url).__name__}")
+    url = quoted(url)
+    if login is not None:
+        scheme, _, rest = url.partition("://")
+        if _login_end(rest):
+            raise BadConfig("the address of a server has a user already; give user and password once")
+        url = f"{scheme}://{':'.join(quote(word, safe='') for word in login)}@{rest}"
+    before, mark, query = url.partition("?")
+    options: dict[str, Any] = {}
+    kept = []
+    for part in query.split("&") if mark else ():
+        name, _, value = part.partition("=")
+        if name in names:
+            options[name] = unquote_plus(value)
+            if name in _LEAST_SECONDS:
+                with contextlib.suppress(ValueError):  # the text is refused below
+                    options[name] = float(options[name])
+        else:
+            kept.append(part)
+    options.update({name: value for name, value in arguments.items() if value is not None})
+    for name, least in _LEAST_SECONDS.items():
+        seconds = options.get(name, least)
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least <= seconds <= 86400:
+            raise BadConfig(f"{name} of {owner} is {least:g} to 86400 seconds, not {seconds!r}")
+    return options, before + (mark + "&".join(kept) if any(kept) else "")
+
+
+class UnsuitableServerError(Exception):
+    """The server answers, but it cannot keep laila's guarantees. Locks and pools raise an error of laila instead.
+
+    `reason` is an errno name, and `executed` says whether the server ran the request nevertheless.
+    """
+
+    def __init__(self, problem: str, advice: str, reason: str = "ENOTSUP", *, executed: bool = False) -> None:
+        super().__init__(problem)
+        self.advice = advice
+        self.reason = reason
+        self.executed = executed
+
+
+@dataclass(frozen=True, slots=True)
+class ServerAddress:
+    """A server. `kind` is its name for people, `where` its address without user and password."""
+
+    kind: str
+    where: str
+    secret: str = field(default="", repr=False)
+
+    def __str__(self) -> str:
+        return f"the {self.kind} server at {self.where}"
+
+    def hide(self, text: str) -> str:
+        """Remove the password from a text: some servers repeat input that they did not understand."""
+        for secret in filter(None, (self.secret, quote(self.secret, safe=""))):
+            text = text.replace(secret, _HIDDEN)
+        return text
+
+    def said(self, error: BaseException | str) -> str:
+        """The error of the client library in one line, without a full stop."""
+        return self.hide(one_line(error)).rstrip(".")
+
+    def caused(self, found: Raised, error: BaseException) -> Raised:
+        """`found`, with the client library's error as its cause if that shows no secret."""
+        shown = "".join(traceback.format_exception(error))
+        found.__cause__ = error if self.hide(shown) == shown else None
+        found.__suppress_context__ = True
+        return found
+
+    def cannot_lock(self, error: BaseException, reason: str = "", advice: str = SEE_LOGIN) -> LockUnavailable:
+        """Return the error to raise for a failed request of a lock service. `reason` replaces the error's own text."""
+        text = f"{self} cannot lock now: {self.said(reason or error)}; {advice}"
+        return self.caused(LockUnavailable(text), error)
+
+
+def one_line(error: BaseException | str) -> str:
+    """Return the message in one line; the name of the error's class when it has none."""
+    return " ".join(str(error).split()) or type(error).__name__
+
+
+def client_library(needed_by: str, module: str, extra: str) -> ModuleType:
+    """Import a client library. Raises BadConfig that names the extra to install."""
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        raise BadConfig(
+            f"{needed_by} needs {module.partition('.')[0]}, which is not installed; run: pip install "
+            f"'laila-kit[{extra}]'"
+        ) from error

@@ -1,0 +1,1 @@
+"""The operating system: durable files, mounts, the home directory, forks and macOS."""

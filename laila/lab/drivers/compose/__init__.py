@@ -1,0 +1,1 @@
+"""Nodes as services of a compose project."""

@@ -1,0 +1,165 @@
+"""The files that a compose project mounts, for an engine that does not see this program's files.
+
+The engine looks for the source of a bind mount on its own machine, and makes an empty directory if there is none. So
+when the lab runs in a container, or the engine on another machine, each source is replaced:
+
+- One that the job's container has mounted itself gets its path on the engine's machine, and stays shared.
+- One that only this program has is copied into a volume of the run. Changes by the nodes do not come back.
+- Any other stays, such as /proc or a directory that only the engine's machine has.
+"""
+
+from __future__ import annotations
+
+import tarfile
+import tempfile
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from docker.errors import APIError
+from docker.types import Mount
+
+from laila.errors import LabError
+from laila.lab.drivers.compose.file import Table
+
+MAX_COPIED = 1 << 30
+"""Bytes that are copied for one run."""
+_KERNEL = ("/proc", "/sys", "/dev")
+_TARGET = "/files"
+
+
+def sources(table: Table) -> Iterator[tuple[Table, str]]:
+    """Each table that names a file for the engine to mount, and the key of the path in it."""
+    for service in table["services"].values():
+        yield from ((mount, "source") for mount in service["volumes"] if mount["type"] == "bind")
+    for kind in ("secrets", "configs"):
+        yield from ((one, "file") for one in (table.get(kind) or {}).values() if "file" in one)
+    for volume in (table.get("volumes") or {}).values():
+        options = (volume or {}).get("driver_opts") or {}
+        if {"bind", "rbind"} & set(options.get("o", "").split(",")) and "device" in options:
+            yield options, "device"
+
+
+class BindSources:
+    """Makes the sources of one project visible to the engine.
+
+    `job_mounts` are those of `JobContainer.mounts`, or None if this program does not run in a container of the engine.
+    `volume` is the name of the volume for copies, which gets the `labels`.
+    """
+
+    def __init__(
+        self, client: Any, job_mounts: Mapping[str, str] | None, volume: str, labels: Mapping[str, str]
+    ) -> None:
+        self._client = client
+        self._job_mounts = job_mounts
+        self._volume = volume
+        self._labels = dict(labels)
+
+    def relocate(self, table: Table, project_directory: str) -> None:
+        """Replace the sources in a table. Raises LabError, or an error of the engine's SDK."""
+        local: list[tuple[Table, str, Path]] = []
+        for holder, key in sources(table):
+            path = Path(holder[key]).resolve()
+            if shared := self._on_engines_machine(path):
+                holder[key] = shared
+            elif _can_be_copied(path) or (not path.exists() and self._is_jobs_own(path, project_directory)):
+                local.append((holder, key, path))
+        if not local:
+            return
+        with self._empty_image() as image:
+            if self._job_mounts is None:  # the two may share directories, as a job and Docker-in-Docker do
+                local = [
+                    (holder, key, path) for holder, key, path in local if not self._has(image, holder[key])
+                ]
+            root = self._copy(image, {path for _, _, path in local}) if local else ""
+        for holder, key, path in local:
+            holder[key] = f"{root}{path}"
+            (holder.get("bind") or {}).pop(
+                "propagation", None
+            )  # the engine chooses it below its own directory
+
+    def _is_jobs_own(self, path: Path, project_directory: str) -> bool:
+        """Whether a missing directory, which the engine makes, must not outlast the job on the engine's machine."""
+        return self._job_mounts is not None and path.is_relative_to(Path(project_directory).resolve())
+
+    def _on_engines_machine(self, path: Path) -> str:
+        """The engine's path of a file that the job's container has mounted; empty for other files."""
+        points = {Path(point).resolve(): source for point, source in (self._job_mounts or {}).items()}
+        point = next((one for one in (path, *path.parents) if one in points), None)
+        if point is None or not points[point]:
+            return ""
+        return str(PurePosixPath(points[point], path.relative_to(point)))
+
+    @contextmanager
+    def _empty_image(self) -> Iterator[str]:
+        """An image for containers that never start. The images of the project may not be pulled or built yet."""
+        api = self._client.api
+        api.import_image_from_data(bytes(tarfile.RECORDSIZE), repository=self._volume)
+        try:
+            yield self._volume
+        finally:
+            api.remove_image(self._volume, force=True)
+
+    @contextmanager
+    def _container(self, image: str, mount: Any) -> Iterator[Any]:
+        container = self._client.containers.create(
+            image, ["none"], mounts=[mount], labels=self._labels, network_mode="none"
+        )
+        try:
+            yield container
+        finally:
+            container.remove(force=True)
+
+    def _has(self, image: str, source: str) -> bool:
+        """Whether the engine's machine has a path: the engine refuses a container with a missing source."""
+        try:
+            with self._container(image, Mount(_TARGET, source, type="bind", read_only=True)):
+                return True
+        except APIError as error:
+            if "does not exist" in str(error) or "no such file" in str(error):
+                return False
+            raise
+
+    def _copy(self, image: str, paths: Collection[Path]) -> str:
+        """Copy files into the volume, each under its whole path. Returns the volume's path on the engine's machine."""
+        volume = self._client.volumes.create(self._volume, labels=self._labels)
+        with ExitStack() as stack:
+            archive = stack.enter_context(tempfile.TemporaryFile())
+            _pack(archive, paths)
+            archive.seek(0)
+            container = stack.enter_context(self._container(image, Mount(_TARGET, self._volume)))
+            container.put_archive(_TARGET, archive)
+        return str(volume.attrs["Mountpoint"])
+
+
+def _can_be_copied(path: Path) -> bool:
+    of_the_kernel = path == path.parent or any(path.is_relative_to(place) for place in _KERNEL)
+    return not of_the_kernel and (path.is_file() or path.is_dir())
+
+
+def _pack(file: Any, paths: Collection[Path]) -> None:
+    """Write an archive that keeps owners and modes. A missing path becomes an empty directory. Raises LabError."""
+    size = 0
+
+    def counted(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+        nonlocal size
+        size += entry.size
+        if size > MAX_COPIED:
+            raise OSError(f"the mounted files exceed {MAX_COPIED >> 20} MiB")
+        return entry
+
+    with tarfile.open(fileobj=file, mode="w") as archive:
+        for path in sorted(paths):
+            if not path.exists():
+                directory = tarfile.TarInfo(str(path).lstrip("/"))
+                directory.type, directory.mode = tarfile.DIRTYPE, 0o755
+                archive.addfile(directory)
+            elif not any(parent in paths for parent in path.parents):
+                try:
+                    archive.add(path, filter=counted)
+                except OSError as error:
+                    raise LabError(
+                        f"the engine does not see {path}, and it cannot be copied there ({error}); put it into the "
+                        "image, or into a directory that the engine's machine shares with this one"
+                    ) from error

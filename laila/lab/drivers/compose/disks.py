@@ -1,0 +1,124 @@
+"""Disks for the volumes of a compose project: which volumes get one, and which of them a power loss strikes.
+
+Every volume that a node may write gets a disk, unless the file says where its data is (`external`, `driver`,
+`driver_opts`). The disk of a node's state has the node's name; disk-full and slow-fsync act on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from laila.errors import BadConfig
+from laila.lab.drivers.base import Storage, shared_with
+from laila.lab.drivers.compose.file import Table
+from laila.lab.drivers.docker.driver import CLOCKS_DIR
+
+_BIND = "is a path of this machine; mount a named volume instead"
+_FOREIGN = "is a volume that is external, has a driver or driver options, or comes from a new image's VOLUME"
+_NONE = "is the container's own file system, and it writes to no volume"
+
+
+@dataclass(slots=True)
+class DiskPlan:
+    """The disks of a project."""
+
+    disks: dict[str, str] = field(default_factory=dict)
+    """The name of the disk of each volume."""
+    states: dict[str, str] = field(default_factory=dict)
+    """For each node that has a disk of its own, where it mounts it."""
+    why: str = ""
+    """Why some node has no disk of its own, and what to do; empty when all have one."""
+
+
+def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Mapping[str, str]) -> None:
+    """Name the anonymous volumes of a service, and the paths that its image declares with VOLUME, in place."""
+    settings = table["services"][service]
+    mounts, in_memory = settings["volumes"], settings.get("tmpfs") or ()
+    taken = {one["target"].rstrip("/") for one in mounts}
+    taken |= {
+        one.partition(":")[0].rstrip("/")
+        for one in ([in_memory] if isinstance(in_memory, str) else in_memory)
+    }
+    for path in () if settings.get("volumes_from") else of_image:  # else another service may bring the path
+        if path.rstrip("/") not in taken:
+            mounts.append({"type": "volume", "target": path})
+    for number, one in enumerate(mounts):
+        if one["type"] == "volume" and not one.get("source"):
+            one["source"] = f"laila-lab-{service}-{number}"
+            table["volumes"][one["source"]] = {"labels": dict(labels)}
+
+
+def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
+    """Plan the disks. `nodes` has for each service its node, and the path of its state if the topology has it.
+
+    Raises BadConfig when a node mounts nothing at that path.
+    """
+    written = {service: _written(table, service) for service in table["services"]}
+    found = DiskPlan()
+    for service, (node, state) in nodes.items():
+        if state and all(one["target"] != state for one in table["services"][service]["volumes"]):
+            raise BadConfig(
+                f"{service} mounts no volume at {state}; mount a named one there, or change `state`"
+            )
+        others = {volume for other, its in written.items() if other != service for volume in its.values()}
+        found.disks |= {volume: f"volume.{volume}" for volume in written[service].values()}
+        own = [
+            path for path, volume in written[service].items() if volume not in others and state in ("", path)
+        ]
+        if len(own) == 1:
+            found.disks[written[service][own[0]]], found.states[node] = node, own[0]
+        elif own:
+            found.why = f"{node} has volumes at {', '.join(own)}: set `state` in its [[nodes]] to one of them"
+        else:
+            found.why = (
+                f"{node} has no disk of its own: it must mount a plain volume that no other service writes"
+            )
+    return found
+
+
+def _written(table: Table, service: str) -> dict[str, str]:
+    """The volumes that a service may write and that can get a disk, by their path in it."""
+
+    def plain(volume: Mapping[str, Any]) -> bool:
+        return (
+            volume.get("driver", "local") == "local"
+            and not volume.get("external")
+            and not volume.get("driver_opts")
+        )
+
+    mounts = (
+        one for one in table["services"][service]["volumes"] if one["type"] == "volume" and one.get("source")
+    )
+    return {
+        one["target"]: one["source"]
+        for one in mounts
+        if not one.get("read_only") and plain(table["volumes"].get(one["source"]) or {})
+    }
+
+
+def storage(
+    mounts: Mapping[str, Sequence[Mapping[str, Any]]], nodes: Mapping[str, str], disks: Mapping[str, str]
+) -> list[Storage]:
+    """See Driver.storage. `mounts` are those of each running service, as the engine lists them. `nodes` are the
+    services that lose power, with their nodes. `disks` has the disks, by the engine's names of their volumes.
+    """
+    found = []
+    for service, node in nodes.items():
+        written = [
+            one for one in mounts.get(service, ()) if one.get("RW") and one["Destination"] != CLOCKS_DIR
+        ]
+        if not written:
+            found.append(Storage(node, "/", why=_NONE))
+        for one in sorted(written, key=lambda one: str(one["Destination"])):
+            name = one.get("Name", "")
+            if name in disks:
+                using = {other for other, its in mounts.items() if any(it.get("Name") == name for it in its)}
+                why = shared_with(using - set(nodes))
+                found.append(Storage(node, one["Destination"], "" if why else disks[name], why))
+            elif one["Type"] != "tmpfs":  # a tmpfs is erased with its container
+                found.append(
+                    Storage(node, one["Destination"], why=_BIND if one["Type"] == "bind" else _FOREIGN)
+                )
+    return found

@@ -1,0 +1,234 @@
+"""Fixed host ports of a compose file that its own services may dial.
+
+A run normally publishes at free ports, so that it can run beside the user's own stack. A service that dials the host at
+a fixed port would then reach that stack. So where the file refers to the host, the run keeps the fixed ports, and is
+refused if another program has one of them. The search errs on that side: a wrong guess only costs a refusal.
+"""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import itertools
+import json
+import os
+import re
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from socket import gethostname
+from typing import Any
+
+from laila.lab.drivers.compose.file import PROJECT_LABEL, Table, is_fixed
+from laila.lab.drivers.docker.engine import RUN_LABEL
+
+_HOST_NAMES = (
+    "host-gateway",
+    "host.docker.internal",
+    "gateway.docker.internal",
+    "host.containers.internal",
+    "host.lima.internal",
+    "172.17.0.1",
+)
+"""What containers call their host with Docker, podman and Lima; the last one is on Docker's default bridge."""
+_IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w.])")
+_NAME_AND_PORT = re.compile(r"(?<![\w.-])([\w.-]+):(\d+)\b")
+_ADVERTISED = re.compile(r'(?i)(?:advertis|announce)[^"]*(?:"[:,] "[^"]*)?')
+"""A setting such as KAFKA_ADVERTISED_LISTENERS with its value, in JSON."""
+_NOT_SETTINGS = ("image", "build", "ports", "volumes", "networks")
+"""Keys of a service that hold names and addresses, but none that it dials."""
+_SKIPPED = ("node_modules", "site-packages", "lab-runs")
+"""Directories of libraries and of the lab's own reports, which say nothing about what a service dials."""
+_MAX_FILES = 5000
+"""Maximum number of files that are searched in one directory tree."""
+_MAX_FILE_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class FixedPort:
+    """An entry of `ports` that names its port of the host."""
+
+    service: str
+    protocol: str
+    published: str
+    """A port, or a range such as `8000-8002`."""
+    host_ip: str = ""
+
+    @property
+    def numbers(self) -> range:
+        first, _, last = self.published.partition("-")
+        return range(int(first), int(last or first) + 1)
+
+
+def fixed_ports(table: Table) -> list[FixedPort]:
+    """The fixed host ports of all services."""
+    return [
+        FixedPort(name, port.get("protocol", "tcp"), str(port["published"]), port.get("host_ip", ""))
+        for name, service in table["services"].items()
+        for port in service.get("ports") or ()
+        if is_fixed(port)
+    ]
+
+
+def host_reference(table: Table, directory: str, engine_host: str = "") -> str:
+    """Say how a service may reach a fixed port of the host; empty when there is no sign of that, or no such port.
+
+    `directory` is the project's, and `engine_host` the engine's machine if that is another one.
+    """
+    if not (ports := {number for port in fixed_ports(table) for number in port.numbers}):
+        return ""
+    own, searched = _own_names(table), set[Path]()
+    for name, service in table["services"].items():
+        if service.get("network_mode") == "host":
+            return f"{name} uses the host's network"
+        settings = _settings(table, service)
+        if found := _host_in(settings, own, engine_host) or _port_in(settings, ports, own):
+            return f"the settings of {name} contain {found}"
+        for file in _files(table, service, Path(directory), searched):
+            if found := _host_in(_read(file), own, engine_host):
+                return f"{file}, a file of {name}, contains {found}"
+    return ""
+
+
+def conflict(client: Any, ports: Sequence[FixedPort], project: str) -> str:
+    """Say which of a project's ports somebody else has; empty when all are free.
+
+    Another run of the lab has its ports also while its nodes are down.
+    """
+    containers = client.containers.list(all=True, ignore_removed=True)
+    others = [one for one in containers if one.labels.get(PROJECT_LABEL) != project]
+    for port in ports:
+        holders = [f"the container {one.name}" for one in others if _publishes(one, port)]
+        if not holders and client.endpoint.socket and any(_in_use(port, number) for number in port.numbers):
+            holders = ["another program"]
+        if holders:
+            return f"{holders[0]} has the host's port {port.published}, which {port.service} publishes"
+    return ""
+
+
+# -- references to the host
+
+
+def _own_names(table: Table) -> set[str]:
+    """The names and fixed addresses of the project's own containers."""
+    names = set(table["services"])
+    for service in table["services"].values():
+        names.add(service.get("hostname", ""))
+        for network in (service.get("networks") or {}).values():
+            names.update((network or {}).get("aliases", ()), [(network or {}).get("ipv4_address", "")])
+    return names
+
+
+def _settings(table: Table, service: Table) -> str:
+    """All that a service is told by the compose file, as one text: environment, commands, hosts, inline configs."""
+    configs = [table["configs"][one["source"]].get("content") for one in service.get("configs") or ()]
+    told = {key: value for key, value in service.items() if key not in _NOT_SETTINGS}
+    return json.dumps([told, configs]).replace("\\n", " ")
+
+
+def _host_in(text: str, own: set[str], engine_host: str) -> str:
+    """A name or an address of the host in a text; empty when there is none."""
+    names = [name for name in (*_HOST_NAMES, engine_host) if name and name in text]
+    patterns = [rf"{re.escape(name)}(?!\w)" for name in names]
+    if (machine := gethostname().partition(".")[0]) not in {*own, "localhost"} and machine in text:
+        # A machine's name may be a common word, so it counts only with a port, or as the whole value of a variable.
+        patterns += [rf"{re.escape(machine)}[.\w-]*:\d+", rf'(?<=": "){re.escape(machine)}(?=")']
+    for pattern in patterns:
+        if found := re.search(rf"(?<![\w.-]){pattern}", text):
+            return found[0]
+    return next((ip for ip in dict.fromkeys(_IPV4.findall(text)) if _is_local(ip)), "")
+
+
+def _port_in(text: str, ports: set[int], own: set[str]) -> str:
+    """An address in a text that has one of these ports and may be the host's, such as `dev.example.com:9092`."""
+    for found in _NAME_AND_PORT.finditer(text):
+        name = found[1]
+        inside = name in own or name.startswith(("127.", "0.0.0.0")) or name.endswith(".localhost")  # noqa: S104
+        if int(found[2]) in ports and "." in name and not inside:
+            return found[0]
+    # A service that advertises a loopback address sends the clients on this machine there.
+    for found in _NAME_AND_PORT.finditer(" ".join(_ADVERTISED.findall(text))):
+        if int(found[2]) in ports and found[1] in ("localhost", "127.0.0.1"):
+            return found[0]
+    return ""
+
+
+def _is_local(text: str) -> bool:
+    """Whether this machine has the address, on another interface than loopback: only then can it be bound."""
+    try:
+        address = ipaddress.IPv4Address(text)
+        with socket.socket() as probe:
+            probe.bind((text, 0))
+    except (ValueError, OSError):
+        return False
+    return not (address.is_loopback or address.is_unspecified or address.is_multicast or address.is_reserved)
+
+
+def _files(table: Table, service: Table, directory: Path, searched: set[Path]) -> Iterator[Path]:
+    """The files that a service mounts or is built from, except those in `searched`, to which they are added.
+    Mounted directories outside the project are left out: those are `/proc`, `/var/log` and the like.
+    """
+    sources = [one["source"] for one in service["volumes"] if one.get("type") == "bind"]
+    for kind in ("configs", "secrets"):
+        sources += [table[kind][one["source"]].get("file") for one in service.get(kind) or ()]
+    context = (service.get("build") or {}).get("context")
+    for source in map(Path, filter(None, (*sources, context))):
+        is_directory = os.path.isdir(source)  # noqa: PTH112  Path.is_dir raises without permission
+        own = str(source) == context or source.resolve().is_relative_to(directory.resolve())
+        if source not in searched and (own or not is_directory):
+            searched.add(source)
+            yield from itertools.islice(_walk(source), _MAX_FILES) if is_directory else [source]
+
+
+def _walk(top: Path) -> Iterator[Path]:
+    for parent, directories, files in os.walk(top):
+        directories[:] = sorted(name for name in directories if name[0] != "." and name not in _SKIPPED)
+        yield from (Path(parent, name) for name in sorted(files) if not name.endswith(".md"))
+
+
+def _read(file: Path) -> str:
+    """The text of a small regular file; empty for anything else, and for a file that only the engine may read."""
+    with suppress(OSError):
+        if file.is_file() and 0 < file.stat().st_size <= _MAX_FILE_BYTES:
+            data = file.read_bytes()
+            return "" if b"\0" in data else data.decode("utf-8", "replace")
+    return ""
+
+
+# -- who has a port
+
+
+def _publishes(container: Any, port: FixedPort) -> bool:
+    if RUN_LABEL in container.labels and container.status not in ("running", "paused"):
+        published = container.attrs["HostConfig"].get("PortBindings")
+    else:
+        published = container.attrs["NetworkSettings"].get("Ports")
+    return any(
+        exposed.endswith(f"/{port.protocol}")
+        and binding["HostPort"] in {port.published, *map(str, port.numbers)}
+        and _overlap((binding.get("HostIp", ""), port.host_ip))
+        for exposed, bindings in (published or {}).items()
+        for binding in bindings or ()
+    )
+
+
+def _overlap(addresses: Sequence[str]) -> bool:
+    return len(set(addresses)) == 1 or any(one in ("", "0.0.0.0", "::") for one in addresses)  # noqa: S104
+
+
+def _in_use(port: FixedPort, number: int) -> bool:
+    """Whether a program of this machine has the port."""
+    family = socket.AF_INET6 if ":" in port.host_ip else socket.AF_INET
+    tcp = port.protocol == "tcp"
+    with socket.socket(family, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, tcp)  # closed connections do not count
+        try:
+            probe.bind((port.host_ip, number))
+        except PermissionError:  # a port below 1024, which only the engine may bind
+            probe.settimeout(5.0)
+            return tcp and probe.connect_ex((port.host_ip or "127.0.0.1", number)) == 0
+        except OSError as error:
+            return error.errno == errno.EADDRINUSE  # the engine reports other errors
+    return False

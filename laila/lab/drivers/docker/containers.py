@@ -1,0 +1,358 @@
+"""Operations in one container: programs, files, limits, and the parts that a network volume needs.
+
+A program has one hijacked connection of the engine. The engine frames the two outputs as `stream, 0, 0, 0, length
+(4 bytes, big-endian)`. Input is written to the connection itself, and half-closing the connection ends it. Output is
+read through the buffered reader that parsed the engine's answer, so that bytes which arrived together with the answer
+are not lost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import ipaddress
+import socket
+import struct
+import tarfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from laila.common.host_port import format_address
+from laila.common.line_channel import LineChannel, Output, Program
+from laila.errors import LabError
+from laila.lab.drivers.base import Interface, PublishedPort
+from laila.lab.drivers.docker.engine import tar_of
+from laila.lab.drivers.linux.cgroups import Usage
+from laila.lab.remote.supervisor import until
+from laila.lab.topology import Topology
+
+_HEADER = struct.Struct(">BxxxL")
+_TICK = 0.05
+"""Seconds between two questions whether a program has ended."""
+
+
+class ContainerProgram(Program):
+    """A program in a container. Without `user` it runs as the container's user; `environment` is added to the
+    container's.
+    """
+
+    def __init__(
+        self,
+        api: Any,
+        container: str,
+        argv: Sequence[str],
+        *,
+        stdin: bool = True,
+        user: str = "",
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__()
+        self._api, self._stdin = api, stdin
+        more = {"stdout": True, "stderr": True, "environment": dict(environment or {})}
+        self._id: str = api.exec_create(container, list(argv), stdin=stdin, user=user, **more)["Id"]
+        self._raw: Any = api.exec_start(self._id, socket=True)
+        self._reader: Any = self._raw._response.raw._fp.fp
+        self._socket: socket.socket = getattr(self._raw, "_sock", self._raw)
+        self._socket.settimeout(None)
+
+    def send(self, data: bytes) -> None:
+        self._socket.sendall(data)
+
+    def end_input(self) -> bool:
+        if self._stdin:
+            with contextlib.suppress(OSError):  # it ended first
+                self._socket.shutdown(socket.SHUT_WR)
+        return True
+
+    def receive(self) -> tuple[int, bytes]:
+        header = self._exactly(_HEADER.size)
+        if len(header) < _HEADER.size:
+            return 0, b""
+        stream, length = _HEADER.unpack(header)
+        return stream, self._exactly(length)
+
+    def _exactly(self, count: int) -> bytes:
+        """The next bytes; fewer than `count` only at the end."""
+        try:
+            return bytes(self._reader.read(count))
+        except (OSError, ValueError):
+            return b""  # closed by another thread: treated as the end
+
+    def wait(self, timeout: float) -> bool:
+        """See Program.wait. The engine is asked, because it can know the exit code later than the outputs end."""
+        return until(lambda: self._facts().get("ExitCode", 0) is not None, timeout, _TICK)
+
+    def code(self) -> int:
+        if (code := self._facts().get("ExitCode")) is None:
+            raise LabError("the engine does not know its exit code")
+        return int(code)
+
+    def _facts(self) -> dict[str, Any]:
+        """The engine's facts about the program; empty when its container is gone."""
+        try:
+            facts = dict(self._api.exec_inspect(self._id))
+        except Exception:  # errors of the SDK or of its HTTP transport
+            return {}
+        return {**facts, "ExitCode": None} if facts.get("Running") else facts  # podman says 0 until it ends
+
+    def cut(self) -> None:
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        self.cut()
+        self._raw._response.close()
+        self._raw.close()
+        self._socket.close()  # the SDK's own objects leave it open
+
+
+# -- addresses and processes
+
+
+def host_of(engine: Any, container: Any) -> str:
+    """The IP address of a running container on its first network. Raises LabError when it has none. Its name is no
+    substitute, because this machine may resolve that name to another server.
+    """
+    mode = str(container.attrs["HostConfig"].get("NetworkMode"))
+    if mode == "host":
+        return "127.0.0.1"
+    if mode.startswith("container:"):
+        return host_of(engine, engine.containers.get(mode.partition(":")[2]))
+    places = [place for _, place in sorted((container.attrs["NetworkSettings"]["Networks"] or {}).items())]
+    found = [place.get(key) for key in ("IPAddress", "GlobalIPv6Address") for place in places]
+    if not (address := next(filter(None, found), "")):
+        raise LabError(f"the container {container.name} has no address: it does not run, or is on no network")
+    return str(address)
+
+
+def published(container: Any, port: int, machine: str) -> str:
+    """The `host:port` at which this machine reaches a published TCP port; empty when there is none. `machine` is the
+    engine's machine, if that is another one: then its loopback addresses are of no use.
+    """
+    for one in (container.attrs["NetworkSettings"].get("Ports") or {}).get(f"{port}/tcp") or ():
+        host = ipaddress.ip_address(one.get("HostIp") or "0.0.0.0")  # noqa: S104  podman leaves it empty
+        if not (machine and host.is_loopback):
+            reached = (machine or "127.0.0.1") if host.is_unspecified else str(host)
+            return format_address(reached, int(one["HostPort"]))
+    return ""
+
+
+def published_ports(container: Any, *, loopback: bool) -> tuple[PublishedPort, ...]:
+    """The TCP and UDP ports of the host that lead other containers to this one. `loopback`: they also reach those at
+    the host's loopback address, as with Docker Desktop and rootless engines.
+    """
+    found = []
+    for exposed, bindings in (container.attrs["NetworkSettings"].get("Ports") or {}).items():
+        protocol = exposed.partition("/")[2]
+        for binding in bindings or ():
+            host = ipaddress.ip_address(binding.get("HostIp") or "0.0.0.0")  # noqa: S104  podman leaves it empty
+            if protocol in ("tcp", "udp") and (loopback or not host.is_loopback):
+                address = "" if host.is_unspecified or host.is_loopback else str(host)
+                found.append(PublishedPort(protocol, int(binding["HostPort"]), address))
+    return tuple(dict.fromkeys(found))
+
+
+def interfaces(container: Any) -> tuple[Interface, ...]:
+    """The addresses of a running container in each of its subnets. On an internal network the engine names no gateway,
+    though the host has the first address there too.
+    """
+    found = []
+    for network in container.attrs["NetworkSettings"]["Networks"].values():
+        for ip, prefix, gateway in (
+            ("IPAddress", "IPPrefixLen", "Gateway"),
+            ("GlobalIPv6Address", "GlobalIPv6PrefixLen", "IPv6Gateway"),
+        ):
+            if network.get(ip):
+                address = ipaddress.ip_interface(f"{network[ip]}/{network[prefix]}")
+                host = network.get(gateway) or address.network.network_address + 1
+                found.append(Interface(address, ipaddress.ip_address(host)))
+    return tuple(found)
+
+
+def local_pid(container: Any) -> int:
+    """The pid of a container's main process on this machine; 0 when there is none. The engine's pid may be that of
+    another machine or pid namespace, and belong to another process here.
+    """
+    pid = int(container.attrs["State"]["Pid"])
+    try:
+        seen = [Path(f"/proc/{pid}/{name}").read_text(errors="replace") for name in ("cgroup", "mountinfo")]
+    except OSError:
+        return 0
+    return pid if any(container.id in text for text in seen) else 0
+
+
+# -- files
+
+_WRITE = 'mkdir -p "$1" && head -c "$3" >"$1/$2"'
+"""The shell command that writes its input to a file. It reads the exact size of the file, so that it ends by itself."""
+
+
+def carry(engine: Any, container: Any, directory: str, files: Mapping[str, bytes]) -> None:
+    """Put files into a directory of a running container, readable by all users. Raises LabError, or an error of the
+    engine's SDK.
+    """
+    for name, data in files.items():
+        if _hidden(container, directory):
+            _write_by_shell(engine, container, directory, name, data)
+        else:
+            container.put_archive("/", tar_of(f"{directory.lstrip('/')}/{name}", data, 0o755, 0))
+
+
+def fetch(container: Any, path: str) -> tuple[tarfile.TarInfo, bytes | None]:
+    """Owner, mode and plain name of a path in a container, and its bytes if it is a file. Raises errors of the engine's
+    SDK.
+    """
+    parts, _ = container.get_archive(path)
+    with tarfile.open(fileobj=io.BytesIO(b"".join(parts))) as packed:
+        info = packed.getmembers()[0]  # the path itself; the files of a directory follow it
+        file = packed.extractfile(info) if info.isfile() else None
+        return info, None if file is None else file.read()
+
+
+def on_volume(container: Any, directory: str) -> bool:
+    """Whether a directory of a container is on a volume or a bind mount, which another container can mount too."""
+    mounts = [one for one in container.attrs.get("Mounts") or [] if one.get("Type") in ("volume", "bind")]
+    return any(f"{directory}/".startswith(f"{one['Destination'].rstrip('/')}/") for one in mounts)
+
+
+def run_on_volumes(
+    engine: Any,
+    container: Any,
+    argv: Sequence[str],
+    timeout: float,
+    user: str | None,
+    labels: Mapping[str, str],
+) -> Output:
+    """Run a program in a temporary container with the image and the volumes of another one, and without `user` as its
+    user. It has no network. Raises errors of the engine's SDK, also after `timeout` seconds.
+    """
+    helper = engine.containers.create(
+        container.attrs["Image"],
+        entrypoint=list(argv),
+        user=user or container.attrs["Config"].get("User") or "",
+        group_add=container.attrs["HostConfig"].get("GroupAdd"),
+        volumes_from=[container.id],
+        labels=dict(labels),
+        network_mode="none",
+        healthcheck={"test": ["NONE"]},
+        log_config={"type": "json-file"},  # the engine's default may keep no output
+    )
+    try:
+        helper.start()
+        code = int(helper.wait(timeout=timeout)["StatusCode"])
+        return Output(code, helper.logs(stdout=True, stderr=False), helper.logs(stdout=False, stderr=True))
+    finally:
+        helper.remove(force=True, v=True)  # the engine keeps the volumes that the other container has
+
+
+def _hidden(container: Any, directory: str) -> bool:
+    """Whether the engine cannot put files there, because the root is read-only or the directory is in memory."""
+    settings = container.attrs["HostConfig"]
+    in_memory = [*(settings.get("Tmpfs") or {})]
+    in_memory += [
+        one["Destination"] for one in container.attrs.get("Mounts") or [] if one.get("Type") == "tmpfs"
+    ]
+    above = [f"{place.rstrip('/')}/" for place in in_memory]
+    return bool(settings.get("ReadonlyRootfs")) or any(f"{directory}/".startswith(place) for place in above)
+
+
+def _write_by_shell(engine: Any, container: Any, directory: str, name: str, data: bytes) -> None:
+    """Write a file by a shell in the container."""
+    argv = ["sh", "-c", _WRITE, "sh", directory, name, str(len(data))]
+    channel = LineChannel(ContainerProgram(engine.api, container.id, argv))
+    said = b""
+    try:
+        channel.send(data)
+        said = b"\n".join(channel.lines())
+    finally:
+        code = channel.close()
+    if code != 0:
+        why = (channel.stderr() or said.decode("utf-8", "replace")).strip() or f"exit code {code}"
+        raise LabError(
+            f"cannot copy {name} to {directory} of {container.name}, which is read-only or in memory there: {why}; "
+            "give it a writable tmpfs at /tmp and a shell, or put the client into its image"
+        )
+
+
+# -- limits
+
+
+def usage_of(api: Any, container: str) -> Usage:
+    """The current usage and the limits of a container. `api` is the SDK's low-level client."""
+    stats = api.stats(container, stream=False, one_shot=True)
+    limits = api.inspect_container(container)["HostConfig"]
+    return Usage(
+        memory=int(stats.get("memory_stats", {}).get("usage", 0)),
+        pids=int(stats.get("pids_stats", {}).get("current", 0)),
+        memory_limit=int(limits.get("Memory") or 0),
+        swap_limit=max(0, int(limits.get("MemorySwap") or 0)),
+        pids_limit=max(0, int(limits.get("PidsLimit") or 0)),
+    )
+
+
+def set_limits(api: Any, container: str, memory: int | None, swap: int | None, pids: int | None) -> None:
+    """See Driver.limit. An engine cannot remove a memory limit, so 0 sets it to the machine's whole memory."""
+    wanted: dict[str, int] = {}
+    if memory is not None:
+        wanted["Memory"] = memory or int(api.info()["MemTotal"])
+        wanted["MemorySwap"] = (swap or -1) if memory == 0 or swap is not None else memory
+    if pids is not None:
+        wanted["PidsLimit"] = pids or -1
+    updates = [wanted]
+    if wanted.get("MemorySwap") == -1:
+        # Docker leaves the swap limit of a running container as it is, and cgroup v1 refuses more memory than that.
+        updates.insert(0, {**wanted, "MemorySwap": 2 * wanted["Memory"]})
+    for update in updates:  # the SDK's own `update_container` cannot limit processes
+        api._raise_for_status(api._post_json(api._url("/containers/{0}/update", container), data=update))
+
+
+# -- network volumes; the program in the container is images/volumes/laila-volume-node
+
+STORAGE_DIR = "/srv/volume"
+"""The directory that a node serves. It is a volume of its own, so that its data survives a kill of the node."""
+KEY_DIR = "/run/volume"
+KEY = "key"
+"""The file of the key with which the nodes of an sshfs volume authenticate. Server and clients use the same key."""
+
+ROOT = "0"
+_USER = "10001"
+HOLD = ("sh", "-c", f"pkill -STOP -u {_USER}; for turn in $(seq 100); do "
+        f"ps -L -o stat= -u {_USER} | grep -qv '^[TtZ]' || exit 0; sleep 0.05; done; exit 1")  # fmt: skip
+"""Stops every program of the node's user and waits until all have stopped. A program that waits for FUSE cannot be
+frozen when its FUSE daemon is frozen already. So programs stop first, while the daemons still answer them.
+"""
+LET_GO = ("pkill", "-CONT", "-u", _USER)
+
+
+def volume_settings(topology: Topology, name: str) -> dict[str, str]:
+    """The environment variables of the program that mounts the volume; empty for a node without a network volume."""
+    volume = topology.network_volume_of(name)
+    if volume is None:
+        return {}
+    sharing = [node for node in topology.names if volume.mounted_by(node)]
+    again = [v.at for v in topology.volumes_of(name) if v.read_only_of == volume.name]
+    return {
+        "VOLUME_KIND": volume.kind,
+        "VOLUME_AT": volume.at,
+        "VOLUME_NODE": name,
+        "VOLUME_NODES": ",".join(sharing),
+        "VOLUME_KEY": f"{KEY_DIR}/{KEY}",
+        **({"VOLUME_READ_ONLY_AT": again[0]} if again else {}),
+    }
+
+
+def new_key() -> bytes:
+    """A fresh Ed25519 private key, as ssh reads it."""
+    key = Ed25519PrivateKey.generate()
+    return key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption())
+
+
+def output_of(container: Any, **options: Any) -> bytes:
+    """The output of a container, if there is one. The engine refuses the request with the logging driver `none`."""
+    if container is None or container.attrs["HostConfig"]["LogConfig"]["Type"] == "none":
+        return b""
+    return bytes(container.logs(stdout=True, stderr=True, **options))

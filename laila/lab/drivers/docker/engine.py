@@ -1,0 +1,201 @@
+"""The Docker engine: the connection to it, the runs that it knows by their labels, and archives for containers."""
+
+from __future__ import annotations
+
+import importlib
+import io
+import platform
+import socket
+import tarfile
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import laila.lab.drivers.docker.job_container as job_container
+import laila.lab.drivers.docker.podman as podman
+from laila.common.system.macos import IS_MACOS
+from laila.errors import LabError
+from laila.lab.drivers.docker.endpoint import DEFAULT_HOST, EngineEndpoint
+
+RUN_LABEL = "laila.lab.run"
+NODE_LABEL = "laila.lab.node"
+MODE_LABEL = "laila.lab.mode"
+CONTROLLER_LABEL = "laila.lab.controller"
+JOB_LABEL = "laila.lab.job"
+"""The id of the container in which the controller runs, if that is a container of this engine."""
+
+
+def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
+    """Connect to an engine, by default that of the command `docker`. Returns the SDK's client, with the additional
+    attribute `endpoint`. Raises LabError that says what to do.
+    """
+    try:
+        docker = importlib.import_module("docker")
+    except ImportError as error:
+        raise LabError("the docker driver needs the Docker SDK: pip install 'laila-kit[lab]'") from error
+    endpoint = endpoint or EngineEndpoint.current()
+    try:
+        _try_socket(endpoint.socket)
+        return _client(docker, endpoint, timeout)
+    except Exception as error:  # the SDK lets errors of requests and urllib3 through
+        reason = f"{endpoint}: {getattr(error, 'strerror', None) or short(error)}"
+        advice = "start one, such as Docker Desktop" if IS_MACOS else "start one, or use --driver process"
+        raise LabError(f"no container engine answers ({reason}); {advice}") from error
+
+
+def _client(docker: Any, endpoint: EngineEndpoint, timeout: int) -> Any:
+    tls = docker.TLSConfig(**options) if (options := endpoint.tls_options()) else False
+    # With a version the SDK sends no request yet.
+    host = DEFAULT_HOST if endpoint.over_ssh else endpoint.host  # the adapter below replaces that socket
+    client = docker.DockerClient(host, tls=tls, timeout=timeout, version="1.41")
+    client.endpoint, api = endpoint, client.api
+    if endpoint.over_ssh:
+        from laila.lab.drivers.docker.ssh_engine import SshAdapter  # it imports the SDK
+
+        api.mount("http+docker://", SshAdapter(endpoint.host))
+    # No proxy applies to a local socket, and requests would search the environment for one at each call.
+    api.trust_env = not api.base_url.startswith("http+docker://")
+    if tls:  # requests prefers REQUESTS_CA_BUNDLE to the authority of a session, but not to that of a request
+        api.request = partial(api.request, verify=api.verify)
+    try:
+        api._version = api.version(api_version=False)["ApiVersion"]
+    except BaseException:
+        client.close()
+        raise
+    return client
+
+
+def _try_socket(path: str) -> None:
+    """Try the engine's local socket before the SDK does, because the SDK leaves sockets open when no engine answers."""
+    if path:
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.settimeout(5)
+            probe.connect(path)
+
+
+def hindrance(*images: str) -> str | None:
+    """Why containers of these images cannot be used here, or None when they can. laila's own nodes, for which images
+    are named, also need an internal network.
+    """
+    try:
+        client = connect(timeout=10)
+    except LabError as error:
+        return str(error)
+    with closing(client):
+        missing = next((absent(image) for image in images if not client.images.list(name=image)), None)
+        return missing or (podman.blocked_networks(client) if images else "") or None
+
+
+def elsewhere(client: Any) -> str:
+    """Why root on this machine cannot see the engine's containers as processes and mount in them; empty when it can."""
+    if not client.endpoint.socket:
+        return f"the engine is on another machine ({client.endpoint})"
+    if job_container.own_id(client):
+        return "the lab runs in a container"
+    info = client.info()
+    desktop = "Docker Desktop" in str(info.get("OperatingSystem"))
+    if desktop or info.get("KernelVersion") != platform.release():
+        return "the engine runs in a virtual machine of its own"
+    if _rootless(info) or "name=userns" in str(info.get("SecurityOptions")):
+        return "the engine has users of its own (rootless, or userns-remap)"
+    return ""
+
+
+def no_cgroups(client: Any) -> str:
+    """Why the engine can neither pause nor limit containers; empty when it can."""
+    info = client.info()
+    if _rootless(info) and info.get("CgroupVersion") == "1":
+        return (
+            "a rootless engine can neither pause nor limit containers with cgroup v1; use cgroup v2 or root"
+        )
+    return ""
+
+
+def _rootless(info: Mapping[str, Any]) -> bool:
+    """Docker says so among its security options, podman in a field of its own."""
+    return bool(info.get("Rootless")) or "name=rootless" in str(info.get("SecurityOptions"))
+
+
+def has_start_interval(client: Any) -> bool:
+    """Whether health checks can have a `start_interval`. Compose refuses it below API 1.44 (Docker 25, podman 4)."""
+    return tuple(map(int, client.api.api_version.split("."))) >= (1, 44)
+
+
+def absent(image: str) -> str:
+    """Say that an image is missing, and how to build it. The scripts in tools/ need Linux."""
+    kind = image.partition(":")[0].removeprefix("laila-")
+    kind = kind if kind in ("volumes", "faults", "sshd") else "node"
+    context = "-f images/node/Dockerfile ." if kind == "node" else f"images/{kind}"
+    tool = f"`docker build -t {image} {context}` in a clone of laila" if IS_MACOS else f"tools/{kind}-image"
+    return f"the engine has no image {image}; build it with {tool}"
+
+
+def short(error: BaseException) -> str:
+    """The last line of an error. Of the SDK's errors it takes the engine's own words, without status and URL."""
+    explanation = getattr(error, "explanation", None)
+    while error.args and isinstance(error.args[-1], Exception):  # requests and urllib3 wrap the cause
+        error = error.args[-1]
+    text = str(explanation or error).strip().splitlines()
+    return text[-1][:200] if text else type(error).__name__
+
+
+def labelled(client: Any, label: str) -> Iterator[tuple[str, Any]]:
+    """Each container, network and volume that has a label (NAME or NAME=VALUE), with its kind. They come in the order
+    in which they can be removed: the newest first, because podman keeps a container while another shares its network.
+    """
+    containers = partial(client.containers.list, all=True, ignore_removed=True)
+    lists = {"container": containers, "network": client.networks.list, "volume": client.volumes.list}
+    for kind, listed in lists.items():
+        found = listed(filters={"label": label})
+        for one in sorted(found, key=lambda one: str(one.attrs.get("Created")), reverse=True):
+            yield kind, one
+
+
+def labelled_runs(client: Any) -> list[tuple[str, str, str]]:
+    """(run id, mode, controller) of all labelled containers, networks and volumes, each once, for `laila lab gc`."""
+    found = [
+        (one[RUN_LABEL], one.get(MODE_LABEL, ""), one.get(CONTROLLER_LABEL, ""))
+        for one in _run_labels(client)
+    ]
+    return list(dict.fromkeys(found))
+
+
+def runs_of_other_jobs(client: Any) -> dict[str, bool]:
+    """The runs whose controller is not in this process's container (or, like this process, in none), and for each
+    whether it has certainly ended. Its pid means nothing here, even if the two have the same host name.
+    """
+    own = job_container.own_id(client)
+    jobs = {labels[RUN_LABEL]: labels.get(JOB_LABEL, "") for labels in _run_labels(client)}
+    return {
+        run: bool(job) and job_container.has_ended(client, job) for run, job in jobs.items() if job != own
+    }
+
+
+def _run_labels(client: Any) -> list[dict[str, str]]:
+    return [labels_of(kind, one) for kind, one in labelled(client, RUN_LABEL)]
+
+
+def labels_of(kind: str, one: Any) -> dict[str, str]:
+    """The labels of an object that `labelled` has returned."""
+    return dict(one.labels if kind == "container" else one.attrs["Labels"])
+
+
+def tar_of(name: str, data: bytes, mode: int, uid: int) -> bytes:
+    """An archive with one file, or with the directory itself when the name is `.`, for the user `uid`."""
+    info = tarfile.TarInfo(name)
+    info.uid = info.gid = uid
+    info.mode = mode
+    if name == ".":
+        info.type = tarfile.DIRTYPE
+    return archive(info, data)
+
+
+def archive(info: tarfile.TarInfo, data: bytes) -> bytes:
+    """An archive with one entry."""
+    info.size, info.mtime = len(data), int(time.time())
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as packed:
+        packed.addfile(info, io.BytesIO(data))
+    return buffer.getvalue()

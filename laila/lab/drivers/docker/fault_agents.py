@@ -1,0 +1,154 @@
+"""Fault agents for containers: on this host, in the container's namespaces, or in a side container.
+
+An engine on this machine gives the process id of a container, and root can enter the namespaces of that process. Where
+this is impossible (the user is not root, Docker Desktop, an engine on another machine), a container with NET_ADMIN
+shares the node's network. It sees none of the node's files, so it cannot mount anything for the node.
+LAILA_LAB_AGENTS=host or =side allows only one of the two ways.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import os
+import platform
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from laila.common.line_channel import LineChannel, LocalProgram
+from laila.errors import BadConfig, LabError
+from laila.lab.drivers.docker.containers import ContainerProgram, local_pid
+from laila.lab.drivers.docker.engine import absent, elsewhere, short, tar_of
+from laila.lab.remote import supervisor
+
+AGENT = Path(__file__).parents[2] / "remote" / "fault_agent.py"
+IMAGE = "laila-faults:dev"
+CHOICE = "LAILA_LAB_AGENTS"
+AGENT_LABEL = "laila.lab.agent"
+_SYSTEM_PATHS = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+
+def start_here(pid: int, run_id: str, *, lease: float = 0.0) -> LineChannel:
+    """Start an agent on this host, in the namespaces of that process. Raises LabError. It has its own session, so that
+    Ctrl-C in a terminal does not end it before its controller has healed the fault.
+    """
+    path = f"{os.environ.get('PATH', '')}:{_SYSTEM_PATHS}"
+    environment = {"PATH": path, supervisor.RUN: run_id, supervisor.HELPER: "agent"}
+    argv = [sys.executable, "-I", str(AGENT), "--pid", str(pid), "--lease", f"{lease:g}"]
+    return LineChannel(LocalProgram(argv, environment))
+
+
+@functools.cache
+def trial() -> Mapping[str, str]:
+    """For each packet feature, why this machine's kernel and programs cannot do it; empty when they can."""
+    try:
+        done = supervisor.run_program([sys.executable, "-I", str(AGENT), "--try"], 60)
+        done.check_returncode()
+        found: dict[str, str] = json.loads(done.stdout)
+        return found
+    except (subprocess.SubprocessError, ValueError) as error:
+        return {"drop": f"the fault agent cannot be tried here: {short(error)}"}
+
+
+def no_rights() -> str:
+    """Why this process cannot enter a container of this machine; empty when it can."""
+    if platform.system() != "Linux":
+        return f"containers are not processes of this machine ({platform.system()})"
+    if os.geteuid() != 0:
+        return "you are not root here"
+    status = Path("/proc/self/status").read_text(encoding="ascii", errors="replace")
+    missing = supervisor.missing_capabilities(status)
+    return f"this process lacks {' and '.join(missing)}" if missing else ""
+
+
+class ContainerAgents:
+    """The fault agents of one run's containers. `labels` and `name` make labels and names for what the run creates."""
+
+    def __init__(
+        self, engine: Any, labels: Callable[..., dict[str, str]], name: Callable[[str], str], run_id: str
+    ) -> None:
+        self._engine = engine
+        self._labels = labels
+        self._name = name
+        self._run_id = run_id
+        self._choice = os.environ.get(CHOICE, "auto")
+        if self._choice not in ("auto", "host", "side"):
+            raise BadConfig(f"{CHOICE} must be auto, host or side, not {self._choice!r}")
+
+    # -- what can be done
+
+    def lacks(self, feature: str) -> str:
+        """Why agents lack a packet feature here (a key of `fault_agent.FEATURES`), and what to do about it;
+        empty when they have it.
+        """
+        not_here = self.not_here()
+        if not not_here:
+            why = trial().get(feature, "")
+            if not why or self._choice == "host":
+                return why and f"{why} (root's own iptables on this host is used)"
+            not_here = why
+        if self._choice == "host":
+            return f"{not_here}, and {CHOICE}=host allows no other way"
+        if not self._engine.images.list(name=IMAGE):
+            return f"{not_here}; a side container would do it, but {absent(IMAGE)}"
+        return ""
+
+    def mounts(self) -> str:
+        """Why no agent can mount in a container here; empty when one can."""
+        why = self.not_here()
+        return why and f"{why}: only root beside the engine can mount over a directory of a container"
+
+    def not_here(self) -> str:
+        """Why the agents cannot be processes of this host; empty when they can."""
+        if self._choice == "side":
+            return f"{CHOICE}=side keeps agents out of this host"
+        return no_rights() or self._elsewhere
+
+    @functools.cached_property
+    def _elsewhere(self) -> str:
+        name = str(self._engine.info().get("Name", ""))
+        other = "" if name == socket.gethostname() else f"this is no process of the engine's machine ({name})"
+        return elsewhere(self._engine) or other
+
+    # -- starting and ending agents
+
+    def open(self, node: str, container: Any) -> LineChannel:
+        """Start an agent for a running container. Raises LabError."""
+        container.reload()
+        pid = local_pid(container)
+        not_here = self.not_here() or ("" if pid else f"{node} is no process of this machine")
+        if not not_here and (self._choice == "host" or not trial().get("drop")):
+            return start_here(pid, self._run_id)
+        if self._choice == "host":
+            raise LabError(f"no fault agent for {node}: {not_here}")
+        side = self._side_container(node, container)
+        return LineChannel(ContainerProgram(self._engine.api, side.id, ["python3", "-I", f"/{AGENT.name}"]))
+
+    def _side_container(self, node: str, container: Any) -> Any:
+        """The running side container of a node. It is replaced when the node was restarted and has a new network."""
+        side_name, started = self._name(f"agent-{node}"), str(container.attrs["State"]["StartedAt"])
+        found = self._engine.containers.list(all=True, filters={"name": f"^/?{side_name}$"})
+        for old in found:
+            if old.labels.get(AGENT_LABEL) == started and old.status == "running":
+                return old
+            old.remove(force=True)
+        if not self._engine.images.list(name=IMAGE):
+            raise LabError(f"no fault agent for {node}: {absent(IMAGE)}")
+        made = self._engine.containers.create(
+            IMAGE,
+            name=side_name,
+            labels=self._labels(**{AGENT_LABEL: started}),
+            network_mode=f"container:{container.id}",
+            cap_drop=["ALL"],
+            cap_add=["NET_ADMIN", "NET_RAW"],  # older versions of iptables need NET_RAW
+            security_opt=["no-new-privileges"],
+            mem_limit="256m",
+            pids_limit=256,
+        )
+        made.put_archive("/", tar_of(AGENT.name, AGENT.read_bytes(), 0o444, 0))
+        made.start()
+        return made

@@ -1,0 +1,151 @@
+"""Reach an engine at `ssh://…` as the command `docker` does: by `ssh HOST docker system dial-stdio`.
+
+The SDK's own transport (7.2) has one connection, on which sshd allows ten sessions. It keeps up to nine of them for its
+pools, and each program beside a node needs another. It also reads only a part of ~/.ssh/config, so it could fail where
+`docker compose` succeeds. Here each connection is one `ssh` process with one end of a socket pair. The SDK uses the
+other end like the socket of a local engine, with timeouts and half-closing.
+"""
+
+from __future__ import annotations
+
+import shlex
+import socket
+import subprocess
+import tempfile
+import threading
+from contextlib import closing, suppress
+from http.client import HTTPException, HTTPResponse
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from docker.transport import UnixHTTPAdapter
+from urllib3.connection import HTTPConnection
+from urllib3.connectionpool import HTTPConnectionPool
+
+from laila.lab.remote.supervisor import last_line
+
+LOGIN_TIMEOUT = 30
+"""Seconds for the login and the engine's first answer."""
+MAX_LOGINS = 4
+"""Logins in progress at one time. By default sshd begins to drop connections at ten (`MaxStartups`)."""
+MAX_IDLE = 16
+"""Connections that are kept for later requests."""
+_OPTIONS = (
+    "BatchMode=yes",
+    f"ConnectTimeout={LOGIN_TIMEOUT}",
+    "ServerAliveInterval=5",
+    "ServerAliveCountMax=6",
+)
+_PING = b"GET /_ping HTTP/1.1\r\nHost: docker\r\n\r\n"
+
+
+def ssh_command(url: str) -> list[str]:
+    """The command that connects to the engine at `ssh://[USER@]HOST[:PORT][/SOCKET]`. Raises ValueError."""
+    parts = urlsplit(url)
+    host = (
+        parts.netloc.rpartition("@")[2].removesuffix(f":{parts.port}").strip("[]")
+    )  # `hostname` is lower case
+    if not host:
+        raise ValueError("the address has no host")
+    argv = ["ssh", "-T", *(word for option in _OPTIONS for word in ("-o", option))]
+    if parts.username:
+        argv += ["-l", unquote(parts.username)]
+    if parts.port:
+        argv += ["-p", str(parts.port)]
+    engine = ["--host", f"unix://{parts.path}"] if parts.path.strip("/") else []
+    return [*argv, "--", host, shlex.join(["docker", *engine, "system", "dial-stdio"])]
+
+
+class SshDialer:
+    """Starts the `ssh` processes of one client, and ends them. Thread-safe."""
+
+    def __init__(self, url: str) -> None:
+        self._argv = ssh_command(url)
+        self._logins = threading.Semaphore(MAX_LOGINS)
+        self._lock = threading.Lock()
+        self._processes: list[subprocess.Popen[bytes]] = []
+
+    def dial(self) -> socket.socket:
+        """A new connection on which the engine has answered once. Raises OSError with the message of `ssh`."""
+        ours, theirs = socket.socketpair()
+        try:
+            with self._logins, tempfile.TemporaryFile("w+", errors="replace") as errors:
+                with theirs:
+                    process = self._spawn(theirs, errors)
+                try:
+                    _ping(ours)
+                except (OSError, HTTPException) as error:
+                    process.kill()
+                    process.wait()
+                    errors.seek(0)
+                    reason = last_line(errors.read(), f"the answer is not the engine's: {error}")
+                    raise ConnectionError(f"ssh: {reason.removeprefix('ssh: ')}") from error
+        except BaseException:
+            ours.close()
+            theirs.close()
+            raise
+        return ours
+
+    def close(self) -> None:
+        with self._lock:
+            processes, self._processes = self._processes, []
+        for process in processes:
+            process.kill()
+            process.wait()
+
+    def _spawn(self, connection: socket.socket, errors: Any) -> subprocess.Popen[bytes]:
+        descriptor = connection.fileno()
+        try:
+            # In a session of its own, so that Ctrl-C does not cut the connection before the run is removed.
+            process = subprocess.Popen(
+                self._argv, stdin=descriptor, stdout=descriptor, stderr=errors, start_new_session=True
+            )
+        except FileNotFoundError:
+            raise ConnectionError("`ssh` was not found; install OpenSSH's client") from None
+        with self._lock:
+            self._processes = [*(one for one in self._processes if one.poll() is None), process]
+        return process
+
+
+def _ping(connection: socket.socket) -> None:
+    connection.settimeout(LOGIN_TIMEOUT)
+    with suppress(ConnectionError):  # ssh has ended, and reading shows that too
+        connection.sendall(_PING)
+    with closing(HTTPResponse(connection)) as response:
+        response.begin()
+        response.read()
+
+
+class _Connection(HTTPConnection):
+    def __init__(self, dialer: SshDialer) -> None:
+        super().__init__("localhost")
+        self._dialer = dialer
+
+    def connect(self) -> None:
+        self.sock = self._dialer.dial()
+
+
+class _Pool(HTTPConnectionPool):
+    def __init__(self, dialer: SshDialer) -> None:
+        super().__init__("localhost", maxsize=MAX_IDLE)
+        self._dialer = dialer
+
+    def _new_conn(self) -> Any:
+        return _Connection(self._dialer)
+
+
+class SshAdapter(UnixHTTPAdapter):  # type: ignore[misc]  # the SDK publishes no types
+    """The SDK's transport for one engine. All URLs share one pool, because a new connection costs a login."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__("")
+        self._dialer = SshDialer(url)
+        self._pool = _Pool(self._dialer)
+
+    def get_connection(self, url: str, proxies: object = None) -> HTTPConnectionPool:
+        return self._pool
+
+    def close(self) -> None:
+        self._pool.close()
+        self._dialer.close()
+        super().close()

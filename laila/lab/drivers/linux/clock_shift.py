@@ -1,0 +1,96 @@
+"""Shifted wall clocks for nodes: a small library that their programs preload, and the file that it reads.
+
+`laila/lab/faults/clockshift.c` is compiled on this machine when a run needs it. It is linked with no other library, so
+it loads beside any C library on the same processor. It shifts the clock of programs that are dynamically linked, read
+the time through the C library and were started with its environment: the node, its children, and programs beside it. It
+does not shift the times of files, nor waits until a moment of the wall clock (`sem_timedwait`), because these use the
+kernel's clock.
+"""
+
+from __future__ import annotations
+
+import functools
+import platform
+import shutil
+import struct
+import tempfile
+from importlib.resources import as_file, files
+from pathlib import Path
+
+from laila.errors import LabError
+from laila.lab.drivers.base import Driver
+from laila.lab.remote.supervisor import last_line, run_program
+from laila.lab.run_registry import Run
+
+LIBRARY = "clockshift.so"
+VARIABLE = "LAILA_LAB_CLOCK"
+"""The environment variable that names the file."""
+FACT = "clocks"
+"""The key in the run's record that says why clocks cannot be shifted though the topology asks for it; empty when they
+can.
+"""
+MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}
+"""The supported processors, and their names in container engines."""
+_COMPILERS = ("cc", "gcc", "clang")
+_FLAGS = ("-shared", "-fPIC", "-O2", "-ffreestanding", "-fno-stack-protector", "-nostdlib")
+_SECOND = 1_000_000_000
+
+
+def pack(seconds: float = 0.0, ppm: float = 0.0, since: float = 0.0) -> bytes:
+    """The file that the library reads, for a wall clock that is `seconds` ahead, and faster by `ppm` parts per million
+    from `since` on (seconds since the epoch, by the clock without the shift).
+    """
+    return struct.pack("=qqq", round(seconds * _SECOND), round(ppm), round(since * _SECOND))
+
+
+def missing() -> str:
+    """Why the library cannot be made on this machine, and what to do about it; empty when it can."""
+    system, machine = platform.system(), platform.machine()
+    if system != "Linux" or machine not in MACHINES:
+        known = " or ".join(MACHINES)
+        return f"clocks are shifted by a library that is built on Linux on {known}; this is {system} on {machine}"
+    if _compiler() is None:
+        return "there is no C compiler here to build the library that shifts clocks; install gcc"
+    return ""
+
+
+def lever(driver: Driver) -> str:
+    """The answer of `Driver.lever` for CLOCK, for drivers that start their nodes with the library."""
+    if not driver.topology.clocks:
+        return (
+            "the nodes were not started so that their clocks can be shifted: give the topology clocks = true"
+        )
+    made = driver.run.facts.get(FACT)
+    return missing() if made is None else str(made)
+
+
+def made(run: Run) -> bool:
+    """Whether this run's nodes are started with the library."""
+    return run.facts.get(FACT) == ""
+
+
+def environment(library: str, file: str) -> dict[str, str]:
+    """The environment variables for the node and the programs beside it. Both paths are as those programs see them."""
+    return {"LD_PRELOAD": library, VARIABLE: file}
+
+
+@functools.cache
+def library() -> bytes:
+    """Compile the library for this machine. Raises LabError."""
+    if why := missing():
+        raise LabError(why)
+    with (
+        as_file(files("laila.lab").joinpath("faults", "clockshift.c")) as source,
+        tempfile.TemporaryDirectory() as place,
+    ):
+        target = Path(place) / LIBRARY
+        words = [str(_compiler()), *_FLAGS, "-o", str(target), str(source)]
+        done = run_program(words, 60)
+        if done.returncode:
+            last = last_line(done.stderr, "it printed nothing")
+            raise LabError(f"{words[0]} could not build the library that shifts clocks: {last}")
+        return target.read_bytes()
+
+
+def _compiler() -> str | None:
+    return next((path for name in _COMPILERS if (path := shutil.which(name))), None)

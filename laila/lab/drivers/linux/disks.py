@@ -1,0 +1,332 @@
+"""Disks of nodes: each node's state is on its own file system of known size, which can be full and can lose power.
+Volumes that several nodes share have a disk too.
+
+A disk is a sparse file of the run, formatted as ext4 and attached as a loop device. Data that a program wrote without
+fsync stays in the memory of that file system. The options below prevent writes at a rename and after a journal's five
+seconds, so only the kernel's own flusher writes data that is older than half a minute, as on any machine. `cut` has the
+effect of a power failure: the file system stops at once and for good, and unwritten data is lost. The next mount
+replays its journal. So no copy is made, and all data of a disk is from one moment.
+
+Disks are found by the paths of their files, which the kernel lists for each loop device. So another process finds them
+too, even when the record of the run is lost.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import struct
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import laila.lab.drivers.linux.volume_mounts as mounts
+from laila.common.system.durable_files import closing
+from laila.errors import BadConfig, DeadlineExceeded, LabError
+from laila.lab.polling import wait_until
+from laila.lab.remote.supervisor import mounted, unmount, until
+from laila.lab.run_registry import Run
+from laila.lab.topology import Topology
+
+EXT4, TMPFS, DIRECTORY = "ext4", "tmpfs", "directory"
+"""The storage of a node's state: a disk, memory of limited size that a power failure erases, or a directory without a
+limit.
+"""
+FACT = "disks"
+"""The key in the run's record of `kind`, and of `why` the kind is not ext4. A compose project also has `volumes`, the
+disk of each volume of the engine, and `states`, the path of each node's own disk.
+"""
+OPTIONS = "noauto_da_alloc,commit=300"
+LEAST_MIB = 16
+"""Below this the journal of ext4 leaves no room for a node."""
+VOLUME_MIB = 1024
+"""The least size of a shared volume's disk. The file is sparse, so only written data takes space."""
+_SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN, Linux 4.11
+_AT_ONCE = 2  # EXT4_GOING_FLAGS_NOLOGFLUSH: neither data nor journal is written any more
+_BLOCKS = Path("/sys/block")
+_WITHIN = 30.0
+
+
+def hindrance() -> str:
+    """Why no disks can be made on this machine, and what to do about it; empty when they can."""
+    if why := mounts.hindrance():
+        return f"disks of nodes are loop devices, which must be made and mounted: {why}"
+    if not Path("/dev/loop-control").exists():
+        return "this machine has no loop devices: modprobe loop, or give the container /dev/loop-control"
+    for program, package in (("mkfs.ext4", "e2fsprogs"), ("losetup", "mount")):
+        if mounts.program(program) is None:
+            return f"there is no program `{program}`; install {package}"
+    return ""
+
+
+def missing(run: Run, topology: Topology) -> str:
+    """Why this driver's nodes have no disks that can lose power, for `Driver.lever`; empty when they have."""
+    if not topology.state_mib:
+        return "the nodes have no disks of their own: give the topology state_mib, such as state_mib = 256"
+    made = run.facts.get(FACT)
+    return hindrance() if made is None else str(made["why"])
+
+
+def awaited(run: Run, topology: Topology) -> bool:
+    """Whether the topology asks for disks and the run is not prepared yet, so that the kind of its disks is not
+    known.
+    """
+    return bool(topology.state_mib) and FACT not in run.facts
+
+
+def limited(run: Run) -> bool:
+    """Whether each node's state is on a disk or in memory of limited size, which can be full."""
+    return run.facts.get(FACT, {}).get("kind") in (EXT4, TMPFS)
+
+
+@dataclass(frozen=True, slots=True)
+class Disks:
+    """The disks of one run, in files below `below`. The object keeps no state; it asks the kernel which disks there
+    are.
+    """
+
+    below: Path
+    size_mib: int
+
+    # -- making and removing
+
+    def make(self, names: Sequence[str], uid: int, gid: int, mode: int) -> str:
+        """Make a formatted disk for each name, with a top directory that belongs to that user. Returns an empty string,
+        or the reason of a failure; then no disk is left. Raises BadConfig for a size that is too small for a node.
+        """
+        if self.size_mib < LEAST_MIB:
+            raise BadConfig(f"state_mib must be {LEAST_MIB} or more, not {self.size_mib}")
+        try:
+            self.below.mkdir(mode=0o700, parents=True, exist_ok=True)
+            for name in names:
+                self._format(name)
+                self._own(name, uid, gid, mode)
+        except (LabError, OSError) as error:
+            self.remove()
+            return str(error)
+        return ""
+
+    def place(self, places: Mapping[str, Path]) -> dict[str, str]:
+        """Mount a disk for each node and volume at its place, for this user alone. Where that is impossible, nodes get
+        memory of that size, and where that is impossible too, plain directories. Returns the kind and the reason for
+        the run's record.
+        """
+        why = hindrance() or self.make(tuple(places), os.getuid(), os.getgid(), 0o700)
+        if not why:
+            for name, place in places.items():
+                self.mount(name, place)
+            return {"kind": EXT4, "why": ""}
+        places = {name: place for name, place in places.items() if "." not in name}
+        words = ("-t", "tmpfs", "-o", f"size={self.size_mib}m,mode=0700", "laila-lab")
+        if not any(mounts.mount(*words, str(place)) for place in places.values()):
+            return {"kind": TMPFS, "why": why}
+        for place in places.values():
+            unmount(place)
+        return {"kind": DIRECTORY, "why": why}
+
+    def remove(self) -> list[str]:
+        """Unmount, detach and delete all disks. Returns what could not be removed. A device that another process holds
+        in its own mount namespace is detached with that namespace, and does not count.
+        """
+
+        def detached() -> bool:
+            for device in self._attached().values():
+                self._unmount(device)
+                mounts.run("losetup", "--detach", device)  # a mounted device is detached with its last mount
+            return not self._devices()
+
+        left = unmount(self.below)
+        until(detached, _WITHIN, every=0.1)
+        left += self._devices()
+        if left:
+            return left
+        shutil.rmtree(self.below, ignore_errors=True)
+        return self.remains()
+
+    def remains(self) -> list[str]:
+        return self._devices() + ([str(self.below)] if self.below.exists() else [])
+
+    # -- one disk
+
+    def device(self, name: str) -> str:
+        """The disk's loop device, such as /dev/loop3; empty when the disk is not attached."""
+        return self._attached().get(self._file(name).resolve(), "")
+
+    def number(self, name: str) -> str:
+        """The numbers of the disk's device, such as 7:3. Raises LabError when the disk is not attached."""
+        if not (device := self.device(name)):
+            raise LabError(f"the disk of {name} is not attached")
+        found = Path(device).stat().st_rdev
+        return f"{os.major(found)}:{os.minor(found)}"
+
+    def attach(self, name: str) -> str:
+        """Attach the disk if it is not attached, and return its loop device. Raises LabError."""
+        if device := self.device(name):
+            return device
+        why = mounts.run("losetup", "--find", "--show", str(self._file(name)))
+        if not (device := self.device(name)):
+            raise LabError(f"no loop device for the disk of {name}: {why or 'it was gone at once'}")
+        return device
+
+    def mount(self, name: str, place: Path) -> None:
+        """Mount the disk at `place`, if it is not mounted there. After `cut` this replays its journal. Raises
+        LabError.
+        """
+        if place.resolve() in mounted(place):
+            return
+        device = self.attach(name)
+        if why := mounts.mount("-t", "ext4", "-o", f"nosuid,nodev,{OPTIONS}", device, str(place)):
+            raise LabError(f"cannot mount the disk of {name}: {why}")
+
+    def unmount(self, name: str) -> None:
+        """Unmount the disk wherever the lab mounted it, and wait until it is mounted nowhere, also in no container.
+        Raises LabError that names the processes which hold it.
+        """
+        if not (device := self.device(name)):
+            return
+
+        def free() -> bool:
+            self._unmount(device)
+            return not _in_use(device)
+
+        try:
+            wait_until(free, _WITHIN, f"the disk of {name} ({device}) to be mounted nowhere")
+        except DeadlineExceeded as error:
+            raise LabError(f"{error}; it is held by {_holders(self.number(name))}") from None
+
+    @contextmanager
+    def opened(self, name: str) -> Iterator[Path]:
+        """Mount the disk of a node that does not run, for the time of a `with` block. Raises LabError."""
+        place = self.below / f"{name}.opened"
+        place.mkdir(exist_ok=True)
+        self.mount(name, place)
+        try:
+            yield place
+        finally:
+            if why := mounts.unmount(place):
+                raise LabError(f"cannot unmount the disk of {name}: {why}")
+
+    def holds(self, name: str, place: Path) -> bool:
+        """Whether a path is on this disk. False also when this process may not see the path."""
+        try:
+            return bool(device := self.device(name)) and place.stat().st_dev == Path(device).stat().st_rdev
+        except OSError:
+            return False
+
+    def cut(self, name: str, place: Path) -> None:
+        """Simulate a power failure of the disk that is mounted at `place`: unwritten data is lost, and nothing more is
+        written. Programs that still use it get EIO. Raises LabError, also when another file system is mounted there.
+        """
+        if not self.holds(name, place):
+            raise LabError(f"{place} does not lie on the disk of {name}, so its power is left on")
+        with closing(os.open(place, os.O_RDONLY | os.O_DIRECTORY)) as directory:
+            try:
+                fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _AT_ONCE))
+            except OSError as error:
+                raise LabError(f"the disk at {place} cannot lose power: {error.strerror}") from error
+
+    # -- inside
+
+    def _file(self, name: str) -> Path:
+        return self.below / f"{name}.ext4"
+
+    def _format(self, name: str) -> None:
+        with self._file(name).open("xb") as file:
+            file.truncate(max(self.size_mib, VOLUME_MIB if "." in name else 0) << 20)
+        # No blocks kept for root. Tables are written now, so that nothing but the node's own writes comes later; the
+        # journal is not, because a new file is zeros already.
+        extended = "lazy_itable_init=0,lazy_journal_init=1"
+        words = ["-q", "-F", "-b", "4096", "-m", "0", "-E", extended, str(self._file(name))]
+        if why := mounts.run("mkfs.ext4", *words):
+            raise LabError(f"cannot format the disk of {name}: {why}")
+
+    def _own(self, name: str, uid: int, gid: int, mode: int) -> None:
+        with self.opened(name) as place:
+            (place / "lost+found").rmdir()  # only root could read it
+            os.chown(place, uid, gid)
+            place.chmod(mode)
+
+    def _devices(self) -> list[str]:
+        """The devices that stay attached, and those that are mounted here."""
+        every = self._attached().values()
+        mine = [one for one in every if not _goes_by_itself(one) or mounted(self.below.parent, one)]
+        return [f"loop device {device}" for device in mine]
+
+    def _unmount(self, device: str) -> None:
+        """Unmount the device, also the copies of its mounts that `unshare -m` or a service manager made in a mount
+        namespace of its own. Mounts of the device at other paths, as containers have them, stay.
+        """
+        for place in reversed(mounted(self.below.parent, device)):
+            mounts.unmount(place)
+        if not _in_use(device):
+            return
+        for process in _one_of_each_namespace():
+            for place in reversed(mounted(self.below.parent, device, process.name)):
+                mounts.run("nsenter", f"--mount={process}/ns/mnt", "umount", str(place))
+
+    def _attached(self) -> Mapping[Path, str]:
+        """This run's attached files, also those that are deleted, and their devices."""
+        below, found = self.below.resolve(), {}
+        for backing in sorted(_BLOCKS.glob("loop*/loop/backing_file")):
+            with suppress(OSError):  # detached just now
+                text = backing.read_text(encoding="utf-8", errors="surrogateescape")
+                path = Path(text.removesuffix("\n").removesuffix(" (deleted)"))
+                if path.parent == below:
+                    found[path] = f"/dev/{backing.parent.parent.name}"
+        return found
+
+
+def _goes_by_itself(device: str) -> bool:
+    """Whether the kernel detaches the device with its last mount."""
+    try:
+        return (_BLOCKS / Path(device).name / "loop" / "autoclear").read_text(encoding="ascii").strip() == "1"
+    except OSError:
+        return True  # it was detached just now
+
+
+def _one_of_each_namespace() -> Iterator[Path]:
+    """A process of each mount namespace but this one, as its directory in /proc."""
+    known = {Path("/proc/self/ns/mnt").readlink()}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it ended
+            if (namespace := (process / "ns" / "mnt").readlink()) not in known:
+                known.add(namespace)
+                yield process
+
+
+def _holders(number: str) -> str:
+    """The processes that keep a device in use: those that see it mounted in another namespace, and those with open
+    files on it.
+    """
+    found = []
+    ours = Path("/proc/self/ns/mnt").readlink()
+    for process in Path("/proc").glob("[0-9]*"):
+        try:
+            name = (process / "comm").read_text(encoding="utf-8", errors="replace").strip()
+            elsewhere = (process / "ns" / "mnt").readlink() != ours
+            if elsewhere and f" {number} " in (process / "mountinfo").read_text("utf-8", "surrogateescape"):
+                found.append(f"process {process.name} ({name}) in a mount namespace of its own")
+            elif not elsewhere and any(_number(one) == number for one in (process / "fd").iterdir()):
+                found.append(f"process {process.name} ({name}) with files open there")
+        except OSError:
+            continue  # it ended
+    return ", ".join(found[:3]) or "no process that is visible from here"
+
+
+def _number(open_file: Path) -> str:
+    try:
+        device = open_file.stat().st_dev
+    except OSError:
+        return ""
+    return f"{os.major(device)}:{os.minor(device)}"
+
+
+def _in_use(device: str) -> bool:
+    """Whether the device is mounted in any namespace. Then it cannot be opened with O_EXCL."""
+    try:
+        os.close(os.open(device, os.O_RDONLY | os.O_EXCL))
+    except OSError:
+        return True
+    return False

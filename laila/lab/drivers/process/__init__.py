@@ -1,0 +1,1 @@
+"""Nodes as plain processes, and the proxy that carries their links."""

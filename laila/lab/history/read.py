@@ -1,0 +1,174 @@
+"""Judge a saved history again: from the lines of `history.jsonl` to judgements, without a cluster.
+
+Lines with `what` = `invoke` are operations, each with its `workload`; `what` = `workload` has the options of a
+workload. In older runs the operations of steps are judged too. All other lines are skipped. Unreadable lines are
+reported by number. Then a violation becomes unknown, because an unreadable line could explain it.
+
+The same holds for the history of a killed run, which lacks its last line and the operations that were under way.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, fields, replace
+from itertools import islice
+from typing import Any
+
+from laila.errors import BadConfig
+from laila.lab.checkers import atomic
+from laila.lab.checkers.operations import INVOKED, Op, without_collector
+from laila.lab.checkers.verdict import Judgement, Verdict, conclude, worst_first
+from laila.lab.history.record import END, OLDER, WORKLOAD, older_operations
+from laila.lab.workloads import make
+from laila.lab.workloads.protocol import misfit
+
+CHECK = "readable history"
+AT_ONCE = 200
+"""Lines that are parsed together: this takes half the time of one by one."""
+TOLD = 8
+"""The most damaged lines that are reported one by one."""
+INCOMPLETE = "operations under way when the run ended are missing"
+_FIELDS = frozenset({"what", "workload", *(one.name for one in fields(Op))})
+_QUERIES = frozenset({"read", "list", "dequeue", "balances"})
+"""Operations without an argument."""
+
+
+@dataclass(slots=True)
+class SavedHistory:
+    """The contents of a history: operations and options by workload, and the unreadable lines with their reasons."""
+
+    ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
+    options: dict[str, dict[str, Any]] = field(default_factory=dict)
+    older: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
+    """The operations of an older run, by step."""
+    damaged: list[tuple[int, str]] = field(default_factory=list)
+    """Line number (the first is 1) and reason."""
+    incomplete: bool = False
+    """Whether the last line, which a workload has announced, is missing: the run was killed, or the file was cut."""
+
+
+@without_collector()
+def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
+    """Judge every workload, in the order in which they first appear; damaged lines come last."""
+    saved = read(lines)
+    judged = [(workload, _judge(workload, saved)) for workload in saved.options]
+    judged += [(step.partition(" of ")[0], _of_a_step(ops)) for step, ops in saved.older.items()]
+    found = [replace(one, workload=name) for name, judgements in judged for one in judgements]
+    if saved.damaged:
+        why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
+        found = [*(doubted(one, why) for one in found), *_damage(saved.damaged)]
+    if saved.incomplete:
+        return as_incomplete(found)
+    return found or [conclude(CHECK, "", 0, reason="there is no operation of a workload in it")]
+
+
+def as_incomplete(found: Iterable[Judgement]) -> list[Judgement]:
+    """Return the judgements of an incomplete history: one that says so, and the others without a certain violation."""
+    reason = f"the history is incomplete, because its run was killed or the file was cut: {INCOMPLETE}"
+    doubtful = (doubted(one, f"{INCOMPLETE}; without them") for one in found)
+    return [conclude(CHECK, "last line", 0, reason=reason), *doubtful]
+
+
+def read(lines: Iterable[str | bytes]) -> SavedHistory:
+    """Read all lines. A bad line never raises; it goes to `damaged`."""
+    saved = SavedHistory()
+    with without_collector():
+        for number, record, wrong in parsed(lines):
+            try:
+                if not wrong:
+                    _keep(record, saved)
+            except (KeyError, ValueError, TypeError, AttributeError) as error:
+                what = f"no {error}" if isinstance(error, KeyError) else str(error)
+                wrong = f"it is no record of an operation: {what}"
+            if wrong:
+                saved.damaged.append((number, wrong))
+    return saved
+
+
+def parsed(lines: Iterable[str | bytes]) -> Iterator[tuple[int, Any, str]]:
+    """Each line's number (the first is 1) and value, and why it is no JSON; empty lines are skipped.
+
+    Parses many lines together, and one by one if that fails.
+    """
+    numbered = enumerate(lines, 1)
+    while batch := list(islice(numbered, AT_ONCE)):
+        try:
+            texts = [line if isinstance(line, str) else line.decode("utf-8") for _, line in batch]
+            records = json.loads(f"[{','.join(texts)}]")
+        except (ValueError, RecursionError):
+            records = []  # at least one of them is damaged, or empty
+        if len(records) == len(batch):
+            yield from ((number, record, "") for (number, _), record in zip(batch, records, strict=True))
+            continue
+        for number, line in batch:
+            try:
+                if text := (line if isinstance(line, str) else line.decode("utf-8")).strip():
+                    yield number, json.loads(text), ""
+            except (ValueError, RecursionError) as error:
+                yield number, None, f"it is no JSON: {error}"
+
+
+def _keep(record: Any, saved: SavedHistory) -> None:
+    what = record.get("what")
+    if what == INVOKED:
+        workload = record["workload"]
+        op = Op.from_record(record)
+        if not _FIELDS.issuperset(record):
+            raise ValueError(f"the field {min(record.keys() - _FIELDS)!r} is unknown")
+        if op.value is not None and op.op in _QUERIES:
+            raise ValueError(f"a {op.op} has no value; its answer belongs in result")
+        # reads and writes may have any value; not asking saves a second in a million operations
+        if op.op not in ("read", "write") and (wrong := misfit(op)):
+            raise ValueError(wrong)
+        saved.options.setdefault(workload, {})
+        saved.ops[workload].append(op)
+    elif what == WORKLOAD:
+        options = record.get("options") or {}
+        if not isinstance(record["workload"], str) or not isinstance(options, dict):
+            raise ValueError("a workload has a name, and options by name")
+        saved.options[record["workload"]] = options
+        saved.incomplete |= record.get("until") == END
+    elif what == END:
+        saved.incomplete = False
+    elif isinstance(what, str) and what in OLDER:
+        ops = older_operations(record)
+        saved.older[record["phase"]] += ops
+    elif record.keys() >= {"op", "start"}:
+        raise ValueError(f'"what" is {what!r}, not {INVOKED!r}')
+
+
+def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
+    ops = saved.ops.pop(workload, [])
+    try:
+        judge = make(workload, **saved.options[workload])
+    except BadConfig as error:
+        return [conclude(CHECK, workload, len(ops), reason=str(error))]
+    if others := {op.op for op in ops}.difference(judge.ops, judge.also):
+        return [conclude(CHECK, workload, len(ops), reason=f"{workload} has no operation {min(others)}")]
+    return judge.judge(ops)
+
+
+def _of_a_step(ops: Sequence[Op]) -> list[Judgement]:
+    """A step judged registers, a set of agents, or a lock together with what it protected."""
+    kinds = {op.op for op in ops}
+    if "acquire" in kinds:
+        return worst_first(make("lock").judge(ops))[:1]
+    return make("registrations").judge(ops) if kinds & {"add", "list"} else atomic.judge_all(ops)
+
+
+def doubted(one: Judgement, because: str) -> Judgement:
+    """Change a violation to unknown, because the history is incomplete."""
+    if one.why is None:
+        return one
+    reason = f"{because}: {one.why.kind}: {one.why.text}"
+    return replace(one, verdict=Verdict.UNKNOWN, why=None, loss=None, faults=0, reason=reason)
+
+
+def _damage(damaged: list[tuple[int, str]]) -> list[Judgement]:
+    found = [conclude(CHECK, f"line {number}", 0, reason=reason) for number, reason in damaged[:TOLD]]
+    if (more := len(damaged) - TOLD) > 0:
+        reason = f"{more} more lines cannot be read, the last of them is line {damaged[-1][0]}"
+        found.append(conclude(CHECK, "more lines", 0, reason=reason))
+    return found

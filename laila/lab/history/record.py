@@ -1,0 +1,263 @@
+"""The history of a run: one JSON object per line, in order. Part of it stays in memory for the report.
+
+`t` (and for operations `end`) are seconds since the run began, by the controller's monotonic clock. A node's clock is
+used only where it is shown to be the same clock. `what` is
+
+- `invoke` for an operation of a workload's client (`laila.lab.checkers.operations`), `workload` for the options of a
+  workload;
+- `end` for the last line of a history with workloads. Their lines announce it, so a file without it is incomplete;
+- `op` for an operation of a check's own client;
+- a kind of `OLDER`, in runs of checks that were made before trials checked shared volumes and replicas;
+- else the kind of event: step, up, link, lost, kill, refused, note.
+
+Lines of operations reach the system at most FLUSHED seconds after they were written, events at once: a system call for
+each of thousands of operations a second would slow the clients down. So a controller that is killed loses at most that
+much.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+import time
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from laila.common.closable import Closable
+from laila.lab.checkers.locks import SHARED
+from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
+from laila.lab.client_connection import Outcome
+from laila.lab.history.client_errors import ErrorCounts
+from laila.lab.polling import PollingLock
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class Sample(Generic[T]):
+    """An even sample of the added items, with at most `most` of them."""
+
+    most: int
+    every: int = 1
+    """The number of added items for each kept one."""
+    seen: int = 0
+    kept: list[T] = field(default_factory=list)
+
+    def add(self, item: T) -> None:
+        if self.seen % self.every == 0:
+            if len(self.kept) == self.most:
+                self.kept = self.kept[::2]
+                self.every *= 2
+            if self.seen % self.every == 0:
+                self.kept.append(item)
+        self.seen += 1
+
+
+DRAWN = 200_000
+"""The most successful operations that stay in memory for the report, and half as many others. Of more, an even sample
+is kept. The file has all of them.
+"""
+FLUSHED = 0.05
+"""Seconds that a line may stay in the buffer."""
+WORKLOAD = "workload"
+END = "end"
+STEP = "op"
+READS = frozenset({"remember", "exists", "load", "read", "replica_load"})
+"""Operations of steps that change nothing: a failed one certainly had no effect. Older runs have `replica_…`."""
+WORK = READS | {"memorize", "forget", "create", "write", "replica_save"}
+"""Operations of steps that are drawn: on a node's memory, on a shared volume, on a replicated store."""
+REFUSES = frozenset({"damage", "full", "read-only"})
+"""Steps that expect refusals and judge them themselves."""
+OLDER: Mapping[str, tuple[str, str]] = {
+    "hold": ("acquire", "token"),
+    "write": ("write", "print"),
+    "read": ("read", "print"),
+    "put": ("write", "value"),
+    "get": ("read", "value"),
+    "addition": ("add", "member"),
+    "listing": ("list", "members"),
+}
+"""Kinds of lines that only older runs have: the operation, and the field with its value or result. Their moments are
+[earliest, latest].
+"""
+
+_encode = json.JSONEncoder(separators=(",", ":"), default=str).encode
+
+Invoked = tuple[str, Op]
+"""The name of a workload or of a step, and one of its operations."""
+
+
+def _of_step(record: Mapping[str, Any]) -> Invoked:
+    """The operation of a step's client. A refusal that the step expects counts as ok."""
+    phase, error, outcome, result = record["phase"], record["outcome"], OK, None
+    if phase in REFUSES or (phase == "memory" and error == "EntryNotFound"):
+        result = None if error == OK else f"refused, as it must: {error}"
+    elif error != OK:
+        outcome = FAIL if record.get("executed") == "no" or record["op"] in READS else UNKNOWN
+    key = str(record.get("name") or record.get("pool") or "")
+    what = (record["client"], record["at"], record["op"].removeprefix("replica_"), key, None, result)
+    said = f"{error}: {record.get('message', '')}" if outcome != OK else ""
+    return phase, Op(*what, record["t"], record["end"], outcome, said)
+
+
+def older_operations(record: Mapping[str, Any]) -> list[Op]:
+    """The operations in a line of a kind of `OLDER`. Raises KeyError when it lacks a field of its kind.
+
+    A hold of a lock has the reads and the write of a register that only the lock protected.
+    """
+    op, field = OLDER[record["what"]]
+    who, key, given = (record["client"], record["node"]), record["phase"].rpartition(" of ")[2], record[field]
+    if op != "acquire":
+        value, result = (given, None) if op in ("write", "add") else (None, given)
+        ended = record["ended"]
+        end, outcome = (math.inf, UNKNOWN) if ended is None else (ended[1], OK)
+        return [Op(*who, op, record.get("name", key), value, result, record["began"][0], end, outcome)]
+    asked, got, gave = record["asked"], record["got"], record["gave"]
+    kind = SHARED if record.get("shared") else None
+    ops = [Op(*who, op, key, kind, given, asked[0], got[1]), Op(*who, "release", key, None, None, *gave)]
+    for seen in (record[name] for name in ("found", "left") if name in record):
+        ops.append(Op(*who, "read", key, None, seen if seen[0] else None, got[0], gave[1]))
+    if "wrote" in record:
+        ops.append(Op(*who, "write", key, [record["wrote"], given], None, got[0], gave[1]))
+    return ops
+
+
+class Told:
+    """The part of a history that is kept in memory."""
+
+    def __init__(self) -> None:
+        self.events: list[dict[str, Any]] = []
+        self.counts: Counter[str] = Counter()
+        self.through: Sample[Invoked] = Sample(DRAWN)
+        """Successful operations."""
+        self.others: Sample[Invoked] = Sample(DRAWN // 2)
+        """Operations that failed, or whose outcome is unknown."""
+        self.errors = ErrorCounts()
+
+    def take(self, record: dict[str, Any]) -> None:
+        """Add one line of a history. Raises KeyError when it lacks a field of its kind."""
+        what = record["what"]
+        if what == STEP:
+            self.counts[f"{record['phase']} {record['op']} {record['outcome']}"] += 1
+            if record["op"] in WORK:
+                self._add(_of_step(record))
+        elif what == INVOKED:
+            self._invoked(record["workload"], Op.from_record(record))
+        elif what in OLDER:
+            for op in older_operations(record):
+                self._invoked(record["phase"], op)
+        elif record.keys() >= {"t", "text"}:
+            self.events.append(record)
+        elif what not in (WORKLOAD, END):
+            raise KeyError(f"{what} without a time and a text")
+
+    def _invoked(self, workload: str, op: Op) -> None:
+        self.counts[f"{workload} {op.op} {op.outcome}"] += 1
+        self._add((workload, op))
+
+    def _add(self, one: Invoked) -> None:
+        (self.through if one[1].outcome == OK else self.others).add(one)
+        if one[1].outcome != OK:
+            self.errors.add(one[1])
+
+
+class History(Told, Closable):
+    """The history of a running run, written to a file. Append-only, thread-safe, a context manager."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self.began = time.monotonic()
+        self.started = time.time()
+        """The same moment as `began`, in seconds since the epoch."""
+        self._file = path.open("wb", buffering=1 << 16)
+        self._lock = PollingLock()
+        self._failure: OSError | None = None
+        self._has_workloads = False
+        self._closing = threading.Event()
+        self._flusher = threading.Thread(target=self._flush_often, name="history", daemon=True)
+        self._flusher.start()
+
+    def now(self) -> float:
+        """Seconds since the run began."""
+        return time.monotonic() - self.began
+
+    def event(self, what: str, text: str, *, node: str = "", peer: str = "", at: float | None = None) -> None:
+        """Add an event of a node, of its view of a peer, or of the run. `at` is a monotonic time."""
+        record = {"t": round((at or time.monotonic()) - self.began, 6), "what": what, "text": text}
+        record |= {key: value for key, value in (("node", node), ("peer", peer)) if value}
+        self._told(record, flush=True)
+
+    def op(self, op: str, outcome: Outcome, *, client: str, at: str, phase: str, **words: Any) -> None:
+        """Add one operation: the client beside node `client` worked on the memory of node `at`."""
+        record: dict[str, Any] = {
+            "t": round(outcome.started - self.began, 6),
+            "end": round(outcome.ended - self.began, 6),
+            "what": STEP,
+            "op": op,
+            "client": client,
+            "at": at,
+            "phase": phase,
+            "outcome": outcome.error or "ok",
+            **words,
+        }
+        if not outcome.ok:
+            record |= {"message": outcome.message, "executed": outcome.executed}
+        self._told(record)
+
+    def workload(self, name: str, options: Mapping[str, Any]) -> None:
+        """Add the options of a workload that is about to begin."""
+        self._has_workloads = True
+        self._told({"what": WORKLOAD, "workload": name, "options": dict(options), "until": END}, flush=True)
+
+    def invoke(self, workload: str, op: Op) -> None:
+        """Add one operation of a workload that has ended, or that its client no longer waits for."""
+        line = _line({"what": INVOKED, "workload": workload, **op.to_record()})
+        with self._lock:
+            if self._write(line):
+                self._invoked(workload, op)
+
+    def _told(self, record: dict[str, Any], flush: bool = False) -> None:
+        line = _line(record)
+        with self._lock:
+            if self._write(line):
+                self.take(record)
+                if flush:
+                    self._file.flush()
+
+    def _write(self, line: bytes) -> bool:
+        """Write a line. False when the history is closed: results of clients that end later are dropped."""
+        if self._failure is not None:
+            raise self._failure
+        if self._file.closed:
+            return False
+        self._file.write(line)
+        return True
+
+    def _flush_often(self) -> None:
+        while not self._closing.wait(FLUSHED):
+            with self._lock:
+                if not self._file.closed:
+                    try:
+                        self._file.flush()  # no system call when the buffer is empty
+                    except OSError as error:  # raised by the next write
+                        self._failure = error
+                        return
+
+    def close(self) -> None:
+        """Write everything to the file and close it. Later lines are dropped."""
+        self._closing.set()
+        with self._lock:
+            try:
+                if self._has_workloads and self._failure is None:
+                    self._write(_line({"what": END}))
+            finally:
+                self._file.close()
+        self._flusher.join()
+
+
+def _line(record: Mapping[str, Any]) -> bytes:
+    return _encode(record).encode() + b"\n"

@@ -1,0 +1,176 @@
+"""Judge a run again from its folder alone: `laila lab recheck`.
+
+The checkers of the run judge its history again, without a cluster, and the result is compared with the run's own. Facts
+that are not in the history, such as whether links healed, stay as the run recorded them. The verdict of an interrupted
+run is always unknown: its last operations are not in the history, and could explain an apparent violation.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from laila.lab import idle_links
+from laila.lab.checkers.verdict import Judgement, Verdict, worst, worst_first
+from laila.lab.history import read as saved_history
+from laila.lab.report import causes, run_folder
+from laila.lab.report import render as report
+from laila.lab.report.evidence_page import causes_of
+from laila.lab.report.result import RunResult, RunVerdict, StepResult
+
+STATES: Mapping[Verdict, str] = {Verdict.OK: "ok", Verdict.ILLEGAL: "failed", Verdict.UNKNOWN: "error"}
+"""The state of a step for each verdict of its judgements."""
+JUDGED = re.compile(r"\d+ faults in \d+ |registrations or their results are missing")
+"""In the text of a step of an older run: it failed because of what a checker found, and not for another reason."""
+LISTED = 40
+"""The most judgements that are listed, the worst first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rechecked:
+    """The result of a recheck. `verdict` is the run's, with these judgements in place of its own."""
+
+    verdict: RunVerdict
+    judgements: tuple[Judgement, ...]
+    same: bool
+    """Whether every judgement, and the verdict, is the same as in the run."""
+    text: str
+    """A text with the verdict, the differences, the causes, and the judgements."""
+    causes: tuple[Mapping[str, Any], ...] = ()
+    """The causes of illegal judgements, as `laila.lab.report.causes.find` gives them."""
+
+
+def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
+    """Judge the run in this folder again.
+
+    `write` puts the new judgements into the folder's report and junit.xml; result.json does not change. Raises
+    BadConfig for a folder that is not the folder of a run.
+    """
+    with run_folder.trusting(folder):
+        run = run_folder.read(folder, history=write)
+        judged = saved_history.judge_history(run_folder.lines(run.path))
+        found = tuple(one for one in judged if one.operations or one.name or one.check != saved_history.CHECK)
+        if run.interrupted:
+            why = f"{saved_history.INCOMPLETE}; without them"
+            found = tuple(saved_history.doubted(one, why) for one in found)
+        if not found:
+            text = (
+                "unknown: nothing in this history can be judged again; "
+                f"the run said {run.result.verdict.value}: {run.result.sentence}"
+            )
+            return Rechecked(RunVerdict.UNKNOWN, (), False, text)
+        result = _again(run, found)
+        differing = _differences(run.result, found)
+        if write:
+            report.publish(replace(run, result=result))
+        same = not differing and not run.interrupted and result.verdict is run.result.verdict
+        why_illegal = tuple(causes_of(replace(run, result=result)))
+        text = _text(run, result, found, differing, causes.as_text(why_illegal))
+        return Rechecked(result.verdict, found, same, text, why_illegal)
+
+
+# -- comparison with the run --------------------------------------------------------------------------------
+
+
+def _again(run: run_folder.SavedRun, found: Sequence[Judgement]) -> RunResult:
+    """The run's result with these judgements, and with the states of steps that follow from them."""
+    by_step: dict[str, list[Judgement]] = {}
+    for one in found:
+        by_step.setdefault(_step_of(one, run.result), []).append(one)
+    steps = [_restated(step, by_step.pop(step.key, ())) for step in run.result.steps]
+    if left := [one for judged in by_step.values() for one in judged]:
+        state = STATES[worst(left)]
+        detail = str(worst_first(left)[0]) if state != "ok" else f"{len(left)} histories are right"
+        steps.append(StepResult("recheck", "judge the history again", state, detail))
+    facts = {**run.result.facts, "judgements": [one.to_dict() for one in found]}
+    return replace(run.result, steps=tuple(steps), facts=facts)
+
+
+def _step_of(one: Judgement, result: RunResult) -> str:
+    """The key of the step that made this judgement in the run; empty when there is none."""
+    keys = {step.key for step in result.steps}
+    judge = f"judge-{one.workload}"
+    return next((key for key in (f"{judge}-{one.check}-{one.name}", judge, one.workload) if key in keys), "")
+
+
+def _restated(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
+    state = STATES[worst(judged)] if judged else step.state
+    if step.state in (state, "skipped"):
+        return step
+    if step.state == "ok" or state == "failed" or step.key.startswith("judge-"):  # such a step only judges
+        return replace(step, state=state, detail=f"judged again: {worst_first(judged)[0]}", evidence=())
+    if _by_its_judge(step):
+        detail = f"judged again, its history is right; it said: {step.detail}"
+        return replace(step, state="error", detail=detail)
+    return step
+
+
+def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
+    """The judgements that differ from the run's, as text."""
+    before = {_key(one): str(one["verdict"]) for one in result.facts.get("judgements", ())}
+    now = {_key(one.to_dict()): one for one in found}
+    differing = []
+    for key, one in now.items():
+        was = before.get(key) or _said(one, result)
+        if was != one.verdict.value:
+            told = f"the run said {was}" if was else "the run had no verdict on it"
+            differing.append(f"{told}, now it is {one}")
+    gone = [f"{' '.join(key[1:])}: the run said {was}" for key, was in before.items() if key not in now]
+    return differing + [f"{one}, and it is not in the history" for one in gone]
+
+
+def _key(one: Mapping[str, Any]) -> tuple[str, str, str]:
+    return str(one.get("workload", "")), str(one["check"]), str(one["name"])
+
+
+def _said(one: Judgement, result: RunResult) -> str:
+    """The verdict on this judgement in an older run, whose step did more than judge; empty when there is none."""
+    step = next((step for step in result.steps if step.key == one.workload), None)
+    if step is None:
+        return ""
+    if (registers := result.facts.get("registers")) and one.workload == "registers":
+        return "illegal" if one.name in {why["name"] for why in registers.get("why", ())} else "ok"
+    return "illegal" if _by_its_judge(step) else "ok"
+
+
+def _by_its_judge(step: StepResult) -> bool:
+    """Whether a step failed because of a checker's finding, and not for another reason."""
+    return step.state == "failed" and bool(JUDGED.search(step.detail))
+
+
+# -- text ---------------------------------------------------------------------------------------------------
+
+
+def _text(
+    run: run_folder.SavedRun,
+    result: RunResult,
+    found: Sequence[Judgement],
+    differing: Sequence[str],
+    why: str,
+) -> str:
+    operations = sum(one.operations for one in found)
+    lines = [f"{result.verdict.value}: {len(found)} histories of {operations:,} operations judged again"]
+    if run.interrupted:
+        lines.append(
+            "the run was interrupted, so operations under way at its end are not in the history: no verdict"
+        )
+    elif differing:
+        lines += [f"differs: {line}" for line in differing]
+    else:
+        lines[0] += ", each as the run judged it"
+    if not run.interrupted and result.verdict is not RunVerdict.OK:
+        lines.append(result.sentence + result.errors)
+    if result.verdict is RunVerdict.OK and (idle := idle_links.caveat(result.facts)):
+        lines.append(f"{idle}.")
+    lines += [why] if why else []
+    shown = worst_first(found)
+    lines += [f"  {replace(one, why=None)} ({one.operations:,} operations)" for one in shown[:LISTED]]
+    if len(shown) > LISTED:
+        counts = Counter(one.verdict.value for one in found)
+        told = ", ".join(f"{count} {verdict}" for verdict, count in counts.items())
+        lines.append(f"  and {len(shown) - LISTED} more; in all {told}")
+    return "\n".join(lines)

@@ -1,0 +1,166 @@
+"""The reports of a run: report.html for people, and junit.xml for CI systems.
+
+report.html is one file that opens without a network and is understood in ten seconds. Its template (`report.html`
+beside this module, and the sections in `page/`) draws the data of `evidence_page`. Both reports can be made again from
+the folder of a run.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import html
+import json
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from importlib import resources
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree as xml
+
+from laila.lab.report import run_folder
+from laila.lab.report.evidence_page import page_data
+from laila.lab.report.result import RunResult
+from laila.lab.report.run_folder import JUNIT, REPORT, SavedRun
+
+_NOT_XML = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+_STATES: Mapping[str, str] = {"failed": "failure", "illegal": "failure", "error": "error", "unknown": "error"}
+"""Bad states of a step, a judgement or a run, and the XML element for each."""
+
+
+def publish(run: SavedRun) -> None:
+    """Write junit.xml and the page into the run's folder."""
+    (run.path / JUNIT).write_bytes(junit(run.result))
+    (run.path / REPORT).write_text(render(run), encoding="utf-8")
+
+
+def render(run: SavedRun) -> str:
+    """The page as text."""
+    result, data = run.result, page_data(run)
+    page = _page()
+    fills = {
+        "TITLE": html.escape(f"{result.verdict.value}: laila lab, {result.topology}"),
+        "VERDICT": result.verdict.value,
+        "HEADLINE": result.verdict.value.upper(),
+        "SENTENCE": html.escape(result.sentence),
+        "PLAIN": _plain(data),
+        "SCRIPTS": " ".join(_hashes(page)),
+        "DATA": json.dumps(data, separators=(",", ":"), default=str).replace("<", "\\u003c"),
+    }
+    page = re.sub(r"@@([A-Z]+)@@", lambda mark: fills[mark[1]], page)
+    return page.encode("utf-8", "backslashreplace").decode(
+        "utf-8"
+    )  # a client's texts may have lone surrogates
+
+
+def from_folder(folder: str | Path) -> str:
+    """The page of a run, made again from its folder alone. Raises BadConfig when it is not the folder of a run."""
+    with run_folder.trusting(folder):
+        return render(run_folder.read(folder))
+
+
+def _page() -> str:
+    """The page's template. `<!-- name -->` is replaced by the file with that name in `page/`."""
+    folder = resources.files("laila.lab.report") / "page"
+    page = folder.joinpath("report.html").read_text(encoding="utf-8")
+    return re.sub(
+        r"<!-- ([a-z-]+\.(?:html|css)) -->",
+        lambda mark: folder.joinpath(mark[1]).read_text(encoding="utf-8").strip(),
+        page,
+    )
+
+
+def _hashes(page: str) -> list[str]:
+    """The hashes of the page's scripts, for its content security policy. Scripts in the run's data cannot run."""
+    scripts = re.findall(r"<script>(.*?)</script>", page, re.DOTALL)
+    digests = [hashlib.sha256(script.encode()).digest() for script in scripts]
+    return [f"'sha256-{base64.b64encode(digest).decode()}'" for digest in digests]
+
+
+def _plain(data: Mapping[str, Any]) -> str:
+    """Results and skipped parts as a plain list, for browsers without scripts."""
+    words = {"ok": "ok", "illegal": "FAILED", "unknown": "unknown"}
+    lines = [f"{words[one['verdict']]}: {one['check']}" for one in data["shown"]]
+    lines += [f"{one['title']}: {one['kind']}: {one['text']}; fault: {one['fault']}" for one in data["whys"]]
+    lines += [f"error of clients: {one}" for one in data["clientErrors"]]
+    lines += [f"not shown: {one['what']}{': ' * bool(one['why'])}{one['why']}" for one in data["notShown"]]
+    return "".join(f"<li>{html.escape(line)}</li>" for line in lines)
+
+
+# -- junit.xml --------------------------------------------------------------------------------------------
+
+
+def junit(result: RunResult) -> bytes:
+    """The file's bytes, in UTF-8. Names are the same in every run of the same steps.
+
+    It has one case for each step, one for each judgement, and one for the verdict. The verdict needs its own case: a
+    skipped step is not a failure in these files, but a run that skipped all its steps has shown nothing.
+    """
+    root = xml.Element("testsuites", {"name": "laila lab"})
+    suite = xml.SubElement(root, "testsuite", {"name": f"laila lab, {result.topology}"})
+    properties = xml.SubElement(suite, "properties")
+    for name, value in (
+        ("verdict", result.verdict.value),
+        ("run", result.run_id),
+        ("seed", str(result.seed)),
+        ("driver", result.driver),
+        ("nodes", ", ".join(result.nodes)),
+        ("command", result.command),
+    ):
+        xml.SubElement(properties, "property", {"name": name, "value": clean(value)})
+    cases = list(_cases(result))
+    suite.extend(cases)
+    counts = Counter(outcome.tag for case in cases for outcome in case)
+    suite.attrib |= {
+        "tests": str(len(cases)),
+        "failures": str(counts["failure"]),
+        "errors": str(counts["error"]),
+        "skipped": str(counts["skipped"]),
+        "time": f"{result.seconds:.3f}",
+        "timestamp": time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(result.started)),
+    }
+    if result.left_behind:
+        xml.SubElement(suite, "system-err").text = clean("left behind: " + ", ".join(result.left_behind))
+    xml.indent(root)
+    written: bytes = xml.tostring(root, encoding="utf-8", xml_declaration=True)
+    return written + b"\n"
+
+
+def clean(text: str) -> str:
+    """Replace the characters that XML does not allow."""
+    return _NOT_XML.sub("\ufffd", text)
+
+
+def _cases(result: RunResult) -> Iterator[xml.Element]:
+    prefix = f"laila.lab.{result.topology}"
+    for step in result.steps:
+        yield _case(f"{prefix}.steps", step.title, step.state, step.detail, step.evidence, step.seconds)
+    for one in result.facts.get("judgements", ()):
+        why, judged = one.get("why"), f"{one['operations']} operations judged"
+        text = (
+            f"{why.get('title', why['kind'])}: {why['text']}"
+            if why
+            else one.get("reason") or one.get("excuses") or judged
+        )
+        name = " ".join(filter(None, (one["check"], str(one["name"]))))
+        group = ".".join(filter(None, (prefix, "judgements", one.get("workload"))))
+        more: tuple[str, ...] = (f"{judged}, {one['faults']} contradictions",) if why else ()
+        yield _case(group, name, one["verdict"], text, more, 0.0)
+    verdict = result.verdict.value
+    more = (*result.errors.splitlines()[1:], result.command)
+    yield _case(f"{prefix}.run", "verdict", verdict, result.sentence, more, result.seconds)
+
+
+def _case(group: str, name: str, state: str, text: str, more: Sequence[str], took: float) -> xml.Element:
+    """The test case for a step, a judgement or a run in this state."""
+    element = xml.Element("testcase", {"classname": group, "name": clean(name), "time": f"{took:.3f}"})
+    if state == "skipped":
+        xml.SubElement(element, state, {"message": clean(text)})
+    elif bad := _STATES.get(state):
+        found = xml.SubElement(element, bad, {"message": clean(text), "type": bad})
+        found.text = clean("\n".join((text, *more)))
+    elif text:
+        xml.SubElement(element, "system-out").text = clean(text)
+    return element

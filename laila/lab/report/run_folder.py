@@ -1,0 +1,178 @@
+"""The folder of a run: report, history, result, environment, and a log for each node.
+
+It is filled during the run, and can be read again, also when the run was interrupted: a killed controller may leave no
+`result.json` and no `environment.json`, and half a line at the end of `history.jsonl`. Everything readable is used; the
+verdict is then unknown.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import platform
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+from laila.common.tables import build
+from laila.errors import BadConfig
+from laila.lab.drivers.base import Driver
+from laila.lab.history import read as saved_history
+from laila.lab.history.record import Told
+from laila.lab.report.result import RunResult, StepResult
+
+HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
+REPORT, JUNIT = "report.html", "junit.xml"
+_OPERATION = '{"what":"invoke"'
+
+
+def make(out: str | Path, run_id: str) -> Path:
+    """Make the folder `<out>/<run-id>/`, at the start of a run."""
+    path = Path(out) / run_id
+    try:
+        (path / "logs").mkdir(parents=True)
+    except OSError as error:
+        raise BadConfig(
+            f"cannot write the run's folder {path}: {error.strerror}; choose another with --out"
+        ) from error
+    return path
+
+
+def write_json(path: Path, facts: dict[str, Any]) -> None:
+    path.write_text(json.dumps(facts, indent=1, default=str) + "\n", encoding="utf-8")
+
+
+def save_logs(folder: Path, driver: Driver) -> None:
+    """Save every node's log, also of nodes that failed to start. A missing log is replaced by the reason."""
+    topology = driver.topology
+    for node in topology.nodes if topology.foreign else topology.all_nodes:
+        try:
+            text = driver.timed_logs(node.name)
+        except Exception as error:
+            text = f"no log: {error}\n".encode()
+        (folder / "logs" / f"{node.name}.log").write_bytes(text)
+
+
+def environment(driver: Driver, seed: int, command: str) -> dict[str, Any]:
+    """The versions, machine, driver and options of a run."""
+    return {
+        "laila": _version("laila-kit"),
+        "python": platform.python_version(),
+        "machine": platform.platform(),
+        "processors": os.cpu_count(),
+        "ci": bool(os.environ.get("CI")),
+        "driver": {"name": driver.name, **driver.describe()},
+        "not shown by this driver": driver.capabilities.lines(),
+        "packages": {name: _version(name) for name in ("docker", "cryptography", "msgpack", "numpy", "rich")},
+        "topology": driver.topology.to_dict(),
+        "seed": seed,
+        "command": command,
+        "executable": sys.executable,
+    }
+
+
+def _version(name: str) -> str:
+    try:
+        return metadata.version(name)
+    except metadata.PackageNotFoundError:
+        return "not installed"
+
+
+# -- read again ---------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class SavedRun:
+    """The contents of one run's folder."""
+
+    path: Path
+    result: RunResult
+    told: Told
+    environment: Mapping[str, Any]
+    interrupted: bool = False
+    """Whether the folder has no result, because the run was killed."""
+
+
+def read(folder: str | Path, *, history: bool = True) -> SavedRun:
+    """Read a run's folder. `history=False` skips the operations if there is a result.
+
+    Raises BadConfig when it is not the folder of a run, or when its result cannot be read.
+    """
+    path = Path(folder)
+    if not (path / HISTORY).is_file():
+        raise BadConfig(f"{path} is no folder of a run: it has no {HISTORY}")
+    environment = _json(path / ENVIRONMENT) or {}
+    found = _json(path / RESULT)
+    told = Told()
+    wanted = (line for line in lines(path) if history or found is None or not line.startswith(_OPERATION))
+    for _, record, _ in saved_history.parsed(wanted):
+        with contextlib.suppress(KeyError, TypeError, ValueError):  # a damaged line
+            told.take(record)
+    if found is None:
+        result = _interrupted(path, told, environment)
+    else:
+        result = build(RunResult, found, str(path / RESULT), others=True)
+    return SavedRun(path, result, told, environment, found is None)
+
+
+@contextlib.contextmanager
+def trusting(folder: str | Path) -> Iterator[None]:
+    """Turn errors inside the block into BadConfig: a file cannot be read or written, or no run wrote it."""
+    try:
+        yield
+    except BadConfig:
+        raise
+    except OSError as error:
+        raise BadConfig(f"{error.filename or folder}: {error.strerror}") from error
+    except (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
+        said = f"{type(error).__name__}: {error}"
+        raise BadConfig(f"the files in {folder} are not those of a run: {said}") from error
+
+
+def lines(folder: Path) -> Iterator[str]:
+    """The history's lines as text."""
+    with (folder / HISTORY).open(encoding="utf-8", errors="replace") as file:
+        yield from file
+
+
+def _json(path: Path) -> dict[str, Any] | None:
+    """The JSON object in a file; None when there is no file. Raises BadConfig for other contents."""
+    try:
+        found = json.loads(path.read_text(encoding="utf-8"))
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, RecursionError) as error:
+        raise BadConfig(f"{path} cannot be read: {error}") from error
+    if not isinstance(found, dict):
+        raise BadConfig(f"{path} is no JSON object")
+    return found
+
+
+def _interrupted(path: Path, told: Told, environment: Mapping[str, Any]) -> RunResult:
+    """A result for an interrupted run, made from its history and environment."""
+    topology = environment.get("topology") or {}
+    nodes = [str(node["name"]) for node in topology.get("nodes", ())]
+    begun = [event["text"] for event in told.events if event["what"] == "step"]
+    ended = max((float(event["t"]) for event in told.events), default=0.0)
+    kept = [*told.through.kept, *told.others.kept]
+    ended = max([ended, *(op.start for _, op in kept)])
+    where = f"during {begun[-1]!r}" if begun else "before its first step"
+    detail = f"the run was killed {where}, {ended:.1f} s after it began; it left no result"
+    driver = environment.get("driver") or {}
+    return RunResult(
+        run_id=path.resolve().name,
+        topology=str(topology.get("name", "")) or "unknown",
+        driver=str(driver.get("name", "unknown")),
+        driver_reason="",
+        nodes=tuple(nodes) or tuple(sorted({event["node"] for event in told.events if event.get("node")})),
+        seed=int(environment.get("seed", 0)),
+        command=str(environment.get("command", "")),
+        started=(path / HISTORY).stat().st_mtime - ended,
+        seconds=ended,
+        steps=(StepResult("interrupted", "reach the end", "error", detail, 0.0, ended),),
+        facts={"operations": dict(told.counts), "client_errors": told.errors.commonest()},
+    )

@@ -1,0 +1,194 @@
+"""Labs that stay: find one from another command, look at it, end it; and `gc` for abandoned runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from laila.cli.status import get
+from laila.errors import BadConfig, LabError, LailaError
+from laila.lab import drivers, run_registry, topology_file
+from laila.lab.drivers.base import ALIVE, Driver, NodeState
+from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import at_once
+from laila.lab.process_id import ProcessId
+from laila.lab.signals import undisturbed
+from laila.lab.topology import replicated
+from laila.node.settings import ListenAddress
+
+PAGE_PATIENCE = 0.5
+"""Seconds for the answer of a node's page."""
+
+
+def find(run_id: str | None) -> run_registry.Run:
+    """The lab with this id, or the only standing one. Raises BadConfig that lists the standing labs."""
+    if run_id is not None:
+        return run_registry.load(run_id)
+    standing = [run for run in run_registry.runs() if run.state == "standing"]
+    if len(standing) == 1:
+        return standing[0]
+    if not standing:
+        raise BadConfig("no lab stands on this machine; start one with `laila lab up`")
+    raise BadConfig(
+        f"several labs stand here; name one with --run: {', '.join(run.run_id for run in standing)}"
+    )
+
+
+def attached(run: run_registry.Run) -> closing[Driver]:
+    """The driver of a run that another command started, for a `with` block."""
+    return closing(drivers.make(run, topology_file.from_dict(dict(run.topology))))
+
+
+def down(run: run_registry.Run) -> None:
+    """End a lab. Raises LabError with a list of what could not be removed."""
+    with attached(run) as driver, undisturbed():
+        if left := healing.end(driver):
+            raise LabError(f"could not remove {', '.join(left)}; try again")
+
+
+def view(driver: Driver) -> list[dict[str, Any]]:
+    """The state of every node, as `laila lab status` shows it, with the peers that the node itself lists."""
+    found = []
+    for name in driver.topology.names:
+        state = driver.state(name)
+        node: dict[str, Any] = {"name": name, "state": state.value, "address": "", "page": ""}
+        if state in ALIVE:
+            with suppress(LabError):  # it is on no network, or this machine does not reach its page
+                address = driver.address(name)
+                node["address"] = str(address) if address.port else address.host
+                node["page"] = (
+                    f"http://{driver.reach(name, address.status_port)}/" if address.status_port else ""
+                )
+        found.append(node)
+    pages = {node["name"]: node["page"] for node in found if node["state"] == NodeState.RUNNING.value}
+    peers = at_once(pages, lambda name: _peers(driver, name, pages[name]))
+    return [node | {"peers": peers.get(node["name"], ())} for node in found]
+
+
+def _peers(driver: Driver, name: str, page: str) -> tuple[str, ...]:
+    """Ask the node's page. If this machine does not reach it, start a command beside the node, which takes longer."""
+    if driver.topology.foreign:
+        return ()
+    try:
+        address = ListenAddress.parse(page.removeprefix("http://").rstrip("/"), example="")
+        return _linked(get(address, "/status.json", timeout=PAGE_PATIENCE).json()["peers"])
+    except (LailaError, KeyError, TypeError, AttributeError):  # no node answers there
+        asked = driver.exec(name, ["laila", "peers", "--json"], timeout=15)
+        return () if asked.code else _linked(json.loads(asked.stdout).get("peers", []))
+
+
+def _linked(items: list[dict[str, Any]]) -> tuple[str, ...]:
+    return tuple(sorted(str(item.get("peer_name")) for item in items if item.get("state") == "up"))
+
+
+@dataclass(frozen=True, slots=True)
+class Collected:
+    """The result of `gc` for one run."""
+
+    run_id: str
+    driver: str
+    left: tuple[str, ...]
+    healed: tuple[str, ...] = ()
+    """Faults that were healed in a lab that stays."""
+
+
+def collect(*, everything: bool = False) -> list[Collected]:
+    """Remove abandoned runs: their controller is dead and they are not meant to stay. `everything`: all idle runs.
+
+    In labs that stay, faults are healed whose controller is dead. Runs without a record are found by the labels of the
+    engine's and the cluster's objects. Runs that another machine started there are left alone. A controller in a
+    container of the engine, such as a CI job, is dead when that container has ended.
+    """
+    run_registry.sweep()
+    done: list[Collected] = []
+    found = list(labelled())
+    job_ended = _other_jobs()  # afterwards, so that it knows the job of each run that was found
+
+    def abandoned(run: run_registry.Run) -> bool:
+        return run.state == "working" and job_ended.get(run.run_id, run.abandoned)
+
+    for run in run_registry.runs():
+        alive = not job_ended[run.run_id] if run.run_id in job_ended else run.controller.alive
+        gone = abandoned(run) or (everything and not (run.state == "working" and alive))
+        if gone or run.state == "standing":
+            done += _collected(run, gone)
+    orphans = {run.run_id for run in found if abandoned(run) and (run.mode == "check" or everything)}
+    orphans -= {run.run_id for run in run_registry.runs()} | {one.run_id for one in done}
+    # Listed again, because a controller may have removed its run and ended since the first time.
+    for run in labelled() if orphans else ():
+        if run.run_id in orphans:
+            done += _collected(run)
+    return done
+
+
+def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
+    """Remove a run that is gone. In another one, heal the faults whose controller is dead; empty when there are none.
+
+    An error becomes part of the result, so that the other runs are still collected.
+    """
+    broken: list[fault_journal.JournalEntry] = []
+    healed: tuple[str, ...] = ()
+    try:
+        if not gone and not (broken := fault_journal.orphans(run)):
+            return []
+        with attached(run) as driver:
+            left = healing.end(driver) if gone else healing.heal_all(driver, [one.id for one in broken])
+        if not gone:
+            still = {entry.id for entry in fault_journal.open_entries(run)}
+            healed = tuple(entry.spec for entry in broken if entry.id not in still)
+    except LabError as error:
+        left = [str(error)]
+    except Exception as error:  # a damaged record, or one of another version
+        left = [f"the run recorded in {run.path} cannot be undone: {type(error).__name__}: {error}"]
+    return [Collected(run.run_id, run.driver, tuple(left), healed)]
+
+
+def labelled() -> Iterator[run_registry.Run]:
+    """Find runs by the labels of their containers and namespaces, on this machine's engine and in the kubeconfig's
+    cluster, also those without a record here. An engine or cluster that does not answer is skipped.
+    """
+    for driver, source in (("docker", _containers), ("kubernetes", _namespaces)):
+        try:
+            found, facts = source()
+        except LabError:
+            continue
+        for run_id, mode, controller in found:
+            if (process := ProcessId.from_text(controller)) is not None:
+                yield run_registry.Run(run_id, driver, replicated().to_dict(), mode, process, facts=facts)
+
+
+Labels = tuple[list[tuple[str, str, str]], dict[str, Any]]
+"""The id, mode and controller of each run, and the facts by which their driver finds them."""
+
+
+def _containers() -> Labels:
+    from laila.lab.drivers.docker import engine
+
+    with closing(engine.connect(timeout=10)) as client:
+        return engine.labelled_runs(client), {}
+
+
+def _other_jobs() -> dict[str, bool]:
+    """See `engine.runs_of_other_jobs`; empty when no engine answers."""
+    from laila.lab.drivers.docker import engine
+
+    try:
+        with closing(engine.connect(timeout=10)) as client:
+            return engine.runs_of_other_jobs(client)
+    except LabError:
+        return {}
+
+
+def _namespaces() -> Labels:
+    home = run_registry.home_id()
+    if not home:
+        return [], {}  # this machine has never made a namespace
+    from laila.lab.drivers.kubernetes import objects
+    from laila.lab.drivers.kubernetes.cluster import Cluster
+
+    with closing(Cluster()) as cluster:
+        found = list(objects.labelled_runs(cluster.namespaces(objects.RUN_LABEL), home))
+        return found, {"context": cluster.context, "kubeconfig": cluster.paths()}

@@ -1,0 +1,499 @@
+"""A trial: clients work, faults are injected in turns, and checkers give verdicts.
+
+A run with too few operations before, during or after a fault shows nothing, and is an error. So is a client that gives
+invalid answers, and a run whose network faults met none of the system's own traffic. Operations are stored when they
+end, so that an interrupted trial can be judged too.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import random
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from laila.errors import LabError
+from laila.lab import idle_links
+from laila.lab.checkers.operations import FAIL, Op
+from laila.lab.checkers.verdict import Judgement, Verdict
+from laila.lab.client_connection import MARGIN
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultRecord, NotServed, Unrecovered
+from laila.lab.faults.schedule import FaultSpec, Schedule
+from laila.lab.faults.turns import broken
+from laila.lab.history.client_errors import in_code
+from laila.lab.history.record import History
+from laila.lab.polling import PollingLock, in_threads
+from laila.lab.remote.supervisor import until
+from laila.lab.run.client import Client, ClientProcess, Trouble
+from laila.lab.run.defects import Defects
+from laila.lab.run.exits import ExitWatch
+from laila.lab.workloads import protocol
+from laila.lab.workloads.base import Who, Workload
+
+PATIENCE = 60.0
+_REFUSALS = 20.0
+"""Seconds after a turn of faults in which a system may still refuse operations. They count from a client's first
+refusal: on a busy machine a client needed 20 s to start again.
+"""
+_BRIEFLY = 10.0
+"""Seconds for final reads when it is known that some cannot succeed."""
+_TRAFFIC_WAIT = 5.0
+"""Maximum seconds by which a network fault is prolonged while none has met the system's traffic. Nodes may exchange
+only heartbeats, laila's every 2 s, and a short fault would miss them by chance.
+"""
+AFTERMATH = 5.0
+"""Seconds after a fault in which it may still cause client failures, except for clients that have worked since."""
+SETTLE = 5.0
+"""The default settling time in seconds."""
+_SETTLE_ATTEMPTS = 3
+"""How often the settling time begins, if nodes exit in it and are restarted by their policies."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The settings of a trial. Times are seconds."""
+
+    workloads: tuple[Workload, ...]
+    turns: Schedule
+    seed: int
+    seconds: float = 0.0
+    """Minimum duration: the schedule is repeated until then. Every turn runs at least once, however long that takes."""
+    clients: int = 2
+    """Number of clients of each workload beside each node."""
+    timeout: float = 5.0
+    """Time limit of one operation."""
+    calm: float = 1.0
+    """Time without faults before the first one."""
+    settle: float = SETTLE
+    """Time for which the clients go on working at the end. Every node must run after it."""
+    hold: tuple[float, float] = (1.0, 3.0)
+    """Range of the duration of faults without `for`; the seed chooses from it."""
+    during: Callable[[], object] | None = None
+    """Called once while the clients work, before the first turn. It may break things by hand: see `Trial.struck`."""
+    least: int = 10
+    """Operations of each workload that must be begun before, between and after faults."""
+    least_broken: int = 3
+    """The same during a fault. It is lower, because a client that waits for a paused node begins no other operation."""
+    patience: float = PATIENCE
+    """Time limit for these operations, and for openings and closings. It is longer than it takes to give up a client
+    that does not start, and to start another one.
+    """
+
+
+@dataclass(slots=True)
+class Trial:
+    """Runs a Plan. `start` creates a client of a workload; `settled` waits until the whole system works."""
+
+    plan: Plan
+    context: FaultContext
+    history: History
+    start: Callable[[Workload, Who], Client]
+    exits: ExitWatch
+    settled: Callable[[], None] = lambda: None
+    alive: Callable[[str], bool] = lambda node: True
+    ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
+    records: list[FaultRecord] = field(default_factory=list)
+    """The faults of the schedule and those by hand, from their injection on."""
+    judgements: list[Judgement] = field(default_factory=list)
+    troubles: list[Trouble] = field(default_factory=list)
+    """Times when a client ended or hung, or could not be started though its node ran."""
+    lies: list[str] = field(default_factory=list)
+    _defects: Defects = field(default_factory=Defects)
+    _players: list[ClientProcess] = field(default_factory=list)
+    _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
+    """By workload and kind: the last operation that succeeded (True), and the last that did not."""
+    _noted: set[int] = field(default_factory=set)
+    """The places in `records` of faults whose end is in the history."""
+    _lock: PollingLock = field(default_factory=PollingLock)
+    _over: threading.Event = field(default_factory=threading.Event)
+    _stuck: NotServed | None = None
+    """Why the trial ended early."""
+
+    def run(self) -> None:
+        """Run the trial and judge all its operations. Then raises the reason if the trial shows nothing."""
+        self._players = list(self._clients())
+        for workload in self.plan.workloads:
+            self.history.workload(workload.name, workload.settings())
+        try:
+            with self.exits.watching():
+                self._open()
+                with in_threads({one.who.name: one.run for one in self._players}, self._over):
+                    self._break_things()
+                    for record in self.lasting:  # faults by hand that outlast the trial
+                        record.prove_again()
+                self._end()
+                self._count_traffic()
+        finally:
+            for player in self._players:
+                player.close()
+            self._note_healed()
+            self._judge()
+        if self._stuck:
+            raise self._stuck
+        if lost := [record for record in self.records if record.lost]:
+            raise FaultHadNoEffect(f"{lost[0].spec}: {lost[0].last_proof}")
+        self._check_clients()
+        self._check_traffic()
+
+    def facts(self) -> dict[str, Any]:
+        """The faults and the judgements, for the report."""
+        faults = [one.to_dict(self.history.began) for one in self.records if one.proof]
+        return {
+            "bites": faults,
+            idle_links.FACT: idle_links.find(faults),
+            "judgements": [one.to_dict() for one in self.judgements],
+            "trial_operations": {
+                name: dict(Counter(op.outcome for op in ops)) for name, ops in self.ops.items()
+            },
+        }
+
+    def struck(self, record: FaultRecord) -> None:
+        """Add a fault, also one that others inject and heal. Until its `healed` is set, clients need not be served."""
+        self.records.append(record)
+        self._event("fault", record.spec, record, record.injecting)
+
+    @property
+    def lasting(self) -> list[FaultRecord]:
+        """The faults that are not healed."""
+        return [record for record in self.records if not record.healed]
+
+    def idle(self) -> set[str]:
+        """The nodes that faults have ended or paused now."""
+        return {node for record in self.lasting for node in record.idle}
+
+    def wait_for_traffic(self) -> None:
+        """Before a fault is healed: wait briefly if network faults last, and none has met the system's traffic yet."""
+        until(self._count_traffic, _TRAFFIC_WAIT, 0.5)
+
+    def holders(self) -> dict[str, tuple[str, int]]:
+        """The clients that hold a lock alone now: name to the node and the pid there."""
+        return {one.who.name: (one.who.node, one.pid) for one in self._players if one.holding and one.pid}
+
+    def writers(self) -> dict[str, tuple[str, int]]:
+        """The clients that wait for the answer to a change, in the same form."""
+        return {one.who.name: (one.who.node, one.pid) for one in self._players if one.writing and one.pid}
+
+    def hurry(self, on: bool) -> None:
+        """Let all clients work without pauses, or with their pauses again."""
+        for workload in self.plan.workloads:
+            workload.hurried = on
+
+    # -- clients
+
+    def _clients(self) -> Iterator[ClientProcess]:
+        nodes, plan = self.context.names, self.plan
+        common = (self._defects, self.alive, plan.seed, self.history.began, plan.timeout, self._over)
+        for workload, node, number in itertools.product(plan.workloads, nodes, range(plan.clients)):
+            who = Who(f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes)
+            yield ClientProcess(workload, who, self.start, self._sink, self.troubles, self.lies, *common)
+
+    def _sink(self, workload: Workload, op: Op) -> None:
+        with self._lock:
+            self.ops[workload.name].append(op)
+            self._latest[workload.name, protocol.kind(op), op.ok] = op
+        self.history.invoke(workload.name, op)
+
+    def _able(self) -> list[ClientProcess]:
+        """The clients whose nodes no fault has ended or paused."""
+        idle = self.idle()
+        return [player for player in self._players if player.who.node not in idle]
+
+    def _open(self) -> None:
+        """Run the opening of each workload on one client."""
+        affected = {node for record in self.lasting for node in record.nodes}
+        players = sorted(self._able(), key=lambda player: player.who.node in affected)
+        first = {player.workload.name: player for player in reversed(players)}
+        for name, player in first.items():
+            self.context.tell(f"{name}: clients begin")
+            if not player.once(player.workload.opening, "opening", self.plan.patience):
+                why = f": {player.refusal}" if player.refusal else ""
+                raise LabError(
+                    f"the workload {name} could not begin on {player.who.node}{why}{self._last_trouble()}"
+                )
+
+    def _end(self) -> None:
+        """Run the final reads on all clients, in parallel. They find lost data even if the system refuses some clients.
+        Without working clients they show nothing, and are skipped.
+        """
+        if self._stuck is not None and not isinstance(self._stuck, Unrecovered):
+            return
+        self.context.tell("final reads")
+        players, hopeless = self._able(), bool(self._stuck or self.lasting)
+        within = _BRIEFLY if hopeless else self.plan.patience
+        pool = ThreadPoolExecutor(len(players) or 1)
+        try:
+            read = pool.map(lambda one: one.once(one.workload.closing, "closing", within), players)
+            failed = [player for player, done in zip(players, read, strict=True) if not done]
+        finally:
+            pool.shutdown(wait=False)  # what an interrupted run made is removed at once
+        if failed and not hopeless and not self.lasting:
+            self._raise_if_refused(failed, within)
+            raise LabError(
+                f"{len(failed)} clients could not make their final reads within {within:g} s: "
+                f"{', '.join(sorted(one.who.name for one in failed)[:4])}{self._last_trouble()}"
+            )
+        if not hopeless and not self.lasting:
+            self.exits.settle(self.plan.patience)
+            self._need_running(self.context.names)
+
+    # -- faults
+
+    def _break_things(self) -> None:
+        plan = self.plan
+        chance = random.Random(f"{plan.seed} turns")  # noqa: S311  repeatable on purpose
+        began = time.monotonic()
+        self.context.tell("undisturbed work")
+        self._enough("before any fault", began)
+        time.sleep(plan.calm)
+        done = 0
+        try:
+            if plan.during is not None:
+                plan.during()
+                self._recover("the actions by hand", ())
+            while plan.turns and (done < len(plan.turns) or time.monotonic() - began < plan.seconds):
+                self.exits.settle(plan.patience)
+                self._turn(plan.turns[done % len(plan.turns)], chance.uniform(*plan.hold))
+                done += 1
+            time.sleep(max(0.0, began + plan.seconds - time.monotonic() - plan.settle))
+            self._settle()
+            until(
+                lambda: not any(one.needs_more(self.ops[one.name][:]) for one in plan.workloads),
+                plan.patience,
+                0.25,
+            )
+        except NotServed as error:
+            self._stuck = error  # another fault would hide which one the system did not recover from
+
+    def _settle(self) -> None:
+        """Let the clients work for the settling time, because a node may die of its own recovery. The time begins again
+        when a policy restarts a node. Raises Unrecovered when a node stays down, or exits again and again.
+        """
+        self.context.tell("the system settles")
+        for _ in range(_SETTLE_ATTEMPTS):
+            since = time.monotonic()
+            time.sleep(self.plan.settle)
+            self.exits.settle(self.plan.patience)
+            self._enough("at the end", time.monotonic())
+            if self.lasting or not self.exits.since(since):
+                return
+        raise Unrecovered(
+            f"the nodes do not keep running for {self.plan.settle:g} s with nothing broken: {self.exits.summary()}"
+        )
+
+    def _turn(self, specs: Sequence[FaultSpec], hold: float) -> None:
+        """Run one turn, and wait for operations during each fault and after the last. `hold`: seconds of a fault
+        without `for`. Raises as `broken`, `_enough` and `settled` do.
+        """
+        with broken(self.context, specs, self.struck, hold, self._worked) as records:
+            pass
+        last = max(record.healed for record in records)
+        self._recover(_kinds(records), [record for record in records if record.healed == last])
+
+    def _worked(self, records: Sequence[FaultRecord]) -> None:
+        self._enough(f"during {_kinds(records)}", max(record.injected for record in records))
+        self.wait_for_traffic()
+
+    def _count_traffic(self) -> bool:
+        """Count the system's traffic at the faults that last. Returns whether there is no need to wait for more."""
+        lasting = self.lasting
+        for record in lasting:
+            record.count_traffic()
+        return self._met_traffic() or not any(record.traffic for record in lasting)
+
+    def _met_traffic(self) -> bool:
+        return any(any(record.traffic.values()) for record in self.records)
+
+    def _recover(self, what: str, records: Sequence[FaultRecord]) -> None:
+        """Wait until the system works again. These faults count as healed only when it has settled."""
+        if not self.lasting:
+            self.settled()
+        now = time.monotonic()
+        for record in records:
+            record.healed = now
+        self._note_healed()
+        self._enough(f"after {what}", now)
+
+    def _note_healed(self) -> None:
+        for place, record in enumerate(self.records):
+            if record.healed and place not in self._noted:
+                self._noted.add(place)
+                self._event("heal", f"{record.spec} is over", record, record.healed)
+
+    def _event(self, what: str, text: str, record: FaultRecord, at: float) -> None:
+        for node in record.nodes:
+            self.history.event(what, text, node=node, at=max(at, self.history.began))
+
+    def _enough(self, phase: str, since: float) -> None:
+        """Wait until enough operations of every workload were begun since then and, unless something is broken, every
+        client has completed one of its own. Raises LabError when that takes too long.
+        """
+        deadline = time.monotonic() + self.plan.patience
+        if not self.lasting:
+            self._all_served(phase, since)
+            self._every_kind_served(since)
+            self._need_running(self.context.names)
+        for workload in self.plan.workloads:
+            while True:
+                count = self._begun(workload.name, since - self.history.began)
+                least = self.plan.least_broken if self.lasting else self.plan.least
+                if count >= least or (self.lasting and (self.exits.exits or not self._any_node_works())):
+                    break  # after an exit, perhaps no client can work until the fault is healed
+                if time.monotonic() > deadline:
+                    raise LabError(
+                        f"{phase}: only {count} operations of the workload {workload.name} in "
+                        f"{self.plan.patience:g} s, and {least} are needed to show anything"
+                        f"{self._last_trouble()}"
+                    )
+                time.sleep(0.05)
+
+    def _any_node_works(self) -> bool:
+        return any(map(self.alive, set(self.context.names) - self.idle()))
+
+    def _all_served(self, phase: str, since: float) -> None:
+        """Wait until every client has completed an operation that it began since then. Raises NotServed."""
+        began = time.monotonic()
+        for player in self._players:
+            first_refusal = math.inf
+            while player.served < since and not self.lasting:
+                self._defects.check()
+                now, patience = time.monotonic(), self.plan.patience
+                late = now > began + patience
+                if self.records and player.refusal and not player.queues:
+                    first_refusal, patience = min(first_refusal, now), min(patience, _REFUSALS)
+                    late = late or now > first_refusal + patience
+                if late or self.exits.down(player.who.node):
+                    self._raise_if_refused([player], patience)
+                    raise NotServed(
+                        f"{phase}: {player.who.name} completed no operation in {patience:g} s with nothing broken"
+                        f"{self._last_trouble()}"
+                    )
+                time.sleep(0.05)
+        self._defects.check()
+
+    def _every_kind_served(self, since: float) -> None:
+        """Wait until each kind of operation that worked before works again for some client: a store that can only read
+        has not recovered. Raises Unrecovered.
+        """
+        began = time.monotonic()
+        while not self.lasting and (refused := self._only_refused(since - self.history.began)):
+            queues = all(op.op == "acquire" and op.outcome == FAIL for op in refused)  # somebody has the lock
+            seconds = self.plan.patience if queues else min(self.plan.patience, _REFUSALS)
+            if time.monotonic() > began + seconds:
+                op = max(refused, key=lambda op: op.start)
+                if op.start < since - self.history.began:
+                    return  # no client has tried again
+                _need_right_code(op.client, op.error)
+                raise Unrecovered(
+                    f"the system does not {'recover' if self.records else 'work'}: for {seconds:g} s no client could "
+                    f"{protocol.kind(op)}, which worked before; {op.client} was refused with {op.error}"
+                )
+            time.sleep(0.05)
+
+    def _only_refused(self, since: float) -> list[Op]:
+        """The last refused operation of each kind that has not succeeded since then, and did before."""
+        with self._lock:
+            latest = dict(self._latest)
+        found = []
+        for (name, kind, ok), good in latest.items():
+            bad = latest.get((name, kind, False)) if ok and good.start < since else None
+            if bad is not None and bad.start > good.start:
+                found.append(bad)
+        return found
+
+    def _begun(self, name: str, since: float) -> int:
+        """The number of operations of a workload that were begun since then."""
+        with self._lock:
+            count = 0
+            for op in reversed(self.ops[name]):
+                if op.start < since - self.plan.timeout - MARGIN:
+                    break
+                count += op.start >= since
+            return count
+
+    def _need_running(self, nodes: Sequence[str]) -> None:
+        """Raises Unrecovered when a node exited by itself and is still down, even if clients work without it."""
+        if exits := {text for node in nodes if (text := self.exits.down(node))}:
+            raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
+
+    def _raise_if_refused(self, players: Sequence[ClientProcess], seconds: float) -> None:
+        """Raises Unrecovered when the system does not serve these clients, unless only they themselves do not work."""
+        self._need_running([one.who.node for one in players])
+        refusals = [(one.who.name, one.refusal) for one in players if one.refusal]
+        if not refusals:
+            return
+        name, text = refusals[0]
+        _need_right_code(name, text)
+        since = "after everything was healed" if self.records else "with nothing broken"
+        raise Unrecovered(
+            f"the system does not {'recover' if self.records else 'work'}: {seconds:g} s {since} {len(refusals)} "
+            f"clients are still refused, {name} with {text}"
+        )
+
+    # -- verdicts
+
+    def _judge(self) -> None:
+        for workload in self.plan.workloads:
+            found = workload.judge(self.ops[workload.name])
+            self.judgements += [replace(one, workload=workload.name) for one in found]
+        for one in self.judgements:
+            if one.verdict is Verdict.ILLEGAL and one.why is not None:
+                why = one.why
+                at = self.history.began + min(why.offender.end, self.history.now())
+                text = f"{one.check}, {one.name}: {why.kind}: {why.text}"
+                self.history.event("bad", text, node=why.offender.node, at=at)
+
+    def _check_clients(self) -> None:
+        """Raises LabError when clients gave invalid answers or failed with nothing broken: nothing is shown then."""
+        if self.lies:
+            raise LabError(f"{len(self.lies)} answers were invalid, first: {self.lies[0]}")
+        if broken := [one for one in self.troubles if not self._excused(one)]:
+            raise LabError(
+                f"{len(broken)} times a client did not work, with nothing broken: {broken[0].text}"
+            )
+
+    def _check_traffic(self) -> None:
+        """Raises LabError when there were network faults, and all of them affected only the lab's own probes."""
+        if any(record.traffic for record in self.records) and not self._met_traffic():
+            idle = idle_links.find(record.to_dict(self.history.began) for record in self.records)
+            raise LabError(
+                f"no network fault met the system's own traffic ({idle_links.listed(idle)}), so the run shows nothing "
+                "about the network. If these nodes talk through a proxy or a load balancer, make it a node and cut "
+                "its links; else choose faults, links or a workload that the system's traffic depends on"
+            )
+
+    def _excused(self, trouble: Trouble) -> bool:
+        """Whether a fault or an exit of its node explains a client's failure. A fault explains it at the same time, or
+        shortly before if the client's program has not worked since.
+        """
+        return self.exits.covers(trouble.node, trouble.began, trouble.ended, AFTERMATH) or any(
+            record.injecting < trouble.ended
+            and (
+                trouble.began < (record.healed or math.inf)
+                or (
+                    trouble.began < record.healed + AFTERMATH
+                    and not record.healed <= trouble.worked < math.inf
+                )
+            )
+            for record in self.records
+        )
+
+    def _last_trouble(self) -> str:
+        texts = self.lies[:1] or [trouble.text for trouble in self.troubles[-1:]]
+        texts += [exits] if (exits := self.exits.summary()) else []
+        return "".join(f"; {text}" for text in texts)
+
+
+def _kinds(records: Sequence[FaultRecord]) -> str:
+    return "+".join(dict.fromkeys(record.kind for record in records))
+
+
+def _need_right_code(client: str, error: str) -> None:
+    """Raises NotServed for an error in the client's own code, which shows nothing about the system."""
+    if in_code(error):
+        raise NotServed(f"the client does not work: {client}: {error}")

@@ -1,0 +1,185 @@
+"""The memory of the node beside this program, and of other nodes through it: `laila lab client`, and for workloads
+`laila lab subject memory`.
+
+The program connects to its own node over loopback, as a peer. `at` names another node, whose memory it then works on
+*through its own node*. docs/lab/guide.md describes the protocol.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import laila
+from laila.common.host_port import split_address
+from laila.errors import BadValue, DeadlineExceeded, EntryNotFound, LinkError
+from laila.selfcheck import values
+from laila.selfcheck.clients.base import ClientBase, Words, option, text
+
+CLIENT_NAME = "lab-client"
+"""The peer name of these programs, for access rules. They are not nodes, so lists of peers leave them out."""
+
+
+class NodeClient(ClientBase):
+    """Options: `connect` (host:port of the node), `secret` (its file), `status` (host:port), `wait` (seconds for a node
+    that is starting).
+    """
+
+    ops: tuple[str, ...] = (
+        *("memorize", "remember", "forget", "exists", "send", "wait"),
+        *("peers", "ping", "status", "metrics"),
+    )
+
+    def open(self, options: Mapping[str, str]) -> None:
+        from laila import codec
+        from laila.macros.defaults import DefaultPolicy
+
+        codec.register(values.Colour)
+        codec.register(values.Point)
+        self._status = options.get("status", "")
+        self.policy = self.resources.enter_context(DefaultPolicy(name=CLIENT_NAME))
+        secret = Path(option(options, "secret")).read_text(encoding="ascii").strip()
+        until = time.monotonic() + float(options.get("wait", "0"))
+        self.own = self._dial(option(options, "connect"), secret, until)
+
+    def _dial(self, address: str, secret: str, until: float) -> str:
+        """Connect to the node. Tries again until `until`, because a node that has just started may not listen yet."""
+        while True:
+            try:
+                return str(self.policy.communication.add_tcpip_peer(*split_address(address), secret))
+            except (LinkError, DeadlineExceeded):
+                if time.monotonic() > until:
+                    raise
+                time.sleep(0.05)
+
+    def node(self, at: str | None) -> Any:
+        """The proxy of the program's own node, or of another node through it."""
+        own = self.policy.peers[self.own]
+        return own if at is None else own.at(at)
+
+    def hello(self, words: Words, timeout: float) -> dict[str, Any]:
+        return {**super().hello(words, timeout), "python": sys.version.split()[0], "node_id": self.own}
+
+    def memorize(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Store entries `{"nickname", "value"}` in one call; returns their ids and fingerprints."""
+        made = [(item["nickname"], values.make(item["value"])) for item in words["entries"]]
+        prints = [values.fingerprint(value) for _, value in made]
+        entries = [laila.constant(value, nickname=nickname) for nickname, value in made]
+        node = self.node(words.get("at"))
+        started = time.monotonic()
+        node.memorize(entries=entries, pool_nickname=words.get("pool")).wait(timeout)
+        seconds = time.monotonic() - started
+        return {"ids": [entry.global_id for entry in entries], "prints": prints, "seconds": seconds}
+
+    def send(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Begin a `memorize` of one entry, `nickname`, at another node. Return when the own node has sent it on, and
+        whether the call has `ended` by then. `wait` gives its outcome.
+        """
+        entry = laila.constant(None, nickname=text(words, "nickname"))
+        self._sent = self.node(text(words, "at")).memorize(entries=[entry], pool_nickname=words.get("pool"))
+        for _ in range(2):  # a node handles requests in order, and sends what it relays before it reads again
+            self.node(None).ping(timeout / 2)
+        return {"ended": self._sent.done}
+
+    def wait(self, words: Words, timeout: float) -> dict[str, Any]:
+        self._sent.wait(timeout)
+        return {}
+
+    def remember(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Load the entries in `ids`; returns the fingerprints of their values in the same order."""
+        started = time.monotonic()
+        got = self._done("remember", words, timeout)
+        seconds = time.monotonic() - started
+        return {"prints": [values.fingerprint(value) for value in got], "seconds": seconds}
+
+    def forget(self, words: Words, timeout: float) -> dict[str, Any]:
+        self._done("forget", words, timeout)
+        return {}
+
+    def exists(self, words: Words, timeout: float) -> dict[str, Any]:
+        return {"exists": [bool(there) for there in self._done("exists", words, timeout)]}
+
+    def _done(self, op: str, words: Words, timeout: float) -> Any:
+        """Do an operation on the entries in `ids`, and return its data."""
+        ids = words.get("ids")
+        if not isinstance(ids, list) or not all(isinstance(item, str) for item in ids):
+            raise BadValue("`ids` must be a list of texts")
+        future = getattr(self.node(words.get("at")), op)(entry_ids=ids, pool_nickname=words.get("pool"))
+        future.finish(timeout)
+        return future.data
+
+    def peers(self, words: Words, timeout: float) -> dict[str, Any]:
+        """The node's own list of its links, without client programs like this one."""
+        found = self.node(words.get("at")).peers
+        return {"peers": [dict(item) for item in found if item.get("peer_name") != CLIENT_NAME]}
+
+    def ping(self, words: Words, timeout: float) -> dict[str, Any]:
+        return {"rtt": self.node(words.get("at")).ping()}
+
+    def status(self, words: Words, timeout: float) -> dict[str, Any]:
+        """The status that the program's own node gives on its status port."""
+        found = json.loads(self._get("/status.json", timeout))
+        found["peers"] = [item for item in found.get("peers", []) if item.get("peer_name") != CLIENT_NAME]
+        return {"status": found}
+
+    def metrics(self, words: Words, timeout: float) -> dict[str, Any]:
+        """The own node's metrics whose name starts with `prefix`: `name{labels}` to number."""
+        prefix = str(words.get("prefix", "laila_"))
+        samples = {}
+        for line in self._get("/metrics", timeout).decode("utf-8").splitlines():
+            name, _, number = line.rpartition(" ")
+            if name.startswith(prefix) and not line.startswith("#"):
+                samples[name] = float(number)
+        return {"samples": samples}
+
+    def _get(self, path: str, timeout: float) -> bytes:
+        import urllib.request  # imported here: it takes 50 ms, and most programs never need it
+
+        with urllib.request.urlopen(f"http://{self._status}{path}", timeout=timeout) as answer:
+            return bytes(answer.read(1 << 20))
+
+
+class Memory(NodeClient):
+    """The durable pools of all nodes, each key in one of them. More options: `nodes` (their names, by commas), `own`
+    (the node beside this program), `pool`. The secret is the node's own, in the file that LAILA_SECRET_FILE names.
+    """
+
+    ops = ("read", "write", "peers")
+
+    def open(self, options: Mapping[str, str]) -> None:
+        self._names = sorted(option(options, "nodes").split(","))
+        self._own, self._pool = option(options, "own"), options.get("pool", "durable")
+        super().open({"secret": os.environ.get("LAILA_SECRET_FILE", ""), "wait": "40", **options})
+
+    def write(self, words: Words, timeout: float) -> dict[str, Any]:
+        key = text(words, "key")
+        entry = laila.constant(json.dumps(words.get("value")), nickname=key)
+        self._home(key).memorize(entries=[entry], pool_nickname=self._pool).wait(timeout)
+        return {}
+
+    def read(self, words: Words, timeout: float) -> dict[str, Any]:
+        key = text(words, "key")
+        entry = laila.constant("", nickname=key).global_id
+        future = self._home(key).remember(entry_ids=[entry], pool_nickname=self._pool)
+        try:
+            future.finish(timeout)
+            return {"value": json.loads(future.data[0])}
+        except EntryNotFound:
+            return {"value": None}
+
+    def peers(self, words: Words, timeout: float) -> dict[str, Any]:
+        """The nodes that the program's own node lists as up."""
+        found = super().peers(words, timeout)["peers"]
+        names = {str(item.get("peer_name")) for item in found if item.get("state") == "up"}
+        return {"peers": sorted(names & set(self._names))}
+
+    def _home(self, key: str) -> Any:
+        number = int.from_bytes(hashlib.sha256(key.encode()).digest()[:4], "big")
+        name = self._names[number % len(self._names)]
+        return self.node(None if name == self._own else name)

@@ -1,0 +1,219 @@
+"""A replicated store, through a program that is a peer of every node: registers, sets, and a replica's files.
+
+The program reaches the same nodes as its own node, and none when its node is cut off. It signs with the identity of its
+node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+import signal
+import threading
+import time
+from collections.abc import Collection, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from laila.artifacts import create_maif
+from laila.artifacts.trust import known_secret
+from laila.common.host_port import split_address
+from laila.common.system.durable_files import sync_directory
+from laila.errors import ArtifactNotFound, BadValue, DeadlineExceeded, QuorumLost
+from laila.selfcheck.clients.base import ClientBase, Words, found, named, option, text, valued
+from laila.selfcheck.clients.node import CLIENT_NAME
+
+JOIN = 40.0
+"""Seconds until the links must be up."""
+_CHECKPOINT = 2.0
+"""Seconds that a look at the files waits for a checkpoint."""
+
+
+class _Stopped(Exception):
+    """Ends a change of the members halfway."""
+
+
+class Replicas(ClientBase):
+    """Options: `nodes` (NAME=HOST:PORT, by commas), `links` (how many of them must be linked first; by default more
+    than half), `replicas` (places, by commas), `patience` (seconds), `directory` (of the node's own replica),
+    `background` (`no`: the program delivers no hints, so that only nodes repair).
+    """
+
+    ops = (
+        *("read", "write", "add", "remove", "list", "digest"),
+        *("find", "forget", "reach", "write_and_die", "repair", "change", "exchange", "rebuilt"),
+    )
+
+    def open(self, options: Mapping[str, str]) -> None:
+        from laila.macros.defaults import DefaultPolicy
+        from laila.stores.replicated.store import ReplicatedStore
+
+        self._nodes = dict(word.split("=", 1) for word in option(options, "nodes").split(",") if word)
+        places = option(options, "replicas").split(",")
+        self._directory = Path(option(options, "directory"))
+        policy = self.resources.enter_context(DefaultPolicy(name=CLIENT_NAME))
+        self._communication = policy.communication
+        self._join(self._nodes, int(options.get("links", len(self._nodes) // 2 + 1)))
+        patience, background = float(options.get("patience", "5")), options.get("background") != "no"
+        open_store = partial(ReplicatedStore, places, timeout=patience, policy=policy, background=background)
+        try:
+            store = open_store()
+        except QuorumLost as error:
+            if error.needed < len(places):
+                raise
+            self._join(
+                self._nodes, len(self._nodes)
+            )  # a majority opens a store, but a new one needs all nodes
+            store = open_store()
+        self._store = self.resources.enter_context(store)
+
+    def write(self, words: Words, timeout: float) -> dict[str, Any]:
+        self._save(text(words, "key"), json.dumps(words.get("value")))
+        return {}
+
+    def read(self, words: Words, timeout: float) -> dict[str, Any]:
+        try:
+            return {"value": json.loads(self._store.load(text(words, "key")).get_content_list()[0]["text"])}
+        except ArtifactNotFound:
+            return {"value": None}
+
+    def add(self, words: Words, timeout: float) -> dict[str, Any]:
+        key, value = text(words, "key"), text(words, "value")
+        self._save(f"{key}--{named(value)}", value)
+        return {}
+
+    def remove(self, words: Words, timeout: float) -> dict[str, Any]:
+        self._store.forget(f"{text(words, 'key')}--{named(text(words, 'value'))}")
+        return {}
+
+    def list(self, words: Words, timeout: float) -> dict[str, Any]:
+        prefix = f"{text(words, 'key')}--"
+        names = [name.removeprefix(prefix) for name in self._store.names() if name.startswith(prefix)]
+        return {"values": [valued(name) for name in names]}
+
+    def digest(self, words: Words, timeout: float) -> dict[str, Any]:
+        """SHA-256 of every file in the node's own replica. Reads the directory itself, without a request to a node."""
+        digests, until = {}, time.monotonic() + min(timeout / 2, _CHECKPOINT)
+        logged = list(self._directory.glob(".laila/log/*"))  # versions whose files are not written yet
+        while any(segment.exists() for segment in logged) and time.monotonic() < until:
+            time.sleep(0.01)
+        for path in sorted(self._directory.glob("*.maif")):
+            try:
+                digests[path.stem] = hashlib.sha256(path.read_bytes()).hexdigest()[:32]
+            except FileNotFoundError:
+                continue  # it was replaced or forgotten meanwhile
+        return {"digests": digests}
+
+    # -- for the steps of a check
+
+    def find(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Whether the store has the name; see `base.found`. With `value`, a load must also return that value."""
+        if words.get("how") == "load" and "value" in words:
+            return {"found": self.read(words, timeout)["value"] == words["value"]}
+        return {"found": found(self._store, text(words, "how"), text(words, "key"))}
+
+    def forget(self, words: Words, timeout: float) -> dict[str, Any]:
+        self._store.forget(text(words, "key"))
+        return {}
+
+    def reach(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Keep links to these `nodes` only. So the caller chooses the quorum of the next operations."""
+        nodes = words["nodes"]
+        for peer in list(self._communication.peers.values()):
+            if peer.name not in nodes:
+                self._communication.remove_peer(peer.global_id)
+        self._join(nodes, len(nodes))
+        return {}
+
+    def write_and_die(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Write all `keys`, and die of SIGKILL once the replica `at` (a place) has them, before any other replica does.
+
+        It replaces a private method of the store, because the public API has no way to stop halfway.
+        """
+        register, place, keys = self._store._register, text(words, "at"), words["keys"]
+        all_put = threading.Barrier(len(keys))
+
+        def put_and_die(copy: Any, limit: object = None) -> None:
+            view = register.members.view
+            for id in [member.id for member in view if member.where == place]:
+                register.calls.put(view, [copy], id, register.crowd.replicas[id])
+                all_put.wait(timeout)
+                os.kill(os.getpid(), signal.SIGKILL)
+            raise BadValue(f"{place} is no member of the store; give the place of one")
+
+        register.write = put_and_die  # type: ignore[method-assign]
+        value = json.dumps(words.get("value"))
+        for key in keys[1:]:
+            threading.Thread(target=self._save, args=(key, value), daemon=True).start()
+        self._save(keys[0], value)
+        return {}
+
+    def repair(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Let every replica verify all its files, and repair all names. Returns both reports as text."""
+        return {"scrub": str(self._store.scrub()), "repair": str(self._store.repair())}
+
+    def change(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Change the members. `how` is `add` or `remove`, of the replica `at` (a place), or `resume`.
+
+        The change stays incomplete at the step whose text begins with `stop`. Returns `steps`: the text of each, and
+        whether the node's own replica had the name `key` then.
+        """
+        steps: list[tuple[str, bool]] = []
+
+        def step(said: str) -> None:
+            steps.append((said, "key" in words and (self._directory / f"{words['key']}.maif").exists()))
+            if "stop" in words and said.startswith(words["stop"]):
+                raise _Stopped
+
+        store, how = self._store, text(words, "how")
+        with contextlib.suppress(_Stopped):
+            if how == "resume":
+                store.resume_change(progress=step)
+            elif how == "add":
+                store.add_replica(text(words, "at"), progress=step)
+            elif how == "remove":
+                store.remove_replica(text(words, "at"), progress=step)
+            else:
+                raise BadValue(f"`how` is add, remove or resume, not {how!r}")
+        return {"steps": steps}
+
+    def exchange(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Replace the directory of the node's own replica by an empty one, as the exchange of a disk does."""
+        old = self._directory.rename(self._directory.with_name(f"lab-check-old-disk-{os.getpid()}"))
+        self._directory.mkdir(exist_ok=True)  # a put that was in progress may have made it
+        sync_directory(self._directory.parent)
+        shutil.rmtree(old, ignore_errors=True)
+        return {}
+
+    def rebuilt(self, words: Words, timeout: float) -> dict[str, Any]:
+        """Wait until the stamp of the node's own replica says that it counts. Returns the `names` that it has then."""
+        stamp, until = self._directory / ".laila" / "replica.json", time.monotonic() + timeout
+        while not stamp.exists() or json.loads(stamp.read_bytes())["rebuilding"]:
+            if time.monotonic() > until:
+                raise DeadlineExceeded(f"the replica was not rebuilt within {timeout:g} s")
+            time.sleep(0.005)
+        return {"names": [path.stem for path in self._directory.glob("*.maif")]}
+
+    # -- inside
+
+    def _save(self, name: str, value: str) -> None:
+        artifact = create_maif("lab-check")
+        artifact.add_text(value)
+        self._store.save(name, artifact)
+
+    def _join(self, nodes: Collection[str], needed: int) -> None:
+        """Keep a link to each of these nodes, and wait until `needed` links are up."""
+        secret, communication = known_secret(), self._communication
+        if secret is None:
+            raise BadValue("LAILA_SECRET_FILE names no secret, so every node refuses this program")
+        until = time.monotonic() + JOIN
+        for node in set(nodes) - {link.peer_name for link in communication.links()}:
+            communication.maintain(*split_address(self._nodes[node]), secret)
+        while len(up := {link.peer_name for link in communication.links() if link.state == "up"}) < needed:
+            if time.monotonic() > until:
+                raise DeadlineExceeded(f"no link to {', '.join(sorted(set(nodes) - up))}")
+            time.sleep(0.005)

@@ -1,0 +1,1 @@
+"""The steps of laila's own check that no history can judge."""

@@ -1,0 +1,345 @@
+"""Steps on the replicated store: a version that was read stays readable, replicas that missed a save or a forget do not
+change an answer, and damaged replicas are repaired.
+
+Programs that have the store open run beside each node. A step chooses the quorum of an operation by the links of its
+program. The files of the replicas are read directly beside the nodes, without the store.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+from laila.errors import LabError
+from laila.lab.checkers.operations import short
+from laila.lab.run.client import ProgramClient
+from laila.lab.run.steps import CheckContext, remaining
+from laila.lab.topology import STORE
+
+_LONGEST = 2000
+"""The most characters that a value has in addition to its beginning."""
+_BETWEEN_LOOKS = 0.2
+"""Seconds between two looks at the files, and so the precision of the measured times."""
+_NOTED = 8
+"""The most lines that the history and the report have of one finding."""
+_BY_THEMSELVES = "by themselves"
+_ASIDE = "lab-check-aside"
+"""The directory for older versions during the check, beside the replica."""
+_ROUNDS = 2
+"""How often every node loads every name after the damage."""
+_TURNS = 2
+"""How many replicas miss saves and forgets, one after another. A node's own repair may hide one case."""
+HOW = ("exists", "load", "names")
+"""The methods of a store that tell whether it has a name. `names` is the last, because it repairs all names."""
+
+Digests = Mapping[str, Mapping[str, str]]
+"""For each node, the digest of each name in its replica."""
+
+
+def store_at(context: CheckContext, node: str, number: int = 0) -> ProgramClient:
+    """Return a program beside the node that has the store open, with links to all nodes."""
+    return context.programs.at(node, "replicas", number, part=str(len(context.names)))
+
+
+def _new_value(chance: random.Random, unique: str) -> str:
+    """Return a unique value of any length."""
+    return f"{unique} {chance.getrandbits(32):08x} {'x' * chance.randrange(_LONGEST)}"
+
+
+def digests_of_all(context: CheckContext) -> Digests:
+    """Read the replica files of all nodes in parallel."""
+    return context.each(lambda node: context.must(store_at(context, node), "digest")["digests"])
+
+
+def _settle(
+    context: CheckContext, wanted: Callable[[Digests], Mapping[str, str]], what: str, within: float = 0.0
+) -> tuple[float, str]:
+    """Wait until all nodes have the `wanted` digests; after `within` seconds, request one explicit scrub and repair.
+
+    Returns the seconds that it took, and a text that says how it was done. Fails when the repair was not enough.
+    """
+    within = within or context.thresholds.converge_within
+    began = time.monotonic()
+
+    def missing() -> list[str]:
+        found = digests_of_all(context)
+        return [
+            f"{node} has {'other bytes' if name in there else 'nothing'} as {name}"
+            for node, there in found.items()
+            for name in _CASES
+            if name not in there or there[name] != wanted(found).get(name)
+        ]
+
+    if not (late := remaining(missing, within, _BETWEEN_LOOKS)):
+        return time.monotonic() - began, _BY_THEMSELVES
+    context.tell(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
+    for line in late[:_NOTED]:
+        context.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
+    context.must(store_at(context, context.names[0]), "repair", timeout=2 * context.thresholds.file_timeout)
+    still = remaining(missing, context.thresholds.converge_within, _BETWEEN_LOOKS)
+    context.fail_on(
+        still[:_NOTED], f"{what}: not within {within:g} s, and not by an explicit scrub and repair either"
+    )
+    return (
+        time.monotonic() - began,
+        f"all but {len(late)} within {within:g} s {_BY_THEMSELVES}, the rest by one explicit scrub and repair",
+    )
+
+
+def replica_at(node: str) -> str:
+    """Return the location of a node's replica."""
+    return f"laila://{node}/{STORE}"
+
+
+def has(context: CheckContext, node: str, name: str) -> bool:
+    """Return whether the node's replica has a file of this name."""
+    return name in context.must(store_at(context, node), "digest")["digests"]
+
+
+@contextmanager
+def reaching(context: CheckContext, node: str, nodes: Sequence[str]) -> Iterator[ProgramClient]:
+    """Yield the program beside a node, with links only to these nodes during the block."""
+    program, within = store_at(context, node), context.thresholds.ready_within
+    try:
+        context.must(program, "reach", nodes=list(nodes), timeout=within)
+        yield program
+    finally:
+        context.op(program, "reach", nodes=list(context.names), timeout=within)
+
+
+@contextmanager
+def two_quorums(context: CheckContext, nodes: Sequence[str]) -> Iterator[tuple[ProgramClient, ProgramClient]]:
+    """Yield a writer that reaches a majority at the end of `nodes`, and a reader that reaches one at their beginning.
+
+    The first node misses the writer's work. The middle one is in both quorums, and its program reaches all nodes.
+    """
+    most = len(nodes) // 2 + 1
+    with (
+        reaching(context, nodes[-1], nodes[-most:]) as writer,
+        reaching(context, nodes[0], nodes[:most]) as reader,
+    ):
+        yield writer, reader
+
+
+def missed(context: CheckContext, writer: ProgramClient, node: str, *, forget: bool = False) -> str:
+    """Return a new name whose save, or forget, the node's replica has missed. The writer has no link to that node.
+
+    Nodes repair their replicas every few seconds, so it may take several attempts. Raises LabError.
+    """
+    within = context.thresholds.heal_within
+    deadline = time.monotonic() + within
+    while time.monotonic() < deadline:
+        name = f"{'forgotten' if forget else 'saved'}-without-{node}-{context.random.getrandbits(32):08x}"
+        first = store_at(context, node) if forget else writer
+        context.must(first, "write", key=name, value=name, timeout=op_limit(context))
+        if forget:
+            if remaining(lambda: not has(context, node, name), within):  # noqa: B023  it is called at once
+                context.fail(
+                    f"{node} did not get {name} within {within:g} s, though its writer has a link to it"
+                )
+            context.must(writer, "forget", key=name, timeout=op_limit(context))
+        if has(context, node, name) == forget:
+            return name
+    raise LabError(f"for {within:g} s, {node} got every change of a writer without a link to it")
+
+
+def _finds(context: CheckContext, reader: ProgramClient, how: str, name: str, **words: str) -> bool:
+    return bool(context.must(reader, "find", how=how, key=name, timeout=op_limit(context), **words)["found"])
+
+
+def op_limit(context: CheckContext) -> float:
+    """Return the seconds that one operation on the store may take."""
+    return context.thresholds.replica_timeout + context.thresholds.op_timeout
+
+
+# -- reads
+
+
+def what_was_read_stays(context: CheckContext) -> str:
+    """A version that `load`, `exists` or `names` has reported stays: later reads never return an older one.
+
+    A writer is killed when only one replica has its version. A reader that reports this version must first have written
+    it to a quorum. To prove that, a reader without a link to that replica must report it too.
+    """
+    wrong: list[str] = []
+    context.each(lambda node: store_at(context, node))
+    for node in context.names:
+        context.tell(f"a writer dies beside {node}; later reads must not go back")
+        others = [other for other in context.names if other != node]
+        with reaching(context, others[0], others) as later:
+            wrong += _left_by_a_writer(context, node, later)
+    if wrong:
+        context.history.event("bad", wrong[0])
+        context.fail(f"{len(wrong)} reads gave an older version than an earlier read", wrong)
+    return (
+        f"{len(context.names) * len(HOW)} versions that a dying writer left on one replica were read by "
+        f"{', '.join(HOW)}, and then found without that replica"
+    )
+
+
+def _left_by_a_writer(context: CheckContext, node: str, later: ProgramClient) -> list[str]:
+    """Leave versions on this node alone, read each, and read it with the `later` program; return the faults."""
+    names, reader = {how: f"{how}-once-{node}" for how in HOW}, store_at(context, node)
+    old, new = (_new_value(context.random, which) for which in ("old", "new"))
+    context.must(reader, "write", key=names["load"], value=old, timeout=op_limit(context))
+    writer = store_at(context, node, 1)
+    end = context.op(writer, "write_and_die", keys=[*names.values()], value=new, at=replica_at(node))
+    context.programs.dismiss(writer)
+    if end.ok or end.error != "ClientGone":
+        raise LabError(f"the writer beside {node} should have died during its save, but answered: {end}")
+    wrong, within = [], context.thresholds.heal_within
+    for how, name in names.items():
+        if remaining(lambda: not _finds(context, reader, how, name, value=new), within):  # noqa: B023  as above
+            raise LabError(f"the dead writer's version of {name} was not read within {within:g} s")
+        if not _finds(context, later, how, name, value=new):
+            wrong.append(
+                f"{how} found the new version of {name} through {node}, and not afterwards without {node}"
+            )
+    return wrong
+
+
+# -- missed saves and forgets
+
+
+def missed_changes_count(context: CheckContext) -> str:
+    """A replica that missed a save or a forget changes no answer, and a repair removes the forgotten artifact there.
+
+    The reader's quorum contains that replica. Each question is about a new name, because a read repairs the replica.
+    """
+    wrong = []
+    context.each(lambda node: store_at(context, node))
+    for turn in range(_TURNS):
+        nodes = context.names[turn:] + context.names[:turn]
+        behind = nodes[0]
+        context.tell(f"{behind} misses saves and forgets")
+        with two_quorums(context, nodes) as (writer, reader):
+            for how, forget in itertools.product(HOW, (False, True)):
+                name = missed(context, writer, behind, forget=forget)
+                if _finds(context, reader, how, name) == forget:
+                    wrong.append(f"{how} {'found' if forget else 'did not find'} {name}")
+            name = missed(context, writer, behind, forget=True)
+            context.must(store_at(context, nodes[1]), "repair", timeout=2 * context.thresholds.file_timeout)
+        wrong += [
+            f"{node} has {name} after a repair"
+            for node, there in digests_of_all(context).items()
+            if name in there
+        ]
+    context.fail_on(
+        wrong, f"{len(wrong)} saves or forgets did not count, because one replica had missed them"
+    )
+    return (
+        f"{_TURNS} replicas missed {len(HOW)} saves and {len(HOW) + 1} forgets each: {', '.join(HOW)} were right "
+        "through quorums with them, and a repair removed the forgotten files"
+    )
+
+
+# -- damage
+
+_FLIPPED, _CUT, _REMOVED, _OLD = "hurt-flipped", "hurt-cut", "hurt-removed", "hurt-old"
+_CASES: Mapping[str, str] = {
+    _FLIPPED: "a bit of the content flipped",
+    _CUT: "the end cut off",
+    _REMOVED: "the file removed",
+    _OLD: "an older version put back",
+}
+"""The damage to the file of each name."""
+
+
+def damage_is_repaired(context: CheckContext) -> str:
+    """Files of one node's replica are damaged: no read returns damaged bytes, and the replica is repaired.
+
+    A bit is flipped, a file is cut short, one is removed, and an older version is put back, each under its own name.
+    Then every node loads every name at once. The replica must get its good files back, by itself or after one explicit
+    scrub and repair. Damaged files must be in quarantine.
+    """
+    victim = context.random.choice(context.names)
+    surgeon, spec = context.programs.at(victim, "files"), context.topology.node(victim).replica(STORE)
+    place = "" if spec is None else spec.path.removeprefix("{state}/")
+    good = _save_everywhere(context, victim, surgeon, place)
+    digests = digests_of_all(context)[victim]
+    for name, what in _CASES.items():
+        context.tell(f"{victim}: {what}")
+        _hurt(context, surgeon, name, f"{place}/{name}.maif")
+        if context.must(surgeon, "look", path=f"{place}/{name}.maif")["digest"].startswith(digests[name]):
+            raise LabError(f"{what}, but {victim} still has the good bytes: the damage had no effect")
+        context.history.event("damage", f"{victim}: {name}: {what}", node=victim)
+    loads, served = _ROUNDS * len(good) * len(context.names), _load_everywhere(context, good)
+    facts = {"victim": victim, "cases": len(_CASES), "loads": loads, "served": len(served)}
+    context.facts["replica_damage"] = facts
+    if served:
+        context.history.event("bad", served[0], node=victim)
+        context.fail(
+            f"{len(served)} of {loads} loads did not give the newest version after one replica was damaged",
+            served[:_NOTED],
+        )
+    what = f"the damaged files of {victim} are repaired"
+    seconds, by = _settle(context, lambda found: digests, what, context.thresholds.repair_within)
+    kept = context.must(surgeon, "names", path=f"{place}/.laila/quarantine")["names"]
+    lost = [name for name in (_FLIPPED, _CUT) if not any(file.startswith(f"{name}.") for file in kept)]
+    context.fail_on(
+        [f"{name}: {_CASES[name]}" for name in lost],
+        f"{len(lost)} damaged files of {victim} were thrown away instead of put into quarantine",
+    )
+    facts |= {"seconds": seconds, "by": by}
+    return (
+        f"{len(_CASES)} files of {victim} damaged ({', '.join(_CASES.values())}): {loads} loads through "
+        f"{len(context.names)} nodes all gave the newest version, the files were good again after {seconds:.1f} s, "
+        f"{by}, and the damaged ones are in quarantine"
+    )
+
+
+def _save_everywhere(
+    context: CheckContext, victim: str, surgeon: ProgramClient, place: str
+) -> dict[str, str]:
+    """Save two versions of each name; the first one is kept aside on the node that will be damaged."""
+    values: dict[str, str] = {}
+    before: Mapping[str, str] = {}
+
+    def newest(found: Digests) -> dict[str, str]:
+        """After a save most replicas have the new version. So it is on all nodes when all of them are equal."""
+        return {name: digest for name, digest in found[victim].items() if digest != before.get(name)}
+
+    for turn in ("older", "newer"):
+        for name in _CASES:
+            values[name] = _new_value(context.random, turn)
+            context.must(store_at(context, victim), "write", key=name, value=values[name])
+        _settle(context, newest, f"the {turn} versions are on all nodes")
+        if turn == "older":
+            before = digests_of_all(context)[victim]
+            for name in _CASES:
+                context.must(surgeon, "copy", path=f"{place}/{name}.maif", to=f"{_ASIDE}/{name}")
+    return values
+
+
+def _hurt(context: CheckContext, surgeon: ProgramClient, name: str, file: str) -> None:
+    """Damage a file as `_CASES` says."""
+    chance = context.random
+    if name in (_FLIPPED, _CUT):
+        told = context.must(surgeon, "sections", path=file)
+        begin, end = next(marks for what, *marks in told["sections"] if what == "the content")
+        if name == _FLIPPED:
+            context.must(surgeon, "flip", path=file, at=chance.randrange(begin, end), bit=chance.randrange(8))
+        else:
+            context.must(surgeon, "cut", path=file, size=chance.randrange(1, told["size"]))
+    elif name == _REMOVED:
+        context.must(surgeon, "remove", path=file)
+    else:
+        context.must(surgeon, "copy", path=f"{_ASIDE}/{name}", to=file)
+
+
+def _load_everywhere(context: CheckContext, good: Mapping[str, str]) -> list[str]:
+    """Load every name through every node, a few times; return the wrong results."""
+
+    def work(node: str) -> list[str]:
+        wrong = []
+        for name, value in [*good.items()] * _ROUNDS:
+            outcome = context.op(store_at(context, node), "read", key=name)
+            if outcome.error or outcome.result["value"] != value:
+                got = outcome if outcome.error else short(outcome.result["value"])
+                wrong.append(f"a load of {name} through {node} gave {got} instead of {short(value)}")
+        return wrong
+
+    return [line for lines in context.each(work).values() for line in lines]

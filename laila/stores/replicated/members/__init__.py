@@ -1,0 +1,1 @@
+"""The members of a store: how they are opened, connected and changed."""

@@ -1,0 +1,482 @@
+"""Open a store by a list of its replicas: create it if all are new, else find its members.
+
+- If no listed replica knows a membership, and most answer, the store is created. The listed replicas decide on
+  membership number 1, so programs that open the same new list at the same time get one store. Then each replica
+  learns the membership and gets its stamp. Listed nodes must all answer: nodes get new, empty disks without anybody's
+  decision, and the silent one may be the last that has the store.
+- If a replica knows a membership, the newest one counts, whatever the list contains. A list with other places, or
+  fewer, gives a `MembershipDiffers` warning. A replica that is no member, or belongs to another store, is refused.
+- A replica that does not answer now is still a member, and is enrolled when it answers (`enrol`).
+- The membership records the address that a node advertises. It may be listed by any other address that leads to it.
+- A member may have moved: it is listed at another place than the membership says. A copy of a member that is still at
+  its old place is refused (clones.py): it would get the writes and count in the quorums instead of the member. If the
+  old place does not answer, the stamp tells a copy from the member itself.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import uuid
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import combinations
+from pathlib import Path
+
+from laila.artifacts import Signer, TrustSet
+from laila.errors import (
+    ArtifactError,
+    BadConfig,
+    LailaError,
+    MembershipStale,
+    MixedReplicas,
+    QuorumLost,
+    StorageError,
+)
+from laila.stores.replicated.members.member_connections import (
+    GRACE,
+    MemberConnections,
+    ask_all,
+    share_vouchers,
+)
+from laila.stores.replicated.members.replica_addresses import (
+    SCHEME,
+    ReplicaPlace,
+    advertised_place,
+    close_quietly,
+    places_to_record,
+)
+from laila.stores.replicated.model.configuration import (
+    READ,
+    WRITE,
+    Configuration,
+    Member,
+    Quorums,
+    SignedMembership,
+    encode,
+    names,
+    place,
+)
+from laila.stores.replicated.model.paxos import Acceptor, decide
+from laila.stores.replicated.model.quorum_call import ReplicaGroup, Responses, listed, no_quorum
+from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
+from laila.stores.replicated.storage.clones import is_clone, same_directory
+
+FOUNDING = 5.0
+"""Seconds to wait for the program that creates the store to mark a replica that it lists under another path."""
+
+
+class MembershipDiffers(UserWarning):
+    """The listed replicas, or the given quorums, differ from the store's membership. The membership counts."""
+
+
+class NoStore(QuorumLost):
+    """No listed replica that answers belongs to a store, and the caller does not want to create one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Said:
+    """The answer of a replica about itself: its stamp and the membership that it knows."""
+
+    stamp: ReplicaIdentity
+    document: SignedMembership | None
+
+    @property
+    def blank(self) -> bool:
+        return not self.stamp.store
+
+
+@dataclass(eq=False, repr=False)
+class Bootstrap:
+    """One opening of the store of these replicas. A listed replica is identified by its position in the list.
+
+    `open(where)` opens the members that were not listed. With `create` false no store is created: a listed replica
+    must know one, else QuorumLost. Raises BadConfig for a place that is listed twice.
+    """
+
+    replicas: Sequence[Replica]
+    open: Callable[[ReplicaPlace], Replica]
+    signer: Signer
+    trust: TrustSet
+    quorums: Quorums = field(default_factory=Quorums)
+    timeout: float = 30.0
+    create: bool = True
+
+    def __post_init__(self) -> None:
+        places = [place(replica.where) for replica in self.replicas]
+        for number, replica in enumerate(self.replicas):
+            if places[number] in places[:number]:
+                raise BadConfig(f"{replica.where} is listed twice; each replica is a place of its own")
+        self.listed = {str(number): replica for number, replica in enumerate(self.replicas)}
+        self.crowd = ReplicaGroup(self.listed)
+        self._deadline = time.monotonic() + self.timeout
+        self._answered: set[int] = set()
+        self._where = {key: replica.where for key, replica in self.listed.items()}
+
+    def run(self) -> MemberConnections:
+        """Open the store, and close the listed replicas that it does not need.
+
+        When this raises, the listed replicas still belong to the caller. Raises: BadConfig for invalid quorums;
+        QuorumLost when no majority answers for a new store; MixedReplicas; ArtifactError when the signer of the
+        membership is not trusted.
+        """
+        with self.crowd:
+            return self._run()
+
+    def _run(self) -> MemberConnections:
+        patience = min(self._deadline, time.monotonic() + FOUNDING)
+        while True:
+            answers = self._survey()
+            document = self._newest(answers)
+            if document is None and not self.create:
+                raise self._unknown(answers)
+            if document is None and self._nodes_are_unreachable(answers) and self._left() > GRACE:
+                time.sleep(0.1)  # the nodes may be starting
+                continue
+            if document is None and self._prepare(answers):
+                answers = self._survey()
+                document = self._newest(answers)
+            document = document or self._create(answers)
+            if document is None:
+                continue
+            known, strangers, differences = self._match(document, answers)
+            if not strangers:
+                break
+            unmarked = any(answers.got[key].blank for key in strangers)
+            if document.view.number > 1 or not unmarked or time.monotonic() >= patience:
+                raise self._stranger(document.view, strangers[0])
+            time.sleep(0.05)
+        self._refuse_clones(document.view, known, answers)
+        members = MemberConnections(document, self.open, self.trust, self.timeout)
+        try:
+            self._reach_all(members, known)
+            view = members.view
+            if lines := differences + self._differences(view):
+                warnings.warn(
+                    f"{'; '.join(lines)}. The membership of the store counts (number {view.number}: "
+                    f"{names(view.everybody)})",
+                    MembershipDiffers,
+                    stacklevel=4,
+                )
+            self._enrol(members)
+        except BaseException:
+            used = members.crowd.replicas.values()
+            members.crowd.close(grace=0.0)
+            close_quietly([replica for replica in used if replica not in self.replicas])
+            raise
+        kept = [*members.crowd.replicas.values(), *members.alternates]
+        unused = [replica for replica in self.replicas if replica not in kept]
+        members.alternates += [replica for replica in unused if replica.where.startswith(SCHEME)]
+        close_quietly([replica for replica in unused if replica not in members.alternates])
+        return members
+
+    # -- asking --
+
+    def _survey(self) -> Responses[Said]:
+        """Ask all listed replicas, and wait for a majority."""
+        needed = len(self.listed) // 2 + 1
+        return ask_all(self.crowd, self.listed, self._ask, self._left(), lambda keys: len(keys) >= needed)
+
+    def _ask(self, key: str, replica: Replica) -> Said:
+        stamp = replica.stamp()
+        replica.vouchers()
+        raw = replica.membership()
+        said = Said(stamp, None if raw is None else SignedMembership.read(raw, self.trust))
+        self._answered.add(id(replica))
+        return said
+
+    def _newest(self, answers: Responses[Said]) -> SignedMembership | None:
+        """Return the newest membership that a replica knows. Raises MixedReplicas, ArtifactError."""
+        stores: dict[str, list[str]] = {}
+        for key in sorted(answers.got, key=int):
+            said = answers.got[key]
+            for store in {said.stamp.store, said.document.view.store if said.document else ""} - {""}:
+                stores.setdefault(store, []).append(self._where[key])
+        if len(stores) > 1:
+            which = "; ".join(
+                f"{', '.join(wheres)} of store {store[:8]}…" for store, wheres in stores.items()
+            )
+            raise MixedReplicas(
+                f"these replicas belong to different stores: {which}. List those of one store, and empty a directory "
+                "that is to join another one"
+            )
+        documents = [said.document for said in answers.got.values() if said.document is not None]
+        if documents:
+            return max(documents, key=lambda one: one.view.number)
+        for error in answers.failed.values():
+            if isinstance(error, ArtifactError):
+                raise error
+        if stores:
+            store, wheres = next(iter(stores.items()))
+            raise MixedReplicas(
+                f"{wheres[0]} belongs to store {store[:8]}…, and no listed replica that answers knows its members; "
+                "list its other replicas as well. If the membership is damaged on all of them, run `laila replicas "
+                "detach --copy DIRECTORY` for each: the next program makes a new store with their artifacts"
+            )
+        return None
+
+    def _unknown(self, answers: Responses[Said]) -> QuorumLost:
+        """The error when no replica knows a store and none may be created."""
+        reasons = answers.reasons(self._where)
+        if not answers.got:
+            return no_quorum("none of these replicas answers", reasons, needed=1)
+        blank = "it is blank: it belongs to no store yet, or its disk was exchanged or is not mounted"
+        reasons = dict(sorted((reasons | {self._where[key]: blank for key in answers.got}).items()))
+        return NoStore(
+            "there is no store here yet, and none is made: list a replica that belongs to one; the first save of a "
+            f"program makes a store: {listed(reasons)}",
+            needed=1,
+            reasons=reasons,
+        )
+
+    # -- making a store --
+
+    def _missing_nodes(self, answers: Responses[Said]) -> set[str]:
+        return {key for key, where in self._where.items() if where.startswith(SCHEME)} - answers.got.keys()
+
+    def _nodes_are_unreachable(self, answers: Responses[Said]) -> bool:
+        """Return whether listed nodes have not answered, and all of them may still do so."""
+        missing = self._missing_nodes(answers)
+        return bool(missing) and missing <= answers.unreachable
+
+    def _prepare(self, answers: Responses[Said]) -> bool:
+        """Create missing directories, because no replica knows a store. Return whether any replica was prepared."""
+        missing = [key for key in self.listed if key not in answers.got]
+        return bool(ask_all(self.crowd, missing, lambda key, replica: replica.prepare(), self._left()).got)
+
+    def _create(self, answers: Responses[Said]) -> SignedMembership | None:
+        """Decide on membership number 1; None when others changed the store since. Raises QuorumLost."""
+        count = len(self.listed)
+        self.quorums.check(count)
+        view = Configuration(
+            uuid.uuid4().hex,
+            1,
+            tuple(Member(uuid.uuid4().hex, where) for where in places_to_record(self.replicas)),
+            quorums=self.quorums,
+        )
+        needed = count // 2 + 1
+        if len(answers.got) < needed:
+            raise no_quorum(
+                f"{len(answers.got)} of {count} replicas answer and none of them knows a store; to make one, {needed} "
+                "are needed",
+                answers.reasons(self._where),
+                needed,
+            )
+        if self._missing_nodes(answers):
+            raise no_quorum(
+                "no replica that answers knows a store; to create one, every listed node must answer, because a silent "
+                "one may have it",
+                answers.reasons(self._where),
+                count,
+                "; start that node, or leave it out of the list and add it later",
+            )
+        self._require_different(answers)
+        data = encode(view, self.signer, self.trust, change="made the store")
+
+        def be_there(key: str, replica: Replica) -> None:
+            if replica.ballot() is None:
+                replica.cast(None, Acceptor(1).encode())
+
+        ask_all(self.crowd, answers.got, be_there, self._left())
+        try:
+            data = decide(self.crowd, [self.listed], 1, data, timeout=self._left(), where=self._where)
+        except MembershipStale:  # others created and changed the store meanwhile
+            if not self._left():
+                raise
+            return None
+        return SignedMembership.read(data, self.trust)
+
+    def _require_different(self, answers: Responses[Said]) -> None:
+        """Raise MixedReplicas when two directories are one, by a link or a mount: it would have two votes."""
+        for one, other in combinations([self.listed[key] for key in sorted(answers.got, key=int)], 2):
+            if same_directory(one, other):
+                raise MixedReplicas(
+                    f"{one.where} and {other.where} are two names of one place; each replica has to be a place of its "
+                    "own: list it once"
+                )
+
+    # -- matching replicas and members --
+
+    def _match(
+        self, document: SignedMembership, answers: Responses[Said]
+    ) -> tuple[dict[str, Replica], list[str], list[str]]:
+        """Return listed members by id, the keys of listed strangers, and the differences in words."""
+        places = {place(member.where): member for member in document.view}
+        members = {member.id: member for member in document.view}
+        known: dict[str, Replica] = {}
+        strangers, differences = [], []
+        for key, replica in self.listed.items():
+            said = answers.got.get(key)
+            if said is None or said.blank:
+                continue
+            member = members.get(said.stamp.replica)
+            if member is None:
+                strangers.append(key)
+            elif member.id in known:
+                raise MixedReplicas(
+                    f"{known[member.id].where} and {replica.where} are the same replica: two names of one place, or "
+                    "one is a copy of the other; list it once, and empty the copy"
+                )
+            else:
+                known[member.id] = replica
+                if place(member.where) not in (place(replica.where), advertised_place(replica)):
+                    differences.append(_moved(replica, member))
+        for (key, replica), where in zip(self.listed.items(), places_to_record(self.replicas), strict=True):
+            if replica in known.values() or key in strangers:
+                continue
+            member = places.get(place(where)) or places.get(place(replica.where))
+            if member is not None and member.id not in known:
+                known[member.id] = replica
+            elif key in answers.got:
+                strangers.append(key)
+            elif replica.where.startswith(SCHEME):
+                differences.append(
+                    f"{replica.where} is listed, does not answer, and is not the address of a member"
+                )
+            else:
+                differences.append(f"{replica.where} is listed, is no member, and does not answer")
+        missing = [member for member in document.view if member.id not in known]
+        if missing:
+            differences.append(
+                f"{names(missing)} {'is a member' if len(missing) == 1 else 'are members'} not listed"
+            )
+        return known, strangers, differences
+
+    def _refuse_clones(
+        self, view: Configuration, known: Mapping[str, Replica], answers: Responses[Said]
+    ) -> None:
+        """Raise MixedReplicas for a listed clone of a member that still is, or may be, where the membership says."""
+        for key, said in answers.got.items():
+            replica, stamp = self.listed[key], said.stamp
+            member = next((one for one in view if known.get(one.id) is replica), None)
+            if member is None or said.blank:
+                continue
+            original, why = member.where, ""
+            if stamp.original:  # a nickname may mean another pool than before
+                original, why = stamp.original, "which is there and belongs to"
+            elif stamp.at_home and advertised_place(replica) == member.where:
+                continue  # the member itself, by another address; the one that it advertises may be out of reach
+            elif place(member.where) != place(replica.where):
+                why = self._is_clone(replica, stamp, member, view.number)
+            if why:
+                raise MixedReplicas(
+                    f"{replica.where} is a copy of {original}, {why} store {view.store[:8]}…: nothing was read from it "
+                    f"or written to it. {_advice(replica.where, member.where)}"
+                )
+
+    def _is_clone(self, replica: Replica, stamp: ReplicaIdentity, member: Member, number: int) -> str:
+        """Return why the replica is taken for a clone, in words; "" for one that moved: its old place is gone."""
+        try:
+            original = self.open(member.where)
+        except LailaError as error:
+            hidden = not stamp.at_home and _may_be_there(member.where)
+            return f"which cannot be asked from here ({error}), in" if hidden else ""
+
+        def probe(id: str, there: Replica) -> bool:
+            try:
+                return is_clone(replica, there, number)
+            finally:  # not earlier: a probe that outlasts the wait must still remove its mark
+                if there is not replica:
+                    close_quietly([there])
+
+        with ReplicaGroup({member.id: original}) as crowd:
+            answers = ask_all(crowd, [member.id], probe, self._left())
+        if answers.got.get(member.id, False):
+            return "which is there and belongs to"
+        failed = answers.failed.get(member.id)
+        reason = failed.reason if isinstance(failed, StorageError) else ""
+        if reason == "ENODEV":
+            return f"whose disk is not mounted ({failed}), in"
+        if member.id in answers.got or reason == "ENOENT" or stamp.at_home is not False:
+            return ""
+        return f"which may still exist and does not answer ({failed or 'no answer in time'}), in"
+
+    def _stranger(self, view: Configuration, key: str) -> MixedReplicas:
+        where = self._where[key]
+        return MixedReplicas(
+            f"{where} is no member of this store ({view.store[:8]}…, membership {view.number}: "
+            f"{names(view.everybody)}): leave it out, and to have it as a member call add_replica({where!r}), or run "
+            f"`laila replicas members add {where}`"
+        )
+
+    def _differences(self, view: Configuration) -> list[str]:
+        """Describe how the given quorums differ from the store's."""
+        count, mine, theirs = len(view.members), self.quorums, view.quorums
+        lines = []
+        for word, kind, given in (("write_quorum", WRITE, mine.write), ("read_quorum", READ, mine.read)):
+            if given is not None and given != theirs.of(kind, count):
+                lines.append(f"{word}={given} is given, and the store's is {theirs.of(kind, count)}")
+        if mine.stale != theirs.stale:
+            lines.append(f"allow_stale_reads={mine.stale} is given, and the store's is {theirs.stale}")
+        return lines
+
+    def _reach_all(self, members: MemberConnections, known: Mapping[str, Replica]) -> None:
+        """Open the members that were not listed. Repeat while they know a newer membership."""
+        asked = set(known)
+        while True:
+            with contextlib.suppress(LailaError):  # a member that cannot be opened counts as silent
+                members.take(members.document, known)
+            lacking = {member.id for member in members.view} - asked
+            if not lacking:
+                break
+            answers = ask_all(members.crowd, lacking, self._ask, self._left())
+            asked |= lacking
+            for id, said in answers.got.items():
+                if said.document is not None and said.stamp.replica == id:
+                    with contextlib.suppress(LailaError):  # as above, or it belongs to another store
+                        members.take(said.document)
+        members.take(members.document)
+
+    def _enrol(self, members: MemberConnections) -> None:
+        """Enrol the members that answer. The others are enrolled when they are asked again."""
+        replicas = members.crowd.replicas
+        there = [key for key, replica in replicas.items() if id(replica) in self._answered]
+
+        def learn(key: str, replica: Replica) -> None:
+            share_vouchers(replica, self.trust)
+            replica.learn(members.document.data)
+
+        ask_all(members.crowd, there, learn, self._left())
+        answers = members.crowd.ask(there, members.enrol, min(2 * GRACE, self._left()))
+        for key, error in answers.failed.items():
+            if isinstance(error, MixedReplicas) and replicas[key] in self.replicas:
+                raise MixedReplicas(
+                    f"{error}. If it is another name of a place that is listed, list that once, empty it, and begin "
+                    "again: each replica has to be a place of its own"
+                ) from error
+
+    def _left(self) -> float:
+        return max(0.0, self._deadline - time.monotonic())
+
+
+def _moved(replica: Replica, member: Member) -> str:
+    """Describe a member that is listed at another place than the membership says."""
+    text = f"{replica.where} is listed, which is the member {member.where}"
+    if advertised := advertised_place(replica):
+        return f"{text} and advertises {advertised} (`laila replicas members update` records that)"
+    return text
+
+
+def _advice(copy: str, original: str) -> str:
+    """The advice for a clone."""
+    detach = f"run `laila replicas detach {copy}`"
+    change = f"run `laila replicas members replace {original} {copy} --lost`"
+    if copy.startswith("pool:"):
+        detach = "call laila.stores.replicated.storage.clones.detach_pool(pool)"
+        change = f"call replace_replica({original!r}, pool, lost=True)"
+    elif "://" in copy:
+        detach = "run `laila replicas detach DIRECTORY` on its node"
+    return (
+        f"To open the copy as a store of its own, {detach} first. To move the replica there, take the original away; "
+        f"if that is lost with its node, detach the copy, then {change}"
+    )
+
+
+def _may_be_there(where: str) -> bool:
+    """Whether a recorded place that cannot be opened here may still exist: a node, or a pool in files that are there.
+
+    For a pool on a server False: one server has many addresses.
+    """
+    scheme, kind, path = (*where.split(":", 2), "", "")[:3]
+    return scheme == "laila" or (kind in ("filesystem", "sqlite") and path != "" and Path(path).exists())

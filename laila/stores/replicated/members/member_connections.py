@@ -1,0 +1,405 @@
+"""The newest membership that this program knows, and its open replicas. The identity of each is checked.
+
+The stamp of a replica is read at the first call and again after one second, because its disk may have been exchanged,
+or another store's disk mounted in its place. A blank replica is a member that lost everything, or was away when the
+store was created. It gets its identity (`enrol`) and takes versions, but its answers may count only after a rebuild. A
+replica that was away during a change of the membership gets the new one.
+
+A member is known by its identity, not by the address at which this program reaches it. The program may know further
+addresses of nodes: those in its list that did not answer at first, and those that members had before. When a member
+cannot be reached, it is looked for there.
+
+When a blank replica counts at once. A blank replica was never used, or lost all its data. It was never used if its
+vote on the first membership still exists and has no owner yet, because a loss of data would have removed the vote
+too. The same holds for a replica that got its vote in order to be added, before it was a member. Any other blank
+replica is marked as rebuilding: its answers about names count only after it was given everything again. So a replica
+that was away while its store was created is rebuilt once without need. The opposite mistake would lose acknowledged
+versions. Only a disk that is exchanged at the very moment in which the store is created can go unnoticed.
+
+A replica that lost its vote gets one that is silent for the number that is being decided (paxos.py). Before that, and
+after the replica was seen to be blank, a majority of the others must confirm which membership is the newest. These are
+the members of the newest membership, not only of the last one that this program knows.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+import uuid
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from laila.artifacts import Artifact, TrustSet
+from laila.artifacts.signing import certify
+from laila.errors import ArtifactError, LailaError, LinkError, MembershipStale, MixedReplicas, StorageError
+from laila.stores.replicated.members.replica_addresses import (
+    SCHEME,
+    ReplicaPlace,
+    advertised_place,
+    close_quietly,
+)
+from laila.stores.replicated.model.configuration import Configuration, SignedMembership, verify_identity
+from laila.stores.replicated.model.paxos import Acceptor, because, claim, majority, read_vote, reset
+from laila.stores.replicated.model.quorum_call import LOST_MAJORITY, ReplicaGroup, Responses, no_quorum
+from laila.stores.replicated.model.replica import RESTORED, Replica, ReplicaIdentity
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.versions import VersionInfo
+from laila.stores.replicated.storage.merkle_tree import every_name
+
+T = TypeVar("T")
+
+GRACE = 2.0
+"""Seconds to wait for all replicas; after that a majority is enough."""
+VETTED = 1.0
+"""Seconds for which a stamp stays valid after it was read."""
+TRIED = 3
+"""Maximum versions per signer that are read to verify its key."""
+
+
+@dataclass(eq=False, repr=False)
+class MemberConnections:
+    """The membership, and its replicas in `crowd`, by member id. `open(where)` opens a replica. Thread-safe.
+
+    A program that knows a newer membership never returns to an older one.
+    """
+
+    document: SignedMembership
+    open: Callable[[ReplicaPlace], Replica]
+    trust: TrustSet
+    timeout: float = 30.0
+
+    def __post_init__(self) -> None:
+        self.crowd = ReplicaGroup({})
+        self._taught: dict[str, int] = {}
+        self._lock = threading.Lock()
+        self._vetted: dict[str, tuple[float, bool]] = {}
+        self._shared: dict[str, tuple[str, int]] = {}
+        """By member id: the store in its stamp and the number of key certificates at the last exchange."""
+        self._lives: dict[str, str] = {}
+        self.alternates: list[Replica] = []
+        """Nodes that are not in use as a member now, and may turn out to be one. They are closed with the members."""
+        self._former: set[tuple[str, str]] = set()
+        """The id and the earlier location of each member whose address has changed."""
+        self.on_restored: Callable[[], None] = lambda: None
+        """Called when older versions were put back on purpose."""
+        self.on_rebuilding: Callable[[str], None] = lambda id: None
+        """Called with the id of a member that is being rebuilt."""
+
+    @property
+    def view(self) -> Configuration:
+        return self.document.view
+
+    def take(self, document: SignedMembership, known: Mapping[str, Replica] | None = None) -> bool:
+        """Adopt a membership if it is newer; return whether it was. Open new members, or use those in `known`, and
+        close the replicas that are no longer members. A node whose address has changed is opened at the new one.
+
+        Raises: MixedReplicas for the membership of another store, what `open` raises.
+        """
+        failure = None
+        with self._lock:
+            mine, other = self.view, document.view
+            if other.store != mine.store:
+                raise MixedReplicas(
+                    f"this is the membership of another store ({other.store[:8]}…; this one is {mine.store[:8]}…): "
+                    "replicas were mixed up; nothing of it was taken over"
+                )
+            if other.number > mine.number:
+                self.document = document
+            present = self.crowd.replicas
+            wanted = self.view.where
+            left = [self.crowd.dismiss(id) for id in present if id not in wanted]
+            for id, where in wanted.items():
+                try:
+                    if id not in present:
+                        self._admit(id, (known or {}).get(id) or self.open(where))
+                    elif where != mine.where.get(id, where):
+                        self._former.add((id, mine.where[id]))
+                        self._follow(id, present[id], where)
+                except LailaError as error:  # the others are opened all the same
+                    failure = error
+            for id in [id for id in self._vetted if id not in wanted]:
+                del self._vetted[id]
+        close_quietly(left)
+        if failure is not None:
+            raise failure
+        return other.number > mine.number
+
+    def _admit(self, id: str, replica: Replica) -> None:
+        replica.member_id = id
+        self.crowd.admit(id, replica)
+
+    def _follow(self, id: str, replica: Replica, where: str) -> None:
+        """Open the new address of a member. It is only an alternate if the present one is known to lead there too."""
+        if not replica.where.startswith(SCHEME) or replica.where == where:
+            return
+        if advertised_place(replica) == where:
+            self.alternates = [*self.alternates, self.open(where)]
+        else:
+            self._switch(id, replica, self.open(where))
+
+    def _switch(self, id: str, old: Replica, new: Replica) -> None:
+        """Reach a member at another address, and keep the old one as an alternate. The caller holds the lock."""
+        self._admit(id, new)
+        self._vetted.pop(id, None)
+        self.alternates = [old, *(one for one in self.alternates if one is not new)]
+
+    def _look_for(self, view: Configuration, id: str, failed: Replica) -> None:
+        """Use an alternate address for further calls to this member, if the member answers there."""
+        for other in self.alternates:
+            try:
+                stamp = verify_identity(view, id, other, blank=True)
+            except LailaError:  # it does not answer either, or is another replica
+                continue
+            if self._is_member(view, id, other, stamp):
+                with self._lock:
+                    if other in self.alternates and self.crowd.replicas.get(id) is failed:
+                        self._switch(id, failed, other)
+                return
+
+    def _is_member(self, view: Configuration, id: str, other: Replica, stamp: ReplicaIdentity) -> bool:
+        """Return whether an alternate, which has this member's stamp or none, is the member itself."""
+        if stamp.store and stamp.at_home is False:  # a copy of its directory
+            return False
+        advertised = advertised_place(other)
+        # After a move by a snapshot of the disk, the outdated original may start again at the old address.
+        return advertised == view.where[id] or bool(stamp.store and (id, advertised) not in self._former)
+
+    def stale(self, error: MembershipStale) -> None:
+        """Adopt the newer membership that a replica knows."""
+        self.take(SignedMembership.read(error.document, self.trust))
+
+    def ask(self, call: Callable[[str, Replica], T], timeout: float | None = None) -> Responses[T]:
+        """Call all members, each after its identity was checked, and wait for all of them: at most `timeout` seconds,
+        or else as long as they make progress.
+        """
+        view = self.view
+
+        def checked(id: str, replica: Replica) -> T:
+            self.verify_identity(view, id, replica)
+            return call(id, replica)
+
+        return self.crowd.ask(view.where, checked, timeout or TimeLimit(self.timeout))
+
+    def refresh(self) -> SignedMembership:
+        """Find and adopt the newest membership, confirmed by a majority of its own members. Raises QuorumLost."""
+        deadline = time.monotonic() + self.timeout
+        while True:
+            with self._lock:
+                document, replicas = self.document, self.crowd.replicas
+            # A group of its own, because a call in the threads of the other group may wait for this one.
+            with ReplicaGroup(replicas) as crowd:
+                newer = self._newest(crowd, document, deadline - time.monotonic())
+            if newer.view.number == document.view.number:
+                return document
+            with contextlib.suppress(LailaError):  # a member that cannot be opened counts as silent
+                self.take(newer)
+
+    def _newest(self, crowd: ReplicaGroup, document: SignedMembership, timeout: float) -> SignedMembership:
+        """Return the newest membership that the members of this one know; a majority must answer, each with its own
+        identity. If it is newer than `document`, its members may know a still newer one.
+        """
+        view = document.view
+        groups = view.acceptors
+
+        def call(id: str, replica: Replica) -> SignedMembership | None:
+            verify_identity(view, id, replica)
+            raw = replica.membership()
+            return None if raw is None else SignedMembership.read(raw, self.trust)
+
+        def enough(answers: Responses[SignedMembership | None]) -> bool:
+            return majority(groups, answers.got) or not majority(groups, set(answers.got) | answers.silent)
+
+        answers = crowd.ask(view.where, call, timeout, enough)
+        if not majority(groups, answers.got):
+            reasons = because(answers, groups, view.where)
+            needed = max(len(group) // 2 + 1 for group in groups)
+            raise no_quorum(
+                "the newest membership is not known: most replicas have to answer",
+                reasons,
+                needed,
+                f". {LOST_MAJORITY}",
+            )
+        known = [one for one in answers.got.values() if one is not None and one.view.store == view.store]
+        return max([document, *known], key=lambda one: one.view.number)
+
+    def vetted(self, id: str) -> bool:
+        """Return whether the identity of this member was checked within the last `VETTED` seconds."""
+        known = self._vetted.get(id)
+        return known is not None and time.monotonic() - known[0] < VETTED
+
+    def verify_identity(self, view: Configuration, id: str, replica: Replica) -> None:
+        """Check that the replica is this member. Raises MixedReplicas, and what the replica raises."""
+        if self.vetted(id):
+            return
+        now = time.monotonic()
+        try:
+            stamp = verify_identity(view, id, replica, blank=True)
+            if not stamp.store:
+                _refuse_other_blank_member(view, id, replica)
+        except (LinkError, MixedReplicas):
+            if replica.where.startswith(SCHEME):
+                self._look_for(view, id, replica)
+            raise
+        if stamp.incarnation.startswith(RESTORED) and self._lives.get(id) != stamp.incarnation:
+            self._lives[id] = stamp.incarnation
+            self.on_restored()
+        document = self.document
+        replica.vouchers()  # this adds them to the trust set
+        if (stamp.store, len(self.trust.learned)) != self._shared.get(id):
+            share_vouchers(replica, self.trust)
+            self._shared[id] = (stamp.store, len(self.trust.learned))
+        if not stamp.store:
+            stamp = enrol(replica, id, document, self.refresh)
+        elif self._taught.get(id, 0) < document.view.number:
+            with contextlib.suppress(StorageError):  # a read-only or full replica can still be read
+                replica.learn(document.data)
+                self._taught[id] = document.view.number
+        self._vetted[id] = (now, stamp.rebuilding)
+        if stamp.rebuilding:
+            self.on_rebuilding(id)
+
+    def enrol(self, id: str, replica: Replica) -> ReplicaIdentity:
+        """Make a replica this member, under the newest membership; see the function `enrol`."""
+        share_vouchers(replica, self.trust)
+        return enrol(replica, id, self.document, self.refresh)
+
+    def rebuilding(self, id: str) -> bool:
+        """Return whether the replica was being rebuilt at the last check."""
+        known = self._vetted.get(id)
+        return known is not None and known[1]
+
+    def vet_again(self) -> None:
+        """Forget all checked stamps, so that each is read again."""
+        self._vetted.clear()
+
+    def close(self) -> None:
+        """Wait for running calls, then close all replicas. Idempotent."""
+        self.crowd.close()
+        close_quietly([*self.crowd.replicas.values(), *self.alternates])
+
+
+def _refuse_other_blank_member(view: Configuration, id: str, replica: Replica) -> None:
+    """Raise MixedReplicas for a blank node that another member's address names, and that of member `id` does not."""
+    advertised = advertised_place(replica)
+    if view.where[id] not in (replica.where, advertised) and advertised in view.where.values():
+        raise MixedReplicas(
+            f"{replica.where} is blank and advertises the address of another member ({advertised}), so it is not "
+            f"rebuilt as {view.where[id]}. List each node by an address of its own, not by that of a load balancer"
+        )
+
+
+def enrol(
+    replica: Replica, id: str, document: SignedMembership, confirm: Callable[[], SignedMembership]
+) -> ReplicaIdentity:
+    """Make a replica member `id`: check its identity, give it the membership and a vote, and mark it if it is blank.
+
+    `confirm` returns the newest membership that a majority of the others has. The top of this module explains when a
+    blank replica counts at once. Raises: MixedReplicas for another replica, MembershipStale when it is no longer a
+    member, QuorumLost, and what the replica raises.
+    """
+    view = document.view
+    stamp = verify_identity(view, id, replica, blank=True)
+    raw, state = read_vote(replica)
+    if not stamp.store:  # a concurrent `enrol` marks it before it claims the vote
+        stamp = verify_identity(view, id, replica, blank=True)
+    unused = state is not None and (state.replica, state.number) in {("", 1), (id, 0)}
+    if state is None or (state.replica != id and not unused):
+        document = max(confirm(), document, key=lambda one: one.view.number)
+        number = document.view.number
+        if all(member.id != id for member in document.view):
+            message = f"{replica.where} is no member any more, under membership {number}"
+            raise MembershipStale(message, number=number, document=document.data)
+        reset(replica, raw, Acceptor(number + 1, id, silent=True))
+    if not stamp.store:
+        incarnation = "" if unused else uuid.uuid4().hex[:16]
+        fresh = ReplicaIdentity(view.store, id, rebuilding=not unused, incarnation=incarnation)
+        stamp = fresh if replica.mark(fresh, stamp) else verify_identity(view, id, replica)
+    elif not stamp.at_home:  # it moved, or an older version wrote the stamp: from now on its home is here
+        with contextlib.suppress(StorageError):  # a read-only or full replica can still be read
+            replica.mark(stamp, stamp)
+    if unused:
+        assert state is not None
+        claim(replica, id)
+        if state.number == 0:
+            replica.cast(raw, Acceptor(1, id).encode())  # this fails if it has voted meanwhile
+    if replica.membership() != document.data:
+        replica.learn(document.data)
+    return stamp
+
+
+def share_vouchers(replica: Replica, trust: TrustSet) -> None:
+    """Exchange key certificates with a replica, in both directions. Without them, each side would not trust the
+    signers that the other side trusts. A replica that cannot store them (full, read-only) is still used.
+    """
+    replica.vouchers()
+    if trust.learned:
+        with contextlib.suppress(StorageError):
+            replica.vouch(trust.learned.pairs())
+
+
+def ask_all(
+    crowd: ReplicaGroup,
+    ids: Iterable[str],
+    call: Callable[[str, Replica], T],
+    timeout: float,
+    need: Callable[[Collection[str]], bool] = lambda ids: True,
+) -> Responses[T]:
+    """Call all these replicas. Do not wait longer than GRACE seconds once `need` is true of the ids that answered."""
+    soon = time.monotonic() + GRACE
+    return crowd.ask(ids, call, timeout, lambda answers: time.monotonic() >= soon and need(answers.got))
+
+
+# -- certificates under a new secret --
+#
+# While the cluster changes its secret, a node that accepts both certifies from time to time the keys that signed the
+# versions of its replicas. So all versions stay trusted under either secret when the old one is removed. A key is
+# certified only after a document or version that it signed was verified. The replica's own report about its names is no
+# proof: a program that can write to its pool, but knows no secret, may have written it.
+
+
+def renew(replica: Replica, trust: TrustSet, secrets: Sequence[str], number: int) -> int:
+    """Certify, under each of the secrets, the trusted keys that signed something here and lack a certificate.
+    Return how many keys. `number`: of the membership. Raises what the replica raises.
+    """
+    certificates = Counter(key for key, _ in replica.vouchers())
+    certified = {key.hex() for key, count in certificates.items() if count >= len(secrets)}
+    signers = _document_signers(replica, trust)
+    signers |= _version_signers(replica, trust, certified | signers, number)
+    keys = [bytes.fromhex(key) for key in signers - certified]
+    replica.vouch([(key, certify(secret, key)) for key in keys for secret in secrets])
+    return len(keys)
+
+
+def _document_signers(replica: Replica, trust: TrustSet) -> set[str]:
+    """Return the trusted keys that signed the membership, or the one that is being voted on."""
+    documents = [replica.membership()]
+    _, vote = read_vote(replica)
+    if vote is not None:
+        documents.append(vote.document)
+    signers = set()
+    for document in filter(None, documents):
+        with contextlib.suppress(ArtifactError):
+            if signer := Artifact.from_bytes(document, trust=trust).signer:
+                signers.add(signer)
+    return signers
+
+
+def _version_signers(replica: Replica, trust: TrustSet, known: set[str], number: int) -> set[str]:
+    """Return the known keys, and the trusted ones that signed a version here."""
+    signers, tried = set(known), Counter[str]()
+    for name, stand in every_name(replica):
+        writer = stand.tag.writer if isinstance(stand, VersionInfo) else ""
+        if not writer or writer in signers or tried[writer] >= TRIED:
+            continue
+        tried[writer] += 1
+        try:
+            copy = replica.fetch(name, number)
+            if copy is not None:
+                copy.require(trust)
+                signers.add(copy.stand.tag.writer)
+        except ArtifactError:
+            continue
+    return signers

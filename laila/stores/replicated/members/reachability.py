@@ -1,0 +1,51 @@
+"""Whether the nodes of a store reach each other at the addresses in its membership.
+
+A program may reach every node by addresses of its own, while the nodes cannot repair each other. Only they can tell.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection
+from functools import partial
+
+from laila.stores.replicated.members.member_connections import MemberConnections
+from laila.stores.replicated.members.replica_addresses import SCHEME, ReplicaAddresses
+from laila.stores.replicated.model.configuration import SignedMembership, verify_identity
+from laila.stores.replicated.model.quorum_call import ReplicaGroup, Responses
+from laila.stores.replicated.model.replica import Replica
+
+PROBE_TIMEOUT = 5.0
+"""Maximum seconds that a node waits for the other nodes."""
+
+
+def probe_members(
+    replica: Replica, make_addresses: Callable[[], ReplicaAddresses], timeout: float
+) -> dict[str, str]:
+    """On the node that serves `replica`: ask the other nodes of its store for their identity now.
+
+    Returns the reason for each member that does not answer within `timeout` seconds, or is another replica, by id.
+    """
+    document = replica.membership()
+    if document is None:
+        return {}
+    own = replica.stamp().replica
+    with contextlib.closing(make_addresses()) as addresses:
+        view = SignedMembership.read(document, addresses.trust).view
+        nodes = {one.id: addresses.open(one.where) for one in view if one.where.startswith(SCHEME)}
+        nodes.pop(own, None)
+        with ReplicaGroup(nodes) as group:
+            answers = group.ask(
+                nodes, partial(verify_identity, view, blank=True), min(timeout, PROBE_TIMEOUT)
+            )
+    return answers.reasons({})
+
+
+def ask_nodes(members: MemberConnections, ids: Collection[str], timeout: float) -> Responses[dict[str, str]]:
+    """Let these members run `probe_members`. Each answer has only those of them that the member cannot reach."""
+
+    def call(id: str, replica: Replica) -> dict[str, str]:
+        failed = replica.unreachable_members(min(timeout / 2, PROBE_TIMEOUT))
+        return {other: reason for other, reason in failed.items() if other in ids}
+
+    return members.crowd.ask(ids, call, timeout)

@@ -1,0 +1,459 @@
+"""Change the members of a store while it is in use: old members, both groups jointly, new members.
+
+    stable, number k      the old members
+    joint, k+1            decided by a majority of the old members. Every read and write needs quorums of both groups
+    stable, k+2           decided by majorities of both groups, after every name was copied to a quorum of the new one
+
+(Joint majorities as in Lamport's reconfigurable state machines and Raft's membership changes; here for registers.)
+
+Why no version is lost
+- Before the copying starts, so many old members have learned number k+1 that the others contain no read or write
+  quorum. A replica refuses calls with an older number, also after the work was done. So all versions that were
+  acknowledged under k are there when the copying starts, and later writes go to both groups.
+- Under k+1 both groups are read and written. So it may last for any time, and programs may still use it when k+2 is
+  decided: they also ask a quorum of the new group.
+- Before number n+1 is proposed, a majority of every group of n has learned n. So a program with an old membership
+  finds the newest.
+
+If a program dies during the change, the joint membership stays, and the store works under it. Any program may finish
+the change (`resume`) or undo it (`cancel`). The result is number k+2, which is decided like all others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+
+from laila.artifacts import Signer
+from laila.errors import (
+    BadConfig,
+    BadValue,
+    MembershipBusy,
+    MembershipStale,
+    MixedReplicas,
+    QuorumLost,
+)
+from laila.stores.replicated.members.member_connections import MemberConnections, ask_all
+from laila.stores.replicated.members.replica_addresses import (
+    SCHEME,
+    ReplicaPlace,
+    advertised_place,
+    close_quietly,
+    where_of,
+)
+from laila.stores.replicated.model.configuration import (
+    READ,
+    WRITE,
+    Configuration,
+    Member,
+    SignedMembership,
+    encode,
+    names,
+    place,
+    verify_identity,
+)
+from laila.stores.replicated.model.paxos import Acceptor, decide, majority, read_vote, reset
+from laila.stores.replicated.model.quorum_call import ReplicaGroup, Responses, no_quorum
+from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
+
+Ids = Collection[str]
+Opened = dict[str, Replica] | None
+"""The new member of a change, which is open already, by its id."""
+FINISH_OR_UNDO = (
+    "finish the change with `laila replicas members resume` or undo it with `laila replicas members cancel` (in a "
+    "program: resume_change(), cancel_change())"
+)
+_SHORTEST = 8
+"""Minimum digits of an id that name a member."""
+_LONGEST_CHANGE = 1000
+"""Maximum characters that describe a change of addresses."""
+
+
+@dataclass(eq=False, repr=False)
+class Reconfiguration:
+    """Changes the members of one store. Safe under threads; of two changes at the same time, one fails.
+
+    The methods are those of `ReplicatedStore` (`add_replica`, …), which describes them.
+
+    `catch_up(view)` copies every name to a write quorum of `view.next`, by reading and writing under the given joint
+    view, and raises when it fails. `by` names this program, for people. `progress` gets a text for each step.
+    """
+
+    members: MemberConnections
+    signer: Signer
+    catch_up: Callable[[Configuration], None]
+    progress: Callable[[str], None] = lambda step: None
+    by: str = ""
+
+    # -- what can be changed --
+
+    def add(self, place: ReplicaPlace) -> Configuration:
+        text = where_of(place)
+        view = self._stable()
+        with self._newcomer(view, place) as (member, opened):
+            return self._change(view, (*view.members, member), f"add {text}", opened)
+
+    def remove(self, where: ReplicaPlace, *, lost: bool = False) -> Configuration:
+        view = self._stable()
+        old = self._find(view, where)
+        left = tuple(member for member in view.members if member != old)
+        if not left:
+            raise BadConfig(
+                f"{old.where} is the last replica; add another one before, or remove the store's files"
+            )
+        return self._change(view, left, f"remove {old.where}", lost=lost)
+
+    def replace(self, where: ReplicaPlace, place: ReplicaPlace, *, lost: bool = False) -> Configuration:
+        text = where_of(place)
+        view = self._stable()
+        gone = self._find(view, where)
+        with self._newcomer(view, place) as (member, opened):
+            following = tuple(member if one == gone else one for one in view.members)
+            return self._change(view, following, f"replace {gone.where} by {text}", opened, lost)
+
+    def update_addresses(self) -> Configuration:
+        view = self._stable()
+
+        def advertised(id: str, replica: Replica) -> str:
+            verify_identity(view, id, replica)
+            return advertised_place(replica)
+
+        found = ask_all(self.members.crowd, view.where, advertised, self.members.timeout).got
+        updated = tuple(replace(one, where=found.get(one.id) or one.where) for one in view.members)
+        moves = [f"{old.where} to {new.where}" for old, new in zip(view, updated, strict=True) if old != new]
+        if not moves:
+            return view
+        if len({place(one.where) for one in updated}) < len(updated):
+            raise BadConfig(
+                f"two members would have the same address ({names(updated)}): give each node its own `advertise`, "
+                "and list all of them"
+            )
+        # The members stay the same, and so do their quorums: no joint membership is needed.
+        words = f"move {', '.join(moves)}"[:_LONGEST_CHANGE]
+        document, mine = self._decide(replace(view, number=view.number + 1, members=updated), words)
+        self._tell_all(document)
+        if not mine:
+            raise self._overtaken(document, words)
+        return self.members.view
+
+    def resume(self, *, lost: bool = False) -> Configuration:
+        document = self._begun()
+        return self._finish(document, lost) if document.view.next else document.view
+
+    def cancel(self) -> Configuration:
+        document = self._begun()
+        view = document.view
+        if not view.next:
+            return view
+        self.progress("every name is on a quorum of the old members; going back to them")
+        return self._settle(document, view.members, f"cancel: {document.change}")
+
+    def renew(self, *, lost: bool = False) -> Configuration:
+        if lost and self._refresh().view.next:  # the change cannot end without these votes
+            self.restore_votes()
+            return self.members.view
+        view = self._stable()
+        answers = self._votes(view)
+        silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
+        if not silent:
+            return view
+        if lost:
+            self._restore_votes(view, answers, silent)
+        again = replace(view, number=view.number + 1)
+        where = ", ".join(member.where for member in view if member.id in silent)
+        document, _ = self._decide(again, f"give {where} a vote again")
+        self._tell_all(document)
+        if document.view.next:
+            raise self._overtaken(document, f"give {where} a vote again")
+        return self.members.view
+
+    def restore_votes(self) -> None:
+        """Give lost votes back, on the same conditions as `renew(lost=True)`, but also during a change."""
+        view = self._refresh().view
+        answers = self._votes(view)
+        silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
+        self._restore_votes(view, answers, silent)
+
+    # -- how --
+
+    def _find(self, view: Configuration, given: ReplicaPlace) -> Member:
+        """Return the member that this program reaches at this address, else the one with this location or id."""
+        replicas = self.members.crowd.replicas
+        if isinstance(given, str) and given.startswith(SCHEME):
+            for member in view:
+                if member.id in replicas and place(replicas[member.id].where) == place(given):
+                    return member
+        return _find(view, given)
+
+    def _votes(self, view: Configuration) -> Responses[Acceptor | None]:
+        """Return the votes of the members that answer within GRACE seconds."""
+        return ask_all(
+            self.members.crowd, view.where, lambda id, replica: read_vote(replica)[1], self.members.timeout
+        )
+
+    def _restore_votes(self, view: Configuration, answers: Responses[Acceptor | None], silent: Ids) -> None:
+        """On the caller's word, give lost votes back, with the content of the other votes for that number."""
+        number = view.number + 1
+        kept = [
+            state
+            for id, state in answers.got.items()
+            if id not in silent and state is not None and state.number == number
+        ]
+        promised = max((one.promised for one in kept if one.promised is not None), default=None)
+        accepted = max(
+            ((one.accepted, one.document) for one in kept if one.accepted is not None), default=None
+        )
+        self.progress(f"giving votes on membership {number} to those that lost theirs")
+
+        def call(id: str, replica: Replica) -> None:
+            verify_identity(view, id, replica)
+            raw, state = read_vote(replica)
+            if _may_not(state, id, number):
+                ballot, document = accepted or (None, b"")
+                reset(replica, raw, Acceptor(number, id, False, promised, ballot, document))
+
+        if not answers.failed and not answers.silent:
+            answers = ask_all(self.members.crowd, silent, call, self.members.timeout)
+        if answers.failed or answers.silent:
+            reasons = answers.reasons(view.where)
+            raise no_quorum(
+                "lost votes are given again only when all members answer",
+                reasons,
+                len(view.members),
+                ". If one is lost for good, put an empty replica at its place",
+            )
+
+    def _refresh(self) -> SignedMembership:
+        self.progress("asking the members which membership is the newest")
+        return self.members.refresh()
+
+    def _begun(self) -> SignedMembership:
+        """Return the newest membership, after completing an unfinished vote on the next one."""
+        document = self._refresh()
+        view = document.view
+        if view.next:
+            return document
+        answers = self._votes(view)
+        begun = [
+            (state.accepted, state.document)
+            for state in answers.got.values()
+            if state is not None and state.accepted is not None and state.number == view.number + 1
+        ]
+        if not begun:
+            return document
+        self.progress(f"bringing a vote on membership {view.number + 1} to its end")
+        data = max(begun)[1]
+        self._vote(document, data, SignedMembership.read(data, self.members.trust).change)
+        document = self.members.document
+        self._tell_all(document)
+        return document
+
+    def _stable(self) -> Configuration:
+        """Return the newest membership, after a majority has learned it. Raises MembershipBusy during a change."""
+        document = self._refresh()
+        if document.view.next:
+            raise MembershipBusy(
+                f"a change is under way: {document.change} (membership {document.view.number}, by {document.by}). If "
+                f"that program is gone, {FINISH_OR_UNDO}"
+            )
+        self._tell_all(document)
+        return document.view
+
+    @contextlib.contextmanager
+    def _newcomer(self, view: Configuration, place: ReplicaPlace) -> Iterator[tuple[Member, Opened]]:
+        """Open a replica that can become a member, with its own vote. It is closed again unless it became a member."""
+        _refuse_member(view, where_of(place))
+        new = self.members.open(place)
+        id = ""
+        try:
+            with ReplicaGroup({"new": new}) as crowd:
+                answers = crowd.ask(["new"], lambda id, replica: _admit(view, replica), self.members.timeout)
+            if answers.failed:
+                raise answers.failed["new"]
+            if answers.silent:
+                raise QuorumLost(
+                    f"{new.where} does not answer, so it cannot become a member",
+                    needed=1,
+                    reasons=answers.reasons({"new": new.where}),
+                )
+            id = answers.got["new"]
+            yield Member(id, advertised_place(new) or new.where), {id: new}
+        finally:
+            if new is not place and self.members.crowd.replicas.get(id) is not new:
+                close_quietly([new])
+
+    def _change(
+        self,
+        view: Configuration,
+        following: tuple[Member, ...],
+        words: str,
+        opened: Opened = None,
+        lost: bool = False,
+    ) -> Configuration:
+        try:
+            view.quorums.check(len(following))
+        except BadConfig as error:
+            raise BadConfig(f"cannot {words}, which leaves {len(following)} replicas: {error}") from error
+        joint = replace(view, number=view.number + 1, next=following)
+        document, mine = self._decide(joint, words, opened)
+        if not mine:
+            # The program that made it may be dead, and the members would not learn of it.
+            with contextlib.suppress(QuorumLost):
+                self._tell_all(document)
+            raise self._overtaken(document, words)
+        return self._finish(document, lost)
+
+    def _finish(self, document: SignedMembership, lost: bool) -> Configuration:
+        """Go from the joint membership to the new members."""
+        view = document.view
+        self._tell_all(document, partial(_old_quorums_ended, view, lost))
+        self.progress(f"bringing every name to a quorum of {names(view.next)}")
+        self.catch_up(view)
+        return self._settle(document, view.next, document.change)
+
+    def _settle(self, document: SignedMembership, members: tuple[Member, ...], words: str) -> Configuration:
+        """Go from the joint membership to one of its groups."""
+        view = document.view
+        stable = replace(view, number=view.number + 1, members=members, next=())
+        settled, _ = self._decide(stable, words)
+        self._tell_all(settled)
+        if settled.view.members != members:
+            raise self._overtaken(settled, words)
+        self.progress(f"the members are {names(members)} (membership {settled.view.number})")
+        return self.members.view
+
+    def _decide(
+        self, view: Configuration, words: str, opened: Opened = None
+    ) -> tuple[SignedMembership, bool]:
+        """Decide on this number and adopt the document. Return it, and whether it is this program's."""
+        before = self.members.document
+        if before.view.number == view.number:  # another thread learned it meanwhile
+            return before, False
+        if before.view.number != view.number - 1:
+            raise self._overtaken(before, words)
+        data = encode(view, self.signer, self.members.trust, by=self.by, change=words, parent=before.root)
+        self.progress(f"deciding on membership {view.number}: {words}")
+        chosen = self._vote(before, data, words, opened)
+        return chosen, chosen.data == data
+
+    def _vote(
+        self, before: SignedMembership, data: bytes, words: str, opened: Opened = None
+    ) -> SignedMembership:
+        """Decide on the successor of `before` and adopt it: this document, unless another one is chosen. The members
+        that leave learn it before they are closed.
+        """
+        view, timeout = before.view, self.members.timeout
+        try:
+            chosen = decide(
+                self.members.crowd, view.acceptors, view.number + 1, data, timeout=timeout, where=view.where
+            )
+        except MembershipStale as error:
+            raise self._overtaken(self._refresh(), words) from error
+        document = SignedMembership.read(chosen, self.members.trust)
+        left = self.members.crowd.replicas.keys() - document.view.where.keys()
+        ask_all(self.members.crowd, left, lambda id, replica: replica.learn(chosen), timeout)
+        self.members.take(document, opened)
+        return document
+
+    def _tell_all(self, document: SignedMembership, need: Callable[[Ids], bool] | None = None) -> None:
+        """Send a membership to all members that answer soon, and at least the needed ones, by default a majority.
+        Raises QuorumLost.
+        """
+        view = document.view
+        need = need or partial(majority, view.acceptors)
+        self.progress(f"telling membership {view.number} to {names(view.everybody)}")
+        answers = ask_all(self.members.crowd, view.where, self.members.enrol, self.members.timeout, need)
+        if not need(answers.got):
+            raise no_quorum(
+                f"membership {view.number} ({document.change}) holds, and too few members have learned it",
+                answers.reasons(view.where),
+                max(len(group) // 2 + 1 for group in view.groups),
+                f". The store goes on under it. When they answer, {FINISH_OR_UNDO}. If the member that leaves is lost "
+                "for good, run `laila replicas members resume --lost`"
+                if view.next
+                else "; try again",
+            )
+
+    def _overtaken(self, document: SignedMembership, words: str) -> MembershipBusy:
+        going = "is under way (`laila replicas members resume` finishes it if its program is gone)"
+        state = going if document.view.next else "holds now"
+        return MembershipBusy(
+            f"cannot {words}: another change came first: {document.change} (membership {document.view.number}, by "
+            f"{document.by}), which {state}. The members are {names(document.view.everybody)}; look at them, and try "
+            "again if it is still to be done"
+        )
+
+
+def _admit(view: Configuration, replica: Replica) -> str:
+    """Give a replica a vote and a stamp, if it has none. Return the id under which it can become a member.
+
+    It is marked before it becomes a member. It has lost nothing, because it was never used under this id. So it does
+    not look later like a member that lost its data. Raises MixedReplicas, BadConfig.
+    """
+    replica.prepare()
+    stamp = replica.stamp()
+    if stamp.store and stamp.store != view.store:
+        raise MixedReplicas(
+            f"{replica.where} belongs to another store ({stamp.store[:8]}…; this one is {view.store[:8]}…): give an "
+            "empty one, or remove its files if they are not needed"
+        )
+    if any(member.id == stamp.replica for member in view):
+        raise BadConfig(
+            f"{replica.where} is replica {stamp.replica[:8]}…, which is a member already: another name of its place, "
+            "or a copy; run `laila replicas detach` on a copy, or empty it, before it can be a replica of its own"
+        )
+    _refuse_member(view, advertised_place(replica) or replica.where)
+    raw, state = read_vote(replica)
+    if not stamp.store and state is not None and not state.replica:
+        raise MixedReplicas(
+            f"{replica.where} is being made part of another store just now, or was left over when that failed; empty "
+            "it first"
+        )
+    id = stamp.replica or uuid.uuid4().hex
+    if state is None or state.replica != id:
+        reset(replica, raw, Acceptor(0, id))
+    if not stamp.store:
+        replica.mark(ReplicaIdentity(view.store, id))
+    return id
+
+
+def _refuse_member(view: Configuration, where: str) -> None:
+    """Raise BadConfig if a member has this location."""
+    if known := _at(view, where):
+        raise BadConfig(
+            f"{where} is a member already (replica {known.id[:8]}…). If it has a new, empty disk, it needs no change "
+            "of the members: `laila replicas repair` rebuilds it"
+        )
+
+
+def _old_quorums_ended(view: Configuration, lost: bool, told: Ids) -> bool:
+    """Return whether a majority was told the joint view, and the other old members contain no quorum. `lost`: the
+    members that leave count as told.
+    """
+    count = len(view.members)
+    smallest = min(view.quorums.of(READ, count), view.quorums.of(WRITE, count))
+    others = [one for one in view.members if one.id not in told and (one in view.next or not lost)]
+    return majority(view.acceptors, told) and (view.quorums.stale or len(others) < smallest)
+
+
+def _may_not(state: Acceptor | None, id: str, number: int) -> bool:
+    return state is None or state.replica != id or (state.silent and state.number >= number)
+
+
+def _find(view: Configuration, given: ReplicaPlace) -> Member:
+    """Return the member with this location or id; eight digits of an id are enough. Raises BadValue."""
+    which = given if isinstance(given, str) else where_of(given)
+    found = _at(view, which)
+    if found is not None:
+        return found
+    fitting = [member for member in view if len(which) >= _SHORTEST and member.id.startswith(which)]
+    if len(fitting) != 1:
+        raise BadValue(f"{which!r} is no member; the members are {names(view.everybody)}")
+    return fitting[0]
+
+
+def _at(view: Configuration, where: str) -> Member | None:
+    return next((member for member in view if place(member.where) == place(where)), None)

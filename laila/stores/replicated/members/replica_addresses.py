@@ -1,0 +1,280 @@
+"""Replica addresses: open a replica from its text or object.
+
+    /data/backup1, a Path              a directory
+    laila://NODE/STORE                 a replica that a node serves: NODE is a peer's name or id, or HOST:PORT
+    pool:NICKNAME, a Pool              a pool of this program's memory; a Pool is named by its kind and place
+
+Nodes given as HOST:PORT are dialed with the cluster's secret. A program with a policy dials through it, so that one
+link serves everything. A program without one gets an endpoint for its replicas only, which ends with the store.
+
+The membership records the address that a node advertises, because the other nodes dial that. A program may know the
+node by another one, such as a forwarded port.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import threading
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import quote, unquote
+
+from laila.artifacts import TrustSet
+from laila.artifacts.trust import further_secrets, known_secret
+from laila.common.host_port import format_address, split_address
+from laila.common.name_rules import check_name
+from laila.common.system import forks
+from laila.common.system.home import expanded
+from laila.errors import BadConfig, LailaError, UnknownPeer, Unreachable
+from laila.peering.call_future import left_to_parent
+from laila.pools import Pool
+from laila.stores.replicated.model.replica import Replica
+from laila.stores.replicated.remote.peer_replica import OwnNode, PeerReplica, Unavailable
+
+if TYPE_CHECKING:
+    from laila.peering.communication import Communication
+    from laila.peering.dialer import Dialer
+    from laila.peering.peer import Peer
+    from laila.peering.policy import DefaultPolicy
+
+ReplicaPlace = str | os.PathLike[str] | Pool | Replica
+SCHEME = "laila://"
+POOL = "pool:"
+STORE = "store"
+"""The name of a store in a pool, and of one that a node serves, when none is given."""
+PATIENCE = 3.0
+"""Seconds that a call waits for a connection to a node: the first one, or one that it has asked for."""
+
+
+def where_of(place: ReplicaPlace) -> str:
+    """Return the text that names a place in the membership. Raises BadConfig for an invalid place."""
+    if isinstance(place, Replica):
+        return place.where
+    if isinstance(place, Pool):
+        return f"{POOL}{place.place}"
+    text = os.fspath(place) if isinstance(place, str | os.PathLike) else ""
+    if not isinstance(text, str) or not text or "\0" in text:
+        raise BadConfig(
+            f"{place!r} is no place of a replica; give a directory, {SCHEME}NODE/STORE or {POOL}NAME"
+        )
+    if text.startswith((SCHEME, POOL)):
+        return text.rstrip("/")
+    if "://" in text:
+        scheme = text.partition("://")[0]
+        raise BadConfig(
+            f"no replica is reached by {scheme}://; give a directory, {SCHEME}NODE/STORE, or {POOL}NICKNAME for a pool "
+            "that this program has (Redis, PostgreSQL and S3 are pools)"
+        )
+    return str(expanded(text).absolute())
+
+
+def advertised_place(replica: Replica) -> str:
+    """Return `laila://HOST:PORT/STORE` with the address that the replica's node advertises, after it has answered.
+
+    Returns "" for a replica that was not given by HOST:PORT, and for an address that leads nobody to this node: a
+    wildcard, or a loopback address of a node that is reached on another machine.
+    """
+    if not replica.where.startswith(SCHEME):
+        return ""
+    node, _, store = replica.where.removeprefix(SCHEME).partition("/")
+    advertised = replica.advertised_address()
+    try:
+        dialed, (host, _) = address_of(unquote(node)), split_address(advertised)
+    except BadConfig:
+        return ""
+    ip = _ip_address(host)
+    if dialed is None or (ip and ip.is_unspecified) or (_is_loopback(host) and not _is_loopback(dialed[0])):
+        return ""
+    return f"{SCHEME}{quote(advertised, safe=':[]')}/{store or STORE}"
+
+
+def places_to_record(replicas: Sequence[Replica]) -> list[str]:
+    """Return the location of each replica for a new membership: the advertised one, unless others have it too."""
+    wanted = [advertised_place(replica) or replica.where for replica in replicas]
+    return wanted if len(set(wanted)) == len(wanted) else [replica.where for replica in replicas]
+
+
+def _ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(host)
+    except ValueError:
+        return None
+
+
+def _is_loopback(host: str) -> bool:
+    ip = _ip_address(host)
+    return host == "localhost" if ip is None else ip.is_loopback
+
+
+@dataclass(eq=False, repr=False)
+class ReplicaAddresses:
+    """Opens replicas for one store. Close it after them."""
+
+    trust: TrustSet
+    policy: DefaultPolicy | None = None
+    secret: str | None = None
+    timeout: float = 30.0
+    state: Path | None = None
+
+    def __post_init__(self) -> None:
+        self.secret = self.secret or known_secret()
+        self._also_accept = further_secrets()
+        self._lock = threading.Lock()
+        self._own: Communication | None = None
+        self._undo = contextlib.ExitStack()
+        forks.connected.add(self)
+
+    def open(self, place: ReplicaPlace) -> Replica:
+        """Open the replica at a place; it is not called yet. Raises BadConfig, StorageError."""
+        if isinstance(place, Replica):
+            return place
+        where = where_of(place)
+        if where.startswith(SCHEME):
+            return self._peer(where)
+        if where.startswith(POOL):
+            from laila.stores.replicated.storage.pool_replica import (
+                PoolReplica,  # a command that only asks nodes needs neither kind
+            )
+
+            if not isinstance(place, Pool):
+                place = self._policy_of(where).memory.pool(where.removeprefix(POOL))
+            return PoolReplica(place, self.trust, where=where, store=STORE)
+        from laila.stores.replicated.storage.logged_replica import LoggedReplica
+
+        return LoggedReplica(where, self.trust, where=where, create=False, state=self.state)
+
+    def close(self) -> None:
+        """Stop dialing; links of the program's own policy stay."""
+        with self._lock:
+            self._own, undo = None, self._undo.pop_all()
+        undo.close()
+
+    def leave_to_parent(self) -> None:
+        """Close a forked child's copies of the sockets, so that the nodes notice when the parent ends."""
+        if self._own is not None:
+            with left_to_parent():
+                self._own.abandon()
+
+    def _peer(self, where: str) -> Replica:
+        node, _, store = where.removeprefix(SCHEME).partition("/")
+        node, store = unquote(node), check_name("store", unquote(store) or STORE)
+        if not node:
+            raise BadConfig(f"{where!r} names no node; write {SCHEME}NODE/{store}")
+        address, service = address_of(node), f"replica/{store}"
+        if address is None:
+            find = partial(_node_named, self._policy_of(where), node)
+            return PeerReplica(where, find, service, self.trust, self.timeout)
+        if self.secret is None:
+            raise BadConfig(
+                f"{where} is to be dialed, and the cluster's secret is not known: give `secret`, or set "
+                "LAILA_SECRET_FILE"
+            )
+        connect = partial(self._connect, where, *address, self.secret)
+        return PeerReplica(where, connect, service, self.trust, self.timeout)
+
+    def _connect(self, where: str, host: str, port: int, secret: str) -> Peer | OwnNode:
+        """Return the node at an address. A dialer that the program's policy has already is used."""
+        from laila.peering.dialer import DialerState
+
+        address = format_address(host, port)
+        with self._lock:
+            communication = self._communication()
+            dialer = next(
+                (one for one in communication.dialers if one.address == address and not one.closed), None
+            )
+            if dialer is None:
+                dialer = communication.maintain(host, port, secret, also_accept=self._also_accept)
+                if self.policy is not None:
+                    self._undo.callback(communication.forget_dialer, dialer)
+        _dial([dialer])
+        if dialer.state is DialerState.SELF and self.policy is not None:
+            return OwnNode(self.policy)
+        peer = communication.peers.get(dialer.peer_id) if dialer.peer_id else None
+        if peer is None or not peer.connected:
+            error = dialer.last_error
+            kind = Unreachable if error is None or error.retryable else Unavailable
+            raise kind(f"{where} is not connected: {error or 'it does not answer'}")
+        return peer
+
+    def _communication(self) -> Communication:
+        if self.policy is not None:
+            return self.policy.communication
+        if self._own is None:
+            from laila.common.limits import Limits
+            from laila.peering.communication import Communication
+            from laila.peering.keyed_executor import KeyedExecutor
+            from laila.peering.transport.identity import Identity
+            from laila.pools.pool_registry import PoolRegistry
+
+            lanes = KeyedExecutor(1, "replicas")
+            self._undo.callback(lanes.close)
+            self._own = Communication(
+                Identity.ephemeral(), "replicas", PoolRegistry(), Limits(), lambda: lanes
+            )
+            self._undo.callback(self._own.stop)
+        return self._own
+
+    def _policy_of(self, where: str) -> DefaultPolicy:
+        if self.policy is None:
+            raise BadConfig(
+                f"{where} is a peer or a pool of a policy, and this program has none: make one "
+                f"(laila.macros.defaults.DefaultPolicy), give `policy`, or write {SCHEME}HOST:PORT/STORE"
+            )
+        return self.policy
+
+
+def _dial(dialers: Iterable[Dialer]) -> None:
+    """Let the dialers without a link dial now, and wait for the outcome, at most `PATIENCE` seconds.
+
+    Only the call that begins another attempt waits for it. Otherwise a machine that is off would delay all calls.
+    """
+    from laila.peering.dialer import DialerState
+
+    pending = []
+    for dialer in dialers:
+        before = dialer.last_error
+        if (before is None and not dialer.peer_id) or dialer.redial():
+            pending.append((dialer, before))
+    end = time.monotonic() + PATIENCE
+    for dialer, before in pending:
+        while (
+            dialer.state in (DialerState.CONNECTING, DialerState.WAITING)
+            and dialer.last_error is before
+            and time.monotonic() < end
+        ):
+            time.sleep(0.002)
+
+
+def _node_named(policy: DefaultPolicy, node: str) -> Peer | OwnNode:
+    """Return the peer with this name or id, else the program's own node if it has it. Raises UnknownPeer."""
+    try:
+        peer = policy.communication.peers.named(node)
+    except UnknownPeer:
+        if node in (policy.name, policy.global_id):
+            return OwnNode(policy)
+        raise
+    if peer.connected:
+        return peer
+    _dial(dialer for dialer in policy.communication.dialers if dialer.peer_id == peer.global_id)
+    return policy.communication.peers.named(node)  # it may have come back with another id
+
+
+def address_of(node: str) -> tuple[str, int] | None:
+    """Split HOST:PORT, with IPv6 in brackets; None for a peer's name or id. Raises BadConfig."""
+    try:
+        return split_address(node) if ":" in node else None
+    except BadConfig as error:
+        raise BadConfig(f"{node!r} is no HOST:PORT; write it like node2:7400, or [::1]:7400") from error
+
+
+def close_quietly(replicas: Iterable[Replica]) -> None:
+    """Close each replica, also when closing one fails."""
+    for replica in replicas:
+        with contextlib.suppress(LailaError):
+            replica.close()

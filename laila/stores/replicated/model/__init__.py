@@ -1,0 +1,1 @@
+"""The types and protocols that all layers of the replicated store share."""

@@ -1,0 +1,408 @@
+"""Call many replicas at once, each in its own threads, so that a replica that hangs does not block the others.
+
+The caller continues as soon as the answers suffice. The other calls continue in the background: a late put still
+updates its replica. Threads are started on demand and end after some time without work. When too many calls wait for a
+replica, those whose callers have gone on are cancelled. So are the transfers of large versions, at their next piece,
+unless the caller asks to keep them.
+
+A call to a node can also be begun by the calling thread, and ended by the thread that reads its link, which saves two
+changes of thread. If it fails in any way, it is repeated in a thread of the replica, which may wait and handle errors.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
+
+from laila.common.activity import Abandoned, Activity
+from laila.common.closable import Closable
+from laila.errors import (
+    ArtifactError,
+    Busy,
+    Closed,
+    DeadlineExceeded,
+    Denied,
+    LailaError,
+    LinkError,
+    MembershipStale,
+    PeerLost,
+    QuorumLost,
+    ReplicaError,
+    Unreachable,
+)
+from laila.peering.call_future import CallFuture
+from laila.stores.replicated.model.replica import PARALLEL, Begun, Replica
+from laila.stores.replicated.model.time_limit import TimeLimit
+
+T = TypeVar("T")
+U = TypeVar("U")
+Begin = Callable[[str, Replica], Begun[T] | None]
+
+MOST = 256
+"""Maximum calls that wait for one replica after their callers have gone on."""
+HEAVIEST = 64 << 20
+"""Maximum bytes that the waiting calls for one replica may keep after their callers have gone on: copies, in memory
+or in files without a name.
+"""
+TICK = 0.1
+IDLE = 5.0
+"""Seconds after which a thread without work ends."""
+GRACE = 5.0
+"""Seconds that closing waits for running calls: a dead disk must not keep a program from ending."""
+LOST_MAJORITY = (
+    "Bring them back. If their data is lost for good, put an empty replica at the place of each that is gone, "
+    "and run `laila replicas recover`"
+)
+"""The advice when so many members are missing that neither a repair nor a change of the members is possible."""
+
+
+@dataclass(slots=True)
+class Responses(Generic[T]):
+    """The answers and errors, by member id. `silent` have not answered yet."""
+
+    got: dict[str, T] = field(default_factory=dict)
+    failed: dict[str, Exception] = field(default_factory=dict)
+    silent: set[str] = field(default_factory=set)
+    waited: float = 0.0
+    """Seconds."""
+
+    @property
+    def outdated(self) -> MembershipStale | None:
+        """The error of a replica that knows a newer membership."""
+        for error in self.failed.values():
+            if isinstance(error, MembershipStale):
+                return error
+        return None
+
+    @property
+    def unreachable(self) -> set[str]:
+        """The replicas that may answer later: those that are silent, and those whose link is down."""
+        down = [id for id, error in self.failed.items() if isinstance(error, LinkError) and error.retryable]
+        return self.silent.union(down)
+
+    def at(self: Responses[list[U]], place: int) -> Responses[U]:
+        """Return the answers to one of several questions that were asked together."""
+        got = {id: answers[place] for id, answers in self.got.items()}
+        return Responses(got, dict(self.failed), set(self.silent), self.waited)
+
+    def reasons(self, where: Mapping[str, str], late: str = "") -> dict[str, str]:
+        """Why the failed and silent replicas do not count, in words, by location. `late`: the words for the silent."""
+        words = {id: str(error) for id, error in self.failed.items()}
+        words |= dict.fromkeys(self.silent, late or f"no answer within {self.waited:.1f} s")
+        return {where.get(id, id): text for id, text in sorted(words.items())}
+
+
+def said_of(where: str, words: str) -> str:
+    """Put the location before a message about a replica, without repeating it."""
+    return f"{where}: {words.removeprefix(f'{where} ')}"
+
+
+def listed(reasons: Mapping[str, str]) -> str:
+    """The reasons by location, in words."""
+    return "; ".join(said_of(where, reason) for where, reason in reasons.items()) or "they did not answer"
+
+
+def accept_advice(name: str) -> str:
+    """The way out when too many replicas have lost a name."""
+    return (
+        "Too many replicas have lost it, so its newest version is unknown. Bring back every replica that still "
+        f"exists, then run `laila replicas accept {shlex.quote(name)}` to continue with the newest version left"
+    )
+
+
+def no_quorum(
+    problem: str, reasons: Mapping[str, str], needed: int, advice: str = "", unreachable: Sequence[str] = ()
+) -> QuorumLost:
+    """The error for too few answers."""
+    message = f"{problem}: {listed(reasons)}{advice}"
+    return QuorumLost(message, needed=needed, reasons=reasons, unreachable=unreachable)
+
+
+class ReplicaGroup(Closable):
+    """Replicas by member id. Safe under threads. Close it; the end of a `with` block does so without waiting."""
+
+    def __init__(self, replicas: Mapping[str, Replica]) -> None:
+        self._lock = threading.Lock()
+        self._queues = {id: _ReplicaQueue(id, replica) for id, replica in replicas.items()}
+        self._closed = False
+
+    @property
+    def replicas(self) -> dict[str, Replica]:
+        """The replicas that can be called, by member id."""
+        with self._lock:
+            return {id: queue.replica for id, queue in self._queues.items()}
+
+    def admit(self, id: str, replica: Replica) -> None:
+        """Add a replica, or put it in the place of another one, whose running calls continue."""
+        with self._lock:
+            if self._closed:
+                raise Closed("this store was closed; open it again")
+            before, self._queues[id] = self._queues.get(id), _ReplicaQueue(id, replica)
+        if before is not None:
+            before.close()
+
+    def dismiss(self, id: str) -> Replica:
+        """Remove a replica and return it. Running calls continue. The caller closes it."""
+        with self._lock:
+            queue = self._queues.pop(id)
+        queue.close()
+        return queue.replica
+
+    def ask(
+        self,
+        ids: Iterable[str],
+        call: Callable[[str, Replica], T],
+        timeout: float | TimeLimit,
+        enough: Callable[[Responses[T]], bool] = lambda answers: False,
+        weight: int = 0,
+        begin: Begin[T] | None = None,
+        keep: Callable[[Responses[T]], bool] = lambda answers: False,
+    ) -> Responses[T]:
+        """Run `call(id, replica)` for each id, until `enough` is true, all have ended, or `timeout` is over.
+
+        `weight`: bytes that each call keeps until it has ended. `begin(id, replica)` begins the same call without
+        waiting, or returns None. `keep(answers)`: whether the transfers that have not ended go on in the background.
+        """
+        with self._lock:
+            queues = {} if self._closed else dict(self._queues)
+        round = _Round(ids, call, enough, weight)
+        for id in list(round.answers.silent):
+            if id not in queues:
+                round.end(id, Closed("it is not open here"))
+            elif begin is None or not queues[id].begin(round, begin):
+                queues[id].take(round)
+        kept = False
+        try:
+            found = round.wait(timeout if isinstance(timeout, TimeLimit) else TimeLimit(timeout, fixed=True))
+            kept = not found.silent or keep(found)
+        finally:
+            round.activity.abandoned = not kept
+        for id in list(found.silent):
+            if refusal := queues[id].relieve(round):
+                found.silent.discard(id)
+                found.failed[id] = refusal
+        return found
+
+    def close(self, grace: float = GRACE) -> None:
+        """Refuse new calls and wait up to `grace` seconds for running ones. Idempotent. Does not close the replicas."""
+        with self._lock:
+            self._closed = True
+            queues = list(self._queues.values())
+        deadline = time.monotonic() + grace
+        for queue in queues:
+            queue.settle(deadline)
+        threads = [thread for queue in queues for thread in queue.close()]
+        for thread in threads:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, deadline - time.monotonic()))
+
+    def __exit__(self, *error: object) -> None:
+        self.close(grace=0.0)
+
+
+class _Round(Generic[T]):
+    """One call to several replicas."""
+
+    def __init__(
+        self,
+        ids: Iterable[str],
+        call: Callable[[str, Replica], T],
+        enough: Callable[[Responses[T]], bool],
+        weight: int,
+    ) -> None:
+        self.answers: Responses[T] = Responses(silent=set(ids))
+        self.weight = weight
+        self.activity = Activity()
+        """That of the calls in the replicas' threads."""
+        self.futures: list[CallFuture] = []
+        """Those of the calls that were begun without a thread."""
+        self._call = call
+        self._enough = enough
+        self._mutex = threading.Lock()
+        self._waiting = False
+        self._woken = threading.Lock()
+        """Held, unless the caller has a reason to wake up. A Condition takes several times as long."""
+        self._woken.acquire()
+
+    def run(self, id: str, replica: Replica, before: Exception | None) -> None:
+        """Make the call. `before`: the error of an earlier attempt."""
+        try:
+            self.end(id, self.activity.run(self._call, id, replica))
+        except Abandoned:
+            self.end(id, DeadlineExceeded("its caller no longer waits"))
+        except Exception as error:
+            self.end(id, _worse(before, error))
+
+    def end(self, id: str, outcome: T | Exception) -> None:
+        with self._mutex:
+            answers = self.answers
+            answers.silent.discard(id)
+            if isinstance(outcome, Exception):
+                answers.failed[id] = _without_frames(outcome)
+            else:
+                answers.got[id] = outcome
+            if self._waiting and self._woken.locked() and self._over():
+                self._woken.release()
+
+    def wait(self, limit: TimeLimit) -> Responses[T]:
+        """Wait until the answers suffice or time is up. Return a snapshot."""
+        began = time.monotonic()
+        while True:
+            limit.progressed(self.activity.progressed_at)
+            with self._mutex:
+                now, answers = time.monotonic(), self.answers
+                self._waiting = not self._over() and now < limit.end
+                if not self._waiting:
+                    return Responses(
+                        dict(answers.got), dict(answers.failed), set(answers.silent), now - began
+                    )
+            if not self._woken.acquire(timeout=min(limit.end - now, TICK)):  # `enough` may depend on the time
+                for future in self.futures:
+                    limit.progressed(future.progressed_at)
+
+    def _over(self) -> bool:
+        return not self.answers.silent or self._enough(self.answers)
+
+
+def surely_not(error: Exception) -> bool:
+    """Return whether a put that failed with this error has certainly not taken place."""
+    if isinstance(error, PeerLost):
+        return error.executed == "no"
+    return isinstance(error, ArtifactError | Busy | Denied | ReplicaError | Unreachable)
+
+
+def _worse(before: Exception | None, error: Exception) -> Exception:
+    """Return the error of a call that was repeated: that of the first attempt, if only this one may have run."""
+    if before is None or isinstance(before, MembershipStale) or surely_not(before):
+        return error
+    return before if surely_not(error) and not isinstance(error, MembershipStale) else error
+
+
+def _without_frames(error: Exception) -> Exception:
+    """Remove the tracebacks of an error: their frames would keep the copy of a failed call in memory."""
+    left: list[BaseException | None] = [error]
+    done = set[int]()
+    while left:
+        one = left.pop()
+        if one is not None and id(one) not in done:  # an error may be the cause of its own context
+            done.add(id(one))
+            one.__traceback__ = None
+            left += [one.__cause__, one.__context__]
+    return error
+
+
+class _ReplicaQueue:
+    """The call queue and the threads of one replica."""
+
+    def __init__(self, id: str, replica: Replica) -> None:
+        self.replica = replica
+        self._id = id
+        self._pid = os.getpid()
+        self._work: deque[tuple[_Round[Any], Exception | None]] = deque()
+        self._ready = threading.Condition()
+        self._threads: set[threading.Thread] = set()
+        self._begun: set[_Round[Any]] = set()
+        """The rounds whose call is on its way without a thread."""
+        self._idle = 0
+        self._closed = False
+
+    def begin(self, round: _Round[T], begin: Begin[T]) -> bool:
+        """Begin a call in this thread, unless the replica is behind with others. Return whether it was begun."""
+        if self._closed or self._work or len(self._begun) >= PARALLEL:
+            return False
+        try:
+            begun = begin(self._id, self.replica)
+        except LailaError:  # it was not sent
+            return False
+        if begun is None:
+            return False
+        try:
+            self._begun.add(round)
+            round.futures.append(begun.future)
+            begun.future.add_done_callback(lambda _: self._answered(round, begun))
+        except BaseException:  # after Ctrl-C, no callback may come to free its place
+            self._begun.discard(round)
+            raise
+        begun.future.detach()
+        return True
+
+    def _answered(self, round: _Round[T], begun: Begun[T]) -> None:
+        if os.getpid() != self._pid:  # a forked child fails all calls of its parent's links
+            return
+        try:
+            round.end(self._id, begun.result())
+        except Exception as error:
+            self.take(round, _without_frames(error))
+        except BaseException:
+            # Ctrl-C in the thread that reads the link, which may be another than the caller's.
+            self.take(round, PeerLost("the thread that read the answer was interrupted", executed="maybe"))
+            raise
+        finally:
+            self._begun.discard(round)
+
+    def settle(self, deadline: float) -> None:
+        """Wait for the calls that were begun without a thread, at most until the monotonic deadline."""
+        while self._begun and os.getpid() == self._pid and time.monotonic() < deadline:
+            time.sleep(0.002)
+
+    def take(self, round: _Round[T], before: Exception | None = None) -> None:
+        """Add a call, or end it with an error when no thread can run it. `before`: as for `_Round.run`."""
+        with self._ready:
+            refusal = Closed("it was closed") if self._closed else self._start_thread()
+            if refusal is None:
+                self._work.append((round, before))
+                self._ready.notify()
+                return
+        round.end(self._id, _worse(before, refusal))
+
+    def _start_thread(self) -> Exception | None:
+        """Start a thread if none is free. Return an error when there is none at all."""
+        if self._idle <= len(self._work) and len(self._threads) < PARALLEL:
+            # Daemons: a call that hangs on a dead disk must not keep the interpreter from ending.
+            thread = threading.Thread(target=self._serve, name=f"laila-replica-{self._id[:8]}", daemon=True)
+            try:
+                thread.start()
+                self._threads.add(thread)
+            except RuntimeError as error:  # the system has no further thread now
+                if not self._threads:
+                    return Busy(f"no thread can be started to ask it ({error}); try again in a moment")
+        return None
+
+    def relieve(self, round: _Round[T]) -> Exception | None:
+        """Cancel a call without a waiting caller if the queue keeps too many calls or bytes. Return its error."""
+        with self._ready:
+            if len(self._work) <= MOST and sum(one.weight for one, _ in self._work) <= HEAVIEST:
+                return None
+            # A repeated call stays: its first attempt may have run, and Busy would deny that.
+            left = deque(one for one in self._work if one[0] is not round or one[1] is not None)
+            if len(left) == len(self._work):
+                return None
+            self._work = left
+        return Busy(f"{len(left)} calls wait for it already; it does not answer, or not fast enough")
+
+    def close(self) -> list[threading.Thread]:
+        """Refuse new calls. Return the threads, which end after the waiting calls."""
+        with self._ready:
+            self._closed = True
+            self._ready.notify_all()
+            return list(self._threads)
+
+    def _serve(self) -> None:
+        while True:
+            with self._ready:
+                if not self._work and not self._closed:
+                    self._idle += 1
+                    self._ready.wait_for(lambda: self._work or self._closed, IDLE)
+                    self._idle -= 1
+                if not self._work:
+                    self._threads.discard(threading.current_thread())
+                    return
+                round, before = self._work.popleft()
+            round.run(self._id, self.replica, before)
+            del round

@@ -1,0 +1,64 @@
+"""The uploads of a write quorum go first: all uploads of a copy share the writer's processors and its network link.
+
+With three replicas a save then waits for two transfers instead of three. An upload pauses only behind uploads that are
+fast. So a replica that is slow, hangs or fails delays the others by a bounded time, and never stops them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+
+from laila.codec import Buffer
+
+FAST = 100e6
+"""Bytes a second, on average since its beginning, from which an upload is fast."""
+SILENT = 0.1
+"""Seconds without a further piece after which an upload is no longer fast: its replica may hang."""
+LONGEST = 1.0
+"""Maximum seconds in which uploads pause; also at most a tenth of the time that the save has left."""
+Piece = tuple[int, Buffer]
+
+
+class UploadOrder:
+    """The uploads of one copy, of which `needed` are a write quorum. `deadline`: of the save. Safe under threads."""
+
+    def __init__(self, needed: int, deadline: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._needed = needed
+        self._clock = clock
+        self._latest = clock() + min(LONGEST, (deadline - clock()) / 10)
+        self._ended = threading.Condition()
+        self._running: dict[object, tuple[int, float]] = {}
+        """The bytes that each upload has sent, and the time until which it is fast."""
+        self._stored = 0
+
+    @contextlib.contextmanager
+    def upload(self, pieces: Iterable[Piece]) -> Iterator[Iterator[Piece]]:
+        """Yield the pieces of one upload, each in its turn. A block without an error means that the copy is stored."""
+        key, stored = object(), False
+        try:
+            yield self._in_turn(key, pieces)
+            stored = True
+        finally:
+            with self._ended:
+                self._running.pop(key, None)
+                self._stored += stored
+                self._ended.notify_all()
+
+    def _in_turn(self, key: object, pieces: Iterable[Piece]) -> Iterator[Piece]:
+        began = self._clock()
+        for at, piece in pieces:
+            with self._ended:
+                while (pause := self._pause(at)) > 0:
+                    self._ended.wait(pause)
+                sent = at + len(piece)
+                self._running[key] = sent, min(began + sent / FAST, self._clock() + SILENT)
+            yield at, piece
+
+    def _pause(self, sent: int) -> float:
+        """Return the seconds for which a quorum surely stays ahead of an upload, and fast."""
+        lacking = self._needed - self._stored
+        ahead = sorted(until for theirs, until in self._running.values() if theirs > sent)
+        return min(ahead[-lacking], self._latest) - self._clock() if 0 < lacking <= len(ahead) else 0.0

@@ -1,0 +1,292 @@
+"""A copy: the file of one version of one name. Its bytes are the same on every replica.
+
+Small copies are kept in memory. Large ones are in a file without a name, from which every replica is served at its
+own speed. So sending to many replicas takes no more memory than sending to one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import tempfile
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Self
+
+from laila.artifacts import Artifact, Signer, TrustSet
+from laila.artifacts.input_buffer import READ_UP_TO
+from laila.artifacts.layout import FOOTER, pack_footer
+from laila.codec import Buffer
+from laila.common.activity import checkpoint
+from laila.common.closable import Closable
+from laila.common.name_rules import check_name
+from laila.common.system.durable_files import start_writing
+from laila.common.system.macos import IS_MACOS
+from laila.errors import ArtifactCorrupt, RolledBack, Unsigned, UntrustedSigner
+from laila.stores.replicated.model.upload_order import UploadOrder
+from laila.stores.replicated.model.versions import VersionInfo
+
+CHUNK = 2 << 20
+"""Bytes per piece of a large copy."""
+SMALL = 4 << 20
+"""Maximum bytes of a copy that is kept in memory."""
+READ_BACK = 16 << 20
+"""Maximum bytes of a saved artifact that keeps its version in memory. A larger one maps the file of the copy."""
+_DESCRIPTORS = "/dev/fd" if IS_MACOS else "/proc/self/fd"
+
+
+@dataclass(eq=False, repr=False)
+class VersionFile(Closable):
+    """The bytes of one version. Its file is closed when nothing refers to it any more, or by `close`.
+
+    So calls to replicas that continue in the background still have it.
+    """
+
+    name: str
+    stand: VersionInfo
+    _data: bytes | memoryview | None = None
+    descriptor: int = -1
+    """The descriptor of its file; -1 when it is in memory."""
+    _verified_by: TrustSet | None = None
+    _parsed: Artifact | None = None
+    """Its artifact. That of a file is given to the first caller, because it may take much memory."""
+    home: Path | None = None
+    """The directory of its file, if that has no name yet and may be given one there."""
+    order: UploadOrder | None = None
+    """The order of its uploads, if a save waits for them."""
+    certificate: bytes | None = None
+    """The certificate of its writer's key, as the file has it."""
+    intact_for: TrustSet | None = None
+    """The trust set with which it passed `require_digest`."""
+    signer: Signer | None = None
+    """The signer that wrote it in this process, if it may send a delegation with it."""
+
+    def __post_init__(self) -> None:
+        self._mutex = threading.Lock()
+        self._data = None if self._data is None else memoryview(self._data).cast("B").toreadonly()
+
+    @classmethod
+    def of_bytes(cls, name: str, data: Buffer, trust: TrustSet | None) -> Self:
+        """Make a copy. Raises ArtifactError unless the bytes are a version of `name`; with `trust`, a verified one."""
+        view = memoryview(data).cast("B").toreadonly()
+        artifact = Artifact.from_bytes(view, trust=trust, path=name)
+        return cls._of(name, artifact, len(view), _data=view, _verified_by=trust, _parsed=artifact)
+
+    @classmethod
+    def of_descriptor(cls, name: str, descriptor: int, trust: TrustSet | None) -> Self:
+        """As `of_bytes`, from an open file. The copy owns the descriptor, and closes it also when this raises."""
+        try:
+            artifact = _load(descriptor, trust)
+            size = os.fstat(descriptor).st_size
+            return cls._of(name, artifact, size, descriptor=descriptor, _verified_by=trust, _parsed=artifact)
+        except BaseException:
+            os.close(descriptor)
+            raise
+
+    @classmethod
+    def _of(cls, name: str, artifact: Artifact, size: int, **more: Any) -> Self:
+        stand, version = stand_of(artifact, size, name), artifact.version
+        return cls(name, stand, certificate=None if version is None else version.certificate, **more)
+
+    @classmethod
+    def encode(cls, name: str, artifact: Artifact, signer: Signer, trust: TrustSet) -> Self:
+        """Sign an artifact, which was named as its new version already. All replicas get the same bytes.
+
+        Raises: UntrustedSigner when `trust` does not trust `signer`, StorageError, ArtifactCorrupt, BadValue.
+        """
+        if trust.trusts(signer.public_key, signer.voucher) is None:
+            raise UntrustedSigner(
+                f"this program signs with key {signer.public_key.hex()[:16]}…, which its own trust set does not hold, "
+                "so it would not trust its own versions: add the key to the trust set, or give `identity`",
+                path=name,
+                signer=signer.public_key.hex(),
+            )
+        sure = signer if artifact.sound else None
+        if artifact.weight <= SMALL:
+            data = artifact.to_bytes(key=signer)
+            return cls._of(name, artifact, len(data), _data=data, _verified_by=trust, signer=sure)
+        descriptor = _spool(artifact, signer)
+        size = os.fstat(descriptor).st_size
+        return cls._of(name, artifact, size, descriptor=descriptor, _verified_by=trust, signer=sure)
+
+    @property
+    def size(self) -> int:
+        return self.stand.size
+
+    @property
+    def private(self) -> bool:
+        """Whether no other process can change its bytes: they are in memory, or in a file without a name."""
+        return self._data is not None or os.fstat(self.descriptor).st_nlink == 0
+
+    def read(self, at: int, count: int) -> Buffer:
+        """Return up to `count` bytes from offset `at`."""
+        if self._data is not None:
+            return self._data[at : at + count]
+        return os.pread(self.descriptor, count, at)
+
+    def chunks(self, size: int = CHUNK) -> Iterator[tuple[int, Buffer]]:
+        """Yield offset and bytes, in order."""
+        at = 0
+        while at < self.size:
+            if at:
+                checkpoint()
+            piece = self.read(at, size)
+            if not len(piece):
+                raise ArtifactCorrupt(
+                    f"the copy of {self.name!r} became shorter while it was read", path=self.name
+                )
+            yield at, piece
+            at += len(piece)
+
+    def require(self, trust: TrustSet) -> None:
+        """Verify every byte, unless it was verified with this trust set before. Raises ArtifactError."""
+        if self._verified_by is not trust:
+            self._parsed = self.artifact(trust)
+            self._verified_by = trust
+
+    def require_digest(self, trust: TrustSet) -> None:
+        """Verify that the bytes have the digest of the tag, and that the writer is trusted. Raises ArtifactError.
+
+        That is enough to store or send a copy whose digest is known to be its writer's (delegation.py), not to read it.
+        """
+        tag, covered = self.stand.tag, self.size - FOOTER
+        hash = hashlib.sha256()
+        for at in range(0, covered, CHUNK):
+            if at:
+                checkpoint()
+            hash.update(self.read(at, min(CHUNK, covered - at)))
+        if hash.hexdigest() != tag.digest or self.read(covered, FOOTER) != pack_footer(
+            self.size, hash.digest()
+        ):
+            raise ArtifactCorrupt(
+                f"the bytes of {self.name!r} are not those of version {tag}", path=self.name
+            )
+        if trust.trusts(bytes.fromhex(tag.writer), self.certificate) is None:
+            self.require(trust)  # it says why the writer is not trusted
+        self.intact_for = trust
+
+    def artifact(self, trust: TrustSet | None = None) -> Artifact:
+        """Return the artifact, verified if `trust` is given. It outlives the copy. Raises ArtifactError."""
+        data = self._data
+        with self._mutex:
+            parsed, self._parsed = self._parsed, None if data is None else self._parsed
+        if parsed is not None:
+            artifact = parsed.as_loaded()
+            if trust is not None:
+                artifact.require(trust)
+            return artifact
+        artifact = _load(self.descriptor) if data is None else Artifact.from_bytes(data, path=self.name)
+        if trust is not None and trust is not self._verified_by:
+            artifact.require(trust)
+        if stand_of(artifact, self.size, self.name) != self.stand:
+            raise ArtifactCorrupt(
+                f"the received copy of {self.name!r} is not version {self.stand.tag}", path=self.name
+            )
+        return artifact
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        with self._mutex:
+            descriptor, self.descriptor = self.descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
+
+    def __del__(self) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<VersionFile of {self.name!r} version {self.stand.tag}, {self.size} bytes>"
+
+
+class IncomingVersion:
+    """A copy that is received in pieces, in any order; in memory when it is small, else in a file without a name.
+
+    `home`: the directory for the file, if it is to stay there. Safe under threads.
+    """
+
+    _descriptor = -1
+
+    def __init__(self, name: str, size: int, home: Path | None = None) -> None:
+        self.name = check_name("artifact", name)
+        self.size = size
+        self._home = home
+        self._memory = bytearray(size) if size <= SMALL else None
+        if self._memory is None:
+            self._descriptor = _unnamed(home)
+            os.ftruncate(self._descriptor, size)
+        self._came = 0
+        self._mutex = threading.Lock()
+
+    def write(self, at: int, piece: Buffer) -> None:
+        """Write a piece. Raises ArtifactCorrupt for a piece outside of the copy's size."""
+        view = memoryview(piece).cast("B")
+        if at < 0 or at + len(view) > self.size:
+            raise ArtifactCorrupt(
+                f"a piece of {self.name!r} lies outside of its {self.size} bytes", path=self.name
+            )
+        with self._mutex:
+            if self._memory is not None:
+                self._memory[at : at + len(view)] = view
+            else:
+                done = 0
+                while done < len(view):
+                    done += os.pwrite(self._descriptor, view[done:], at + done)
+                if self._home is not None:  # it will be synced
+                    start_writing(self._descriptor, at, done)
+            self._came += len(view)
+
+    def seal(self, trust: TrustSet | None) -> VersionFile:
+        """Return the complete copy; with `trust`, verified. Raises ArtifactError."""
+        if self._came != self.size:
+            raise ArtifactCorrupt(
+                f"{self._came} of {self.size} bytes of {self.name!r} came; ask for it again", path=self.name
+            )
+        if self._memory is not None:
+            return VersionFile.of_bytes(self.name, self._memory, trust)
+        descriptor, self._descriptor = self._descriptor, -1
+        copy = VersionFile.of_descriptor(self.name, descriptor, trust)
+        copy.home = self._home
+        return copy
+
+    def __del__(self) -> None:
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+
+
+def stand_of(artifact: Artifact, size: int, name: str) -> VersionInfo:
+    """Describe an artifact as a version of `name`. Raises ArtifactError when it is none."""
+    version = artifact.version
+    if artifact.signer is None:
+        raise Unsigned(f"{name!r}: it is not signed, so it cannot be a version", path=name)
+    if version is not None and version.name != name:
+        raise RolledBack(
+            f"this is version {version.sequence} of {version.name!r}, not one of {name!r}: files were moved; put it "
+            "back where it belongs",
+            path=name,
+        )
+    return VersionInfo.of(artifact, size, artifact.modified)
+
+
+def _spool(artifact: Artifact, signer: Signer) -> int:
+    with tempfile.TemporaryDirectory(prefix="laila-") as directory:
+        path = Path(directory) / "copy"
+        artifact.save(path, key=signer, durable=False, read_up_to=READ_BACK)
+        return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+
+
+def _load(descriptor: int, trust: TrustSet | None = None) -> Artifact:
+    """Map a large file if no other process can shorten it: verifying it then needs little memory."""
+    private = os.fstat(descriptor).st_nlink == 0
+    limit = SMALL if private else READ_UP_TO
+    return Artifact.load(f"{_DESCRIPTORS}/{descriptor}", trust=trust, read_up_to=limit)
+
+
+def _unnamed(home: Path | None) -> int:
+    """Open a new file without a name. Unlike a `TemporaryFile` it can get one later, where O_TMPFILE is supported."""
+    try:
+        return os.open(home or tempfile.gettempdir(), os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o666)
+    except (OSError, AttributeError):  # only Linux has O_TMPFILE, and not on every file system
+        with tempfile.TemporaryFile(prefix="laila-", dir=home) as file:
+            return os.dup(file.fileno())

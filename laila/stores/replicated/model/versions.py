@@ -1,0 +1,147 @@
+"""The versions of a name: their order, the state of a name on a replica, and the next version of an artifact.
+
+The file of a version contains its history, so a loaded artifact is refused when a newer version is found. A new
+artifact follows the present version, whatever it is. The check is not atomic: two programs whose saves overlap may
+still make two versions with one number. Then the greater tag is the newest, as in any multi-writer register.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Self
+
+from laila.artifacts import Artifact, Head, Signer, create_maif
+from laila.artifacts.signing import agent_id_of
+from laila.errors import AlreadyPublished, BadValue
+from laila.stores.replicated.model.field_types import FLAG, HASH, NUMBER, TIME, FieldType, exact
+
+
+class Tag(NamedTuple):
+    """The order of versions: by number, writer, digest. So two different files never have the same tag."""
+
+    sequence: int
+    writer: str
+    """The public key that signed it, 64 hex digits."""
+    digest: str
+    """SHA-256 of all bytes before the footer, 64 hex digits."""
+
+    def __str__(self) -> str:
+        return f"{self.sequence} by {self.writer[:8]} ({self.digest[:8]})"
+
+
+@dataclass(frozen=True, slots=True)
+class VersionInfo:
+    """A version of a name, or with `gone` the tombstone that marks it as forgotten."""
+
+    tag: Tag
+    root: str
+    """The Merkle root, 64 hex digits."""
+    gone: bool
+    size: int
+    """Bytes of the file."""
+    at: float
+    """Seconds of the epoch by its writer's clock: for people, no decision depends on it."""
+
+    @property
+    def sequence(self) -> int:
+        return self.tag.sequence
+
+    def words(self) -> list[Any]:
+        """Return plain values, for the wire."""
+        return [*self.tag, self.root, self.gone, self.size, self.at]
+
+    @classmethod
+    def of(cls, found: Artifact | Head, size: int, at: float) -> Self:
+        """Describe a signed artifact, or a file's head."""
+        version = found.version
+        gone = version is not None and version.gone
+        at = version.at if version is not None else at
+        writer = sys.intern(found.signer or "")  # one string per writer, not one per file
+        return cls(Tag(found.sequence, writer, found.digest), found.root, gone, size, at)
+
+
+_WORDS = exact(list, "list of 7 values", lambda value: len(value) == 7)
+_KINDS = NUMBER, HASH, HASH, HASH, FLAG, NUMBER, TIME
+
+
+@functools.lru_cache(maxsize=1024, typed=True)  # each replica reports the same version, in several rounds
+def _version(*words: Any) -> VersionInfo:
+    sequence, writer, digest, *more = [kind.decode(one) for kind, one in zip(_KINDS, words, strict=True)]
+    return VersionInfo(Tag(sequence, sys.intern(writer), digest), *more)
+
+
+def _decode_version(value: Any) -> VersionInfo:
+    try:
+        return _version(*_WORDS.decode(value))
+    except TypeError:  # a list or a map cannot be a key of the cache
+        raise ValueError("it is no version") from None
+
+
+VERSION = FieldType(_decode_version, VersionInfo.words)
+"""A version as a list of plain values."""
+
+
+@dataclass(frozen=True, slots=True)
+class Suspect:
+    """A replica's version was damaged, or replaced by an older one. This answer does not count."""
+
+    reason: str
+    mark: str = ""
+    """The random id of the mark on that replica, for `clear_suspect`; empty when there is no mark."""
+
+
+Found = VersionInfo | Suspect | None
+"""The state of a name on a replica. None: it never had one."""
+
+
+def suspect_marks(found: Mapping[str, object]) -> dict[str, str]:
+    """Return the suspect marks among the answers of replicas about one name, by replica."""
+    return {id: one.mark for id, one in found.items() if isinstance(one, Suspect) and one.mark}
+
+
+def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Signer) -> None:
+    """Name the artifact as the version after `newest`.
+
+    An artifact that already is the newest version, or whose save failed before, keeps its version. Raises:
+    AlreadyPublished when there are newer versions than the one it was loaded at, BadValue when it is a version of
+    another name, ArtifactCorrupt.
+    """
+    version = artifact.version
+    sequence, root = (0, "") if newest is None else (newest.sequence, newest.root)
+    if version is None:
+        artifact.name_as(name, sequence=sequence + 1, parent=root)
+        return
+    if version.name != name:
+        raise BadValue(
+            f"this artifact is version {version.sequence} of {version.name!r}, and cannot be one of {name!r}: "
+            "save a copy() of it"
+        )
+    if version.gone:
+        raise BadValue(f"this is the note that {name!r} was forgotten; make a new artifact, or use forget()")
+    if newest is not None and not _comes_from(artifact, newest):
+        what = "it was forgotten" if newest.gone else f"version {newest.sequence} was saved"
+        raise AlreadyPublished(
+            f"this artifact is version {version.sequence} of {name!r}, and {what} since: load it again and add to "
+            "that, or save a copy() of this one in its place"
+        )
+    if not artifact.changed and artifact.signer != signer.public_key.hex():
+        artifact.name_as(name, sequence=version.sequence + 1, parent=version.root, fence=version.fence)
+
+
+def tombstone(name: str, newest: VersionInfo) -> Artifact:
+    """Make the version that marks a name as forgotten."""
+    artifact = create_maif(agent_id_of(name))
+    artifact.name_as(name, sequence=newest.sequence + 1, parent=newest.root, gone=True)
+    return artifact
+
+
+def _comes_from(artifact: Artifact, newest: VersionInfo) -> bool:
+    """Return whether the newest version is this artifact's own, in its history, or its predecessor."""
+    if (artifact.sequence, artifact.root) == (newest.sequence, newest.root):
+        return artifact.digest == newest.tag.digest
+    if newest.gone or newest.sequence >= artifact.sequence:
+        return False
+    return any(newest.root in (one.root, one.parent) for one in artifact.history)

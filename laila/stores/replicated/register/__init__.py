@@ -1,0 +1,1 @@
+"""The quorum register: linearizable reads and writes of one name."""

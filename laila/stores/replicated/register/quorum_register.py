@@ -1,0 +1,566 @@
+"""The multi-writer register of Attiya, Bar-Noy and Dolev (1995; Lynch and Shvartsman 1997), one per name.
+
+- Write: ask a read quorum for the newest version; make a newer one; put it to all replicas; done at a write quorum.
+- Read: ask all replicas for their version, and one for its bytes. The newest version of a read quorum is verified and
+  put to the replicas that lack it, until a write quorum has it. Then it is returned. So no later read returns an
+  older one.
+
+Every read quorum has a member in common with every write quorum, and a replica takes only newer versions. So each
+name behaves like one register in one place, while quorums answer (linearizability). There is no leader, and no clock
+is used.
+
+When a replica's answer counts
+- Bytes are always verified here. A version that replicas only report counts while all reports are equal. When they
+  differ, the bytes of the newest version decide, and a replica that cannot send the bytes it reports does not count.
+- Suspect does not count in a read. A replica that is being rebuilt does not count in a read, but takes versions.
+- A replica that has lost a version which it acknowledged to this process answers Suspect (member_calls.py).
+
+The threads of a program share their rounds (quorum_rounds.py). A small version that was read within the last `REUSED`
+seconds is not fetched again if a quorum reports just that version: its tag has the digest of its bytes.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from operator import itemgetter
+from typing import TypeVar
+
+from laila.common.activity import Abandoned
+from laila.errors import (
+    ArtifactError,
+    DeadlineExceeded,
+    LailaError,
+    MembershipStale,
+    QuorumLost,
+    ReplicaError,
+    RolledBack,
+)
+from laila.stores.replicated.members.member_connections import MemberConnections
+from laila.stores.replicated.model.configuration import READ, WRITE, Configuration
+from laila.stores.replicated.model.quorum_call import (
+    LOST_MAJORITY,
+    Responses,
+    accept_advice,
+    listed,
+    no_quorum,
+)
+from laila.stores.replicated.model.replica import SHARED, Begun, Listing, Replica
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.version_file import CHUNK, VersionFile
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, suspect_marks
+from laila.stores.replicated.register.member_calls import MemberCalls, NewestTags
+from laila.stores.replicated.register.quorum_rounds import Quorum, QuorumRounds
+
+T = TypeVar("T")
+log = logging.getLogger("laila.stores.replicated")
+
+HEDGE = 0.25
+"""Seconds that a read with a quorum of answers waits for the bytes before it asks another replica for them."""
+FAR = 16
+"""How many versions one replica may be ahead of the others through unfinished writes."""
+PAUSES = (0.05, 0.2)
+"""Seconds between the first attempts to get a quorum."""
+POLL = 0.1
+"""Seconds between two probes of the replicas that a call is waiting for."""
+PROBE = 1.0
+"""Maximum seconds of one such probe."""
+RESTARTS = 3
+"""Maximum repetitions of a call whose transfers broke off. Their progress would otherwise keep it alive for ever."""
+REUSED = 1.0
+"""Seconds after which the bytes of a version are fetched again, so that readers still find damage on the replicas."""
+RECENT = 512
+"""Maximum versions that are kept for that time; each has at most `SHARED` bytes."""
+
+
+class QuorumRegister:
+    """The registers of one store. `record_hint(id, name)` is called when a replica missed a version of a name."""
+
+    def __init__(
+        self, members: MemberConnections, record_hint: Callable[[str, str], None] = lambda id, name: None
+    ) -> None:
+        self.members = members
+        self.crowd = members.crowd
+        self.timeout = members.timeout
+        self.calls = MemberCalls(members, record_hint)
+        self.rounds = QuorumRounds(members, self.calls)
+        self._mutex = threading.Lock()
+        self._seen = NewestTags[str]()
+        self._recent: OrderedDict[str, tuple[VersionFile, float]] = OrderedDict()
+        """Verified copies that were read, with the monotonic time."""
+        self._speed: dict[str, float] = {}
+
+    # -- the register ------------------------------------------------------------------------------------
+
+    def newest(self, name: str, limit: TimeLimit | None = None, *, wait: bool = True) -> VersionInfo | None:
+        """Return the newest version on a read quorum, live or tombstone, for a write that follows.
+
+        Without a `limit`, it is `timeout` without progress. `wait`: as for `under_the_view`. Raises QuorumLost.
+        """
+        until = self._until(limit)
+        return self.under_the_view(
+            lambda view: self._newest(view, name, until, agreed=False), until, wait=wait
+        )
+
+    def agreed(self, name: str, limit: TimeLimit | None = None) -> VersionInfo | None:
+        """Return the version that `read` returns, without its bytes if all replicas agree. Raises as `read`."""
+        until = self._until(limit)
+        return self.under_the_view(lambda view: self._newest(view, name, until, agreed=True), until)
+
+    def read(
+        self,
+        name: str,
+        limit: TimeLimit | None = None,
+        *,
+        spread: bool = True,
+        holders: Collection[str] = (),
+        among: Configuration | None = None,
+    ) -> VersionFile | None:
+        """Return the newest version, verified, once a write quorum has it; None when there never was one.
+
+        With `spread` false the version is not put to other replicas: a repair does that itself. Such a read is not
+        linearizable, and does not wait for replicas to come back. A forgotten name returns its tombstone. Raises
+        QuorumLost; RolledBack when this process saw a newer version before.
+
+        `holders`: replicas (ids) that reported the newest version: one of them is waited for, so that a write that
+        was never acknowledged is found, too. `among`: read under this view instead of the present one.
+        """
+        until = self._until(limit)
+
+        def work(view: Configuration) -> VersionFile | None:
+            known = self._read_again(view, name, until) if spread else None
+            return known or self._read(among or view, name, until, spread, holders)
+
+        return self.under_the_view(work, until, wait=spread)
+
+    def write(self, copy: VersionFile, limit: TimeLimit | None = None) -> None:
+        """Put a copy to the replicas until a write quorum has it, or a newer version.
+
+        Raises QuorumLost: then it is unknown whether later reads will return it.
+        """
+        until = self._until(limit)
+        reached = set[str]()
+        self.under_the_view(lambda view: self._write(view, copy, set(), until, reached), until)
+        self._seen.remember(copy.name, copy.stand.tag)
+
+    def names(self, limit: TimeLimit | None = None, *, settled: bool = True) -> list[str]:
+        """Return live names, sorted; with `settled` false, all that any replica lists. Raises QuorumLost."""
+        until = self._until(limit)
+        everything, doubtful = self.under_the_view(lambda view: self._names(view, until), until)
+        if not settled:
+            return sorted({*everything, *doubtful})
+        for name in doubtful:  # the answers differ: forgotten, or not everywhere yet
+            newest = self.agreed(name, until)
+            if newest is not None and not newest.gone:
+                everything.add(name)
+        return sorted(everything)
+
+    def forget_seen(self, *names: str) -> None:
+        """Accept the replicas' versions of these names, or of all, after older ones were restored on purpose."""
+        for name in names:
+            self._seen.forget(name)
+            for id in self.members.view.where:
+                self.calls.acknowledged.forget((id, name))
+        if not names:
+            self._seen.clear()
+            self.calls.acknowledged.clear()
+
+    # -- reading -----------------------------------------------------------------------------------------
+
+    def _names(self, view: Configuration, limit: TimeLimit) -> tuple[set[str], list[str]]:
+        """Return the names that a whole read quorum has, and those that only some have or that are suspect."""
+        quorum: Quorum[Listing] = Quorum(view, READ, self.rounds.counts)
+
+        def call(id: str, replica: Replica) -> Listing:
+            self.members.verify_identity(view, id, replica)
+            # Unlike `stat`, a blank replica lists what it has, and the stamp that was checked may be a second old.
+            stamp, listing = replica.stamp(), replica.names(view.number)
+            if not stamp.store or stamp.rebuilding or replica.stamp() != stamp:
+                raise ReplicaError("it is blank or being rebuilt, and its list does not count yet")
+            return listing
+
+        answers = self.rounds.ask(view, call, quorum, limit)
+        have = self._counting(quorum, answers)
+        lists = [set(answers.got[id].live) for id in have]
+        unsure = {name for id in have for name in answers.got[id].unsure}
+        everywhere = set.intersection(*lists) - unsure
+        return everywhere, sorted((set.union(*lists) | unsure) - everywhere)
+
+    def _newest(self, view: Configuration, name: str, limit: TimeLimit, agreed: bool) -> VersionInfo | None:
+        """Return the newest reported version. If replicas differ, `agreed` reads its bytes and writes them back;
+        without `agreed`, only a version far above the others is read.
+        """
+        floor = self._seen.get(name)
+        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        answers = self.rounds.look(quorum, name, limit)
+        counting = self._counting(quorum, answers, name)
+        stands = _versions(answers, counting)
+        newest = max(stands.values(), key=lambda stand: stand.tag, default=None)
+        if agreed:
+            same = len(stands) == len(counting) and len({one.tag for one in stands.values()}) == 1
+            confirmed = newest is None or (same and view.enough(WRITE, stands))
+        else:
+            highest, second = [*sorted((one.sequence for one in stands.values()), reverse=True), 0, 0][:2]
+            confirmed = highest <= second + FAR
+        if not confirmed:
+            copy = self._read(view, name, limit)
+            newest = None if copy is None else copy.stand
+        self._refuse_older(name, floor, newest)
+        return newest
+
+    def _read_again(self, view: Configuration, name: str, limit: TimeLimit) -> VersionFile | None:
+        """Return the copy that was read a moment ago, if a read and a write quorum report it, and no replica reports
+        anything else.
+        """
+        floor = self._seen.get(name)
+        copy, since = self._recent.get(name, (None, 0.0))
+        if copy is None or time.monotonic() - since >= REUSED or copy.stand.tag != floor:
+            return None
+        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        answers = self.rounds.look(quorum, name, limit)
+        counting = self._counting(quorum, answers, name)
+        same = all(isinstance(one, VersionInfo) and one.tag == floor for one in answers.got.values())
+        return copy if same and view.enough(WRITE, counting) else None
+
+    def _keep(self, copy: VersionFile) -> None:
+        """Keep a verified copy for `_read_again`."""
+        now = time.monotonic()
+        with self._mutex:
+            self._recent.pop(copy.name, None)
+            self._recent[copy.name] = copy, now
+            while len(self._recent) > RECENT or now - next(iter(self._recent.values()))[1] > REUSED:
+                self._recent.popitem(last=False)
+
+    def _read(
+        self,
+        view: Configuration,
+        name: str,
+        limit: TimeLimit,
+        spread: bool = True,
+        holders: Collection[str] = (),
+    ) -> VersionFile | None:
+        floor = self._seen.get(name)
+        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+        liars: dict[str, str] = {}
+        while True:
+            received: dict[str, VersionFile] = {}
+            answers = self._ask_for(view, name, received, liars, limit, holders)
+            answers.got |= {id: Suspect(text) for id, text in liars.items()}
+            claims = _versions(answers, self._counting(quorum, answers, name))
+            newest = max(claims.values(), key=lambda stand: stand.tag, default=None)
+            self._refuse_older(name, floor, newest)
+            copy = None
+            if newest is not None:
+                copy = self._show(view, name, newest.tag, claims, received, liars, limit)
+            if claims.keys() & liars.keys():
+                continue  # some reports were wrong: the others may still be a quorum
+            if spread:
+                self._write_back(view, name, copy, answers.got, limit)
+                if copy is not None and copy.size <= SHARED:
+                    self._keep(copy)
+            return copy
+
+    def _ask_for(
+        self,
+        view: Configuration,
+        name: str,
+        received: dict[str, VersionFile],
+        liars: Mapping[str, str],
+        limit: TimeLimit,
+        holders: Collection[str],
+    ) -> Responses[Found]:
+        """Ask each replica for its version, and one of them for the bytes: a holder, if any."""
+        ids = [id for id in view.where if id not in liars]
+        holders = [id for id in ids if id in holders]
+        first = self._quickest(holders or ids)
+        patience = math.inf if holders else time.monotonic() + HEDGE
+        quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
+
+        def fetch(replica: Replica) -> Found:
+            started = time.monotonic()
+            try:
+                copy = replica.fetch(name, view.number)
+            except ArtifactError:
+                marked = replica.stat([name], view.number)[0]
+                if not isinstance(marked, Suspect):
+                    raise
+                return marked
+            except Abandoned:  # it was too slow, so the next read begins with another replica
+                self._took(first, time.monotonic() - started)
+                raise
+            self._took(first, time.monotonic() - started)
+            if copy is None:
+                return None
+            received[first] = copy
+            return copy.stand
+
+        def call(id: str, replica: Replica) -> Found:
+            ask = (lambda: [fetch(replica)]) if id == first else None
+            return self.calls.stat(view, [name], id, replica, ask)[0]
+
+        def begin(id: str, replica: Replica) -> Begun[Found] | None:
+            begun = None if id == first else self.calls.begin_stat(view, [name], id, replica)
+            return None if begun is None else begun.then(itemgetter(0))
+
+        def enough(answers: Responses[Found]) -> bool:
+            if (
+                first in answers.silent
+                and time.monotonic() < patience
+                and view.enough(READ, quorum.of(answers))
+            ):
+                return False
+            return quorum(answers)
+
+        return self.rounds.ask(view, call, enough, limit, ids, begin=begin)
+
+    def _show(
+        self,
+        view: Configuration,
+        name: str,
+        tag: Tag,
+        claims: Mapping[str, VersionInfo],
+        received: dict[str, VersionFile],
+        liars: dict[str, str],
+        limit: TimeLimit,
+    ) -> VersionFile | None:
+        """Return the verified bytes of this version or a newer one; None when no replica sends them."""
+        holders = [id for id, one in claims.items() if one.tag == tag]
+        while holders:
+            id = self._quickest(holders, received)
+            holders.remove(id)
+            try:
+                copy = received.pop(id, None) or self._fetch(view, id, name, limit)
+                if copy is not None and copy.stand.tag >= tag:
+                    copy.require(self.members.trust)
+                    return copy
+                liars[id] = f"it reported version {tag} and did not send it"
+            except MembershipStale:
+                raise
+            except LailaError as error:
+                liars[id] = str(error)
+        return None
+
+    def _fetch(self, view: Configuration, id: str, name: str, limit: TimeLimit) -> VersionFile | None:
+        answers = self.crowd.ask([id], lambda id, replica: replica.fetch(name, view.number), limit)
+        if id in answers.silent:
+            raise DeadlineExceeded(f"its bytes did not come within {answers.waited:.1f} s")
+        if id in answers.failed:
+            raise answers.failed[id]
+        return answers.got[id]
+
+    def _write_back(
+        self,
+        view: Configuration,
+        name: str,
+        copy: VersionFile | None,
+        found: Mapping[str, Found],
+        limit: TimeLimit,
+    ) -> None:
+        """Put the version to a write quorum, and to other replicas that reported an older one or none."""
+        lacking: list[str] = []
+        if copy is not None:
+            tag = copy.stand.tag
+            have = {id for id, one in found.items() if isinstance(one, VersionInfo) and one.tag >= tag}
+            if not view.enough(WRITE, have):
+                self._write(view, copy, have, limit, set(), reading=True)
+            self._seen.remember(name, tag)
+            lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
+        # Only these marks may be cleared: a later loss has its own.
+        marks = suspect_marks(found)
+        if lacking or marks:
+            self._heal(view, name, copy, lacking, marks)
+
+    # -- writing -----------------------------------------------------------------------------------------
+
+    def _write(
+        self,
+        view: Configuration,
+        copy: VersionFile,
+        have: set[str],
+        limit: TimeLimit,
+        reached: set[str],
+        reading: bool = False,
+    ) -> None:
+        """Put the copy to all replicas except those in `have`. Return when a write quorum has it.
+
+        `reached`: the replicas that may have it from earlier attempts; those of this attempt are added.
+        `reading`: a read completes an unfinished write. It fails when it cannot: the version might disappear again.
+        """
+        name, tag = copy.name, copy.stand.tag
+        stored, unknown, answers = self.rounds.put(view, copy, have, limit)
+        if view.enough(WRITE, stored):
+            return
+        where = view.where
+        reached.update(stored, unknown)
+        kept = sorted(where[id] for id in stored)
+        maybe = sorted(where[id] for id in where if id in reached and id not in stored)
+        needed = view.needed(WRITE)
+        reasons = answers.reasons(where)
+        if reading:
+            message = (
+                f"cannot read {name!r}: its version {tag.sequence} is on too few replicas, as of a save that was not "
+                f"finished, and more do not take it now: {listed(reasons)}. Nothing acknowledged is lost; load again "
+                "when they do"
+            )
+        else:
+            message = (
+                f"version {tag.sequence} of {name!r} was stored on {len(kept)} of {len(where)} replicas, and "
+                f"{view.quorum_text(WRITE)}: {listed(reasons)}. It is not known yet if it will be seen: it may be on "
+                f"{', '.join(kept + maybe) or 'none of them'}. Save it again when they answer"
+            )
+        unreachable = _unreachable(view, WRITE, stored, answers)
+        raise QuorumLost(
+            message, needed=needed, stored=kept, maybe=maybe, reasons=reasons, unreachable=unreachable
+        )
+
+    def _heal(
+        self,
+        view: Configuration,
+        name: str,
+        copy: VersionFile | None,
+        lacking: Collection[str],
+        marks: Mapping[str, str],
+    ) -> None:
+        """In the background, put the copy to replicas that lack it. Replicas that answered Suspect, with these marks,
+        need the result of a quorum read that begins after that.
+        """
+
+        def call(id: str, replica: Replica) -> None:
+            try:
+                newest = copy if id in lacking else self._read(view, name, self._until(None), spread=False)
+                if newest is not None:
+                    self.calls.put(view, [newest], id, replica)
+                if id in marks:
+                    replica.clear_suspect(name, None if newest is None else newest.stand.tag, marks[id])
+            except LailaError as error:  # a later read or repair does it
+                log.info("a replica could not be healed", extra={"replica": id, "reason": str(error)})
+
+        size = 0 if copy is None else copy.size
+        if size > CHUNK:
+            if self.rounds.is_putting(name):  # each load would begin another upload of the same version
+                return
+            self.rounds.track(call, [name])
+        self.crowd.ask([*lacking, *marks], call, 0.0, weight=size, keep=lambda answers: True)
+
+    # -- parts -------------------------------------------------------------------------------------------
+
+    def under_the_view(
+        self,
+        work: Callable[[Configuration], T],
+        limit: TimeLimit | None = None,
+        pauses: Sequence[float] = PAUSES,
+        *,
+        wait: bool = True,
+    ) -> T:
+        """Run `work`, and repeat it under a newer membership when a replica knows one. Without a quorum, repeat it
+        after each of the `pauses`: a repeated read or put changes nothing. With `wait`, also repeat it whenever a
+        replica that was missing for the quorum comes back before the deadline.
+        """
+        until, left = self._until(limit), list(pauses)
+        restarts = 0
+        while True:
+            view, end = self.members.view, until.end
+            try:
+                return work(view)
+            except QuorumLost as error:
+                restarts += until.end > end
+                if restarts > RESTARTS:
+                    raise
+                if left and left[0] < until.left:
+                    time.sleep(left.pop(0))
+                elif not (wait and error.unreachable and self._await_replica(view, error.unreachable, until)):
+                    raise
+            except MembershipStale as error:
+                self.members.stale(error)
+                if self.members.view.number <= view.number or not until.left:
+                    raise
+
+    def _await_replica(self, view: Configuration, unreachable: Collection[str], limit: TimeLimit) -> bool:
+        """Wait until one of the replicas at these locations answers, one that is being rebuilt counts again, or the
+        membership changes. Return False when the time is up.
+
+        The probes are cheap, while each repetition of the call itself might begin another transfer of a large version.
+        """
+        ids = [one.id for one in view if one.where in unreachable or self.members.rebuilding(one.id)]
+
+        def probe(id: str, replica: Replica) -> None:
+            self.calls.stat(view, [], id, replica)
+
+        def changed(answers: Responses[None]) -> bool:
+            answered = set(ids) - answers.unreachable
+            return answers.outdated is not None or not all(map(self.members.rebuilding, answered))
+
+        while (left := limit.left - POLL) > 0:
+            time.sleep(POLL)
+            if (
+                changed(self.crowd.ask(ids, probe, min(left, PROBE), changed))
+                or self.members.view is not view
+            ):
+                return True
+        return False
+
+    def _counting(self, quorum: Quorum[T], answers: Responses[T], name: str = "") -> frozenset[str]:
+        """Return the replicas that count for a name, or a listing. Raises QuorumLost unless they are a read quorum."""
+        view, have = quorum.view, quorum.of(answers)
+        if view.enough(READ, have):
+            return have
+        where = view.where
+        reasons = answers.reasons(where)
+        for id, one in answers.got.items():
+            if isinstance(one, Suspect):
+                reasons[where[id]] = one.reason
+            elif self.members.rebuilding(id):
+                reasons[where[id]] = "it is being rebuilt, and its answers do not count yet"
+        answered = f"{len(have)} of {len(where)} replicas answered, and {view.quorum_text(READ)}"
+        unreachable = _unreachable(view, READ, have, answers)
+        rebuilding = set(filter(self.members.rebuilding, where))
+        marked = suspect_marks(answers.got).keys()
+        doing = f"read {name!r}" if name else "list names"
+        advice = ""
+        if view.beyond_repair(rebuilding) or (view.next and not marked):
+            advice = f". {LOST_MAJORITY}"
+        elif marked and view.beyond_repair(marked | rebuilding):
+            advice = f". {accept_advice(name)}"
+        raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ), advice, unreachable)
+
+    def _until(self, limit: TimeLimit | None) -> TimeLimit:
+        return TimeLimit(self.timeout) if limit is None else limit
+
+    def _took(self, id: str, seconds: float) -> None:
+        """Record how long a fetch from this replica took."""
+        self._speed[id] = 0.8 * self._speed.get(id, seconds) + 0.2 * seconds
+
+    def _refuse_older(self, name: str, floor: Tag | None, newest: VersionInfo | None) -> None:
+        """Raise RolledBack for an older version than `floor`, which this process had seen before this call."""
+        if floor is None or (newest is not None and newest.tag >= floor) or self._seen.get(name) is None:
+            return  # not in `_seen`: `forget_seen` was called meanwhile
+        found = "nothing" if newest is None else f"version {newest.tag}"
+        raise RolledBack(
+            f"a quorum of replicas has {found} of {name!r}, but this program saw version {floor} before: older states "
+            "were put back on several replicas; restore the newest one, or call forget_seen() if that was meant",
+            path=name,
+        )
+
+    def _quickest(self, ids: Iterable[str], received: Collection[str] = ()) -> str:
+        """Choose a replica for the bytes: one that sent them, then one on this machine, then the fastest."""
+        replicas = self.crowd.replicas
+
+        def distance(id: str) -> tuple[bool, bool, float]:
+            away = id not in replicas or replicas[id].remote
+            return id not in received, away, self._speed.get(id, 0.0)
+
+        return min(ids, key=distance)
+
+
+def _unreachable(view: Configuration, kind: str, have: Collection[str], answers: Responses[T]) -> list[str]:
+    """Return the locations of the unreachable replicas, if they are a quorum together with those in `have`."""
+    ids = answers.unreachable
+    return [one.where for one in view if one.id in ids] if view.enough(kind, ids.union(have)) else []
+
+
+def _versions(answers: Responses[Found], ids: Collection[str]) -> dict[str, VersionInfo]:
+    return {id: one for id, one in answers.got.items() if id in ids and isinstance(one, VersionInfo)}

@@ -1,0 +1,217 @@
+"""The rounds of the register: a question to the members, and the wait for a quorum of answers.
+
+Questions for a version and puts of small versions are shared between threads (shared_rounds.py). A put goes to all
+members. A question goes only to the quorum that answered first a moment ago, which spares a third of the work with
+three replicas. If their answers are no quorum, or are late, all members are asked.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Generic, TypeVar
+from weakref import WeakKeyDictionary
+
+from laila.errors import Busy, Closed
+from laila.stores.replicated.members.member_connections import MemberConnections
+from laila.stores.replicated.model.configuration import READ, WRITE, Configuration
+from laila.stores.replicated.model.quorum_call import Begin, Responses, surely_not
+from laila.stores.replicated.model.replica import SHARED, Replica
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.version_file import CHUNK, VersionFile
+from laila.stores.replicated.model.versions import Found, Suspect, Tag
+from laila.stores.replicated.register.member_calls import MemberCalls
+from laila.stores.replicated.register.shared_rounds import SharedRounds
+
+T = TypeVar("T")
+
+LAST_WORDS = 1.0
+"""Seconds that the others have to answer with their reasons once no quorum is possible."""
+PREFERRED = 1.0
+"""Seconds after a round of all members for which only its quorum is asked; also the maximum wait for it."""
+SOON = 0.05
+"""Minimum seconds that this quorum has to answer."""
+
+
+class QuorumRounds:
+    """The rounds of one store. Safe under threads."""
+
+    def __init__(self, members: MemberConnections, calls: MemberCalls) -> None:
+        self._members = members
+        self._calls = calls
+        self._looks = SharedRounds(self._look_round)
+        self._puts = SharedRounds(self._put_round)
+        self._last_quorum: _LastQuorum | None = None
+        self._mutex = threading.Lock()
+        self._under_way = WeakKeyDictionary[object, list[str]]()
+        """The names of each put that has not ended: until then a round refers to its function."""
+
+    def ask(
+        self,
+        view: Configuration,
+        call: Callable[[str, Replica], T],
+        enough: Callable[[Responses[T]], bool],
+        limit: TimeLimit,
+        ids: Iterable[str] | None = None,
+        weight: int = 0,
+        begin: Begin[T] | None = None,
+        keep: Callable[[Responses[T]], bool] = lambda answers: False,
+    ) -> Responses[T]:
+        """Call the replicas. Raises MembershipStale as soon as one replica does."""
+        answers = self._members.crowd.ask(
+            view.where if ids is None else ids,
+            call,
+            limit,
+            lambda answers: answers.outdated is not None or enough(answers),
+            weight,
+            begin,
+            keep,
+        )
+        if answers.outdated is not None:
+            raise answers.outdated
+        return answers
+
+    def counts(self, id: str, found: object) -> bool:
+        """Return whether this answer of a replica counts in a read."""
+        return not isinstance(found, Suspect) and not self._members.rebuilding(id)
+
+    def look(self, quorum: Quorum[Found], name: str, limit: TimeLimit) -> Responses[Found]:
+        """Ask for the version of a name: first together with other threads; without a quorum, all replicas alone."""
+        view = quorum.view
+        answers, alone = self._looks.ask(view, name, limit)
+        everybody = len(answers.got) + len(answers.failed) + len(answers.silent) == len(view.where)
+        if (alone and everybody) or view.enough(READ, quorum.of(answers)):
+            return answers
+        return self._look_round(view, [name], limit, everybody=True).at(0)
+
+    def put(
+        self, view: Configuration, copy: VersionFile, have: Collection[str], limit: TimeLimit
+    ) -> tuple[set[str], set[str], Responses[Tag]]:
+        """Put a copy to all replicas except those that `have` it, until a write quorum has it. Return the replicas that
+        have it, those that may have it, and the last answers.
+        """
+        stored, unknown = set(have), set[str]()
+        if not have and copy.size <= SHARED:
+            answers, alone = self._puts.ask(view, copy, limit)
+            stored.update(answers.got)
+            if alone or view.enough(WRITE, stored):
+                return stored, _unknown(answers), answers
+            unknown.update(
+                answers.silent, answers.failed
+            )  # an error may be about another version of the round
+        answers = self._put_round(view, [copy], limit, frozenset(stored)).at(0)
+        stored.update(answers.got)
+        return stored, (unknown | _unknown(answers)) - stored, answers
+
+    def settle_down(self, name: str, timeout: float) -> None:
+        """Wait until the running puts of a name by this process have ended, also those whose callers have gone on."""
+        end = time.monotonic() + timeout
+        while time.monotonic() < end and self.is_putting(name):
+            time.sleep(0.01)
+
+    def track(self, call: object, names: list[str]) -> None:
+        """Count these names as being put, as long as a round refers to the function `call`."""
+        with self._mutex:
+            self._under_way[call] = names
+
+    def is_putting(self, name: str) -> bool:
+        """Return whether a put of this name by this process has not ended on all replicas."""
+        with self._mutex:
+            return any(name in names for names in self._under_way.values())
+
+    def _look_round(
+        self, view: Configuration, names: Sequence[str], limit: TimeLimit, everybody: bool = False
+    ) -> Responses[list[Found]]:
+        """Ask all replicas, or only the quorum that answered a moment ago, for a short time."""
+        # Several names do not wait for a replica that only one of them needs.
+        quorum: Quorum[list[Found]] = Quorum(
+            view, READ, lambda id, found: self.counts(id, found[0] if len(names) == 1 else None)
+        )
+        call, begin = partial(self._calls.stat, view, names), partial(self._calls.begin_stat, view, names)
+        last, now = self._last_quorum, time.monotonic()
+        if not everybody and last is not None and last.view is view and now - last.at < PREFERRED:
+            patience = min(max(SOON, 4 * last.seconds), PREFERRED, (limit.end - now) / 2)
+            return self.ask(view, call, quorum, TimeLimit(patience, fixed=True), last.ids, begin=begin)
+        answers = self.ask(view, call, quorum, limit, begin=begin)
+        self._answered(view, answers.got, answers.waited)
+        return answers
+
+    def _put_round(
+        self,
+        view: Configuration,
+        copies: Sequence[VersionFile],
+        limit: TimeLimit,
+        have: frozenset[str] = frozenset(),
+    ) -> Responses[list[Tag]]:
+        """Put the copies to all replicas except those in `have`, until a write quorum has them."""
+        quorum: Quorum[list[Tag]] = Quorum(view, WRITE, have=have)
+        call, begin = partial(self._calls.put, view, copies), partial(self._calls.begin_put, view, copies)
+        self.track(call, [copy.name for copy in copies])
+
+        def stored(answers: Responses[list[Tag]]) -> bool:
+            return view.enough(WRITE, quorum.of(answers))
+
+        weight = sum(copy.size for copy in copies)
+        answers = self.ask(view, call, quorum, limit, view.where.keys() - have, weight, begin, keep=stored)
+        for id, error in answers.failed.items():
+            if isinstance(error, Busy | Closed):  # it was not even asked
+                self._calls.missed(id, copies)
+        if weight <= CHUNK:  # the time of a long transfer says nothing about that of a question
+            self._answered(view, answers.got, answers.waited)
+        return answers
+
+    def _answered(self, view: Configuration, ids: Iterable[str], seconds: float) -> None:
+        """Remember the first of these replicas that are a quorum of both kinds, unless that needs all members."""
+        first: list[str] = []
+        for id in ids:
+            if not self._members.rebuilding(id):
+                first.append(id)
+            if len(first) < len(view.where) and view.enough(READ, first) and view.enough(WRITE, first):
+                self._last_quorum = _LastQuorum(view, first, time.monotonic(), seconds)
+                return
+        self._last_quorum = None
+
+
+@dataclass(frozen=True, slots=True)
+class _LastQuorum:
+    """The replicas that answered a round first, when (monotonic), and within how many seconds."""
+
+    view: Configuration
+    ids: list[str]
+    at: float
+    seconds: float
+
+
+@dataclass(eq=False, repr=False)
+class Quorum(Generic[T]):
+    """When a call has enough answers: a quorum of this kind counts, or none is possible any more, and the silent
+    replicas had LAST_WORDS seconds to answer with their reasons. `have` count without an answer.
+    """
+
+    view: Configuration
+    kind: str
+    counts: Callable[[str, T], bool] = lambda id, answer: True
+    have: frozenset[str] = frozenset()
+    _hopeless_since: float = 0.0
+
+    def of(self, answers: Responses[T]) -> frozenset[str]:
+        """Return the replicas that count."""
+        return self.have.union([id for id, answer in answers.got.items() if self.counts(id, answer)])
+
+    def __call__(self, answers: Responses[T]) -> bool:
+        have = self.of(answers)
+        if self.view.enough(self.kind, have):
+            return True
+        if self.view.enough(self.kind, have | answers.silent):
+            return False
+        now = time.monotonic()
+        self._hopeless_since = self._hopeless_since or now
+        return now - self._hopeless_since >= LAST_WORDS
+
+
+def _unknown(answers: Responses[Tag]) -> set[str]:
+    """Return the replicas that did not acknowledge a put, and may have the version."""
+    return {id for id, error in answers.failed.items() if not surely_not(error)} | answers.silent

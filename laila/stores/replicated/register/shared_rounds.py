@@ -1,0 +1,138 @@
+"""Threads of one program share their rounds: one message to each replica carries the questions of all that wait.
+
+A question that finds no round running is asked at once, alone. The others wait until that round has its quorum, and
+then are asked together by the thread that came first. So a single caller never waits, and the rounds grow with the
+load, as in the group commit of PostgreSQL.
+
+- A question joins only a round that has not begun. Otherwise a read might miss a write that ended before it began.
+- A shared round is an attempt. A caller whose answers are no quorum asks again, alone. So a name with a problem, such
+  as a damaged file or a lock that is held, fails no other name, and delays them by `PATIENCE` at most.
+- Sharing saves processor time, not waiting. So after `LINGER` seconds a round counts as slow: the questions that wait
+  for it are asked alone, and later ones do not wait. That also ends a round whose leading thread was interrupted.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Generic, TypeVar
+
+from laila.stores.replicated.model.configuration import Configuration
+from laila.stores.replicated.model.quorum_call import Responses
+from laila.stores.replicated.model.replica import TOGETHER
+from laila.stores.replicated.model.time_limit import TimeLimit
+
+Q = TypeVar("Q")
+A = TypeVar("A")
+
+LINGER = 0.25
+"""Seconds after which a round is not waited for, and not joined."""
+PATIENCE = 2.0
+"""Maximum seconds of a shared round."""
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class _Shared(Generic[Q, A]):
+    """One round: its questions, and a held lock for each thread that waits for its answers."""
+
+    view: Configuration
+    limit: TimeLimit
+    since: float
+    """When it was opened, or when it began; monotonic."""
+    questions: list[Q] = field(default_factory=list)
+    waiting: list[threading.Lock] = field(default_factory=list)
+    turn: threading.Lock | None = None
+    """Held until the round may begin."""
+    answers: Responses[list[A]] | None = None
+
+
+class SharedRounds(Generic[Q, A]):
+    """Rounds of one kind. `run(view, questions, limit)` asks the replicas; each answers with a list, in order."""
+
+    def __init__(self, run: Callable[[Configuration, Sequence[Q], TimeLimit], Responses[list[A]]]) -> None:
+        self._run = run
+        self._mutex = threading.Lock()
+        self._running: _Shared[Q, A] | None = None
+        """The round that began last, until it ends."""
+        self._next: _Shared[Q, A] | None = None
+
+    def ask(self, view: Configuration, question: Q, limit: TimeLimit) -> tuple[Responses[A], bool]:
+        """Return the answers to a question, and whether it was asked alone: then `run` was given the caller's
+        `limit` itself. Raises what `run` raises.
+        """
+        now = time.monotonic()
+        with self._mutex:
+            round = self._next if _young(self._next, now) else None
+            joins = round is not None and round.view is view and len(round.questions) < TOGETHER
+            if round is None or not joins:
+                round = self._open(view, limit, now)
+            place, answered = len(round.questions), _held()
+            round.questions.append(question)
+            if joins:
+                round.limit = limit if limit.end < round.limit.end else round.limit
+                round.waiting.append(answered)
+        if joins:
+            answered.acquire(timeout=max(0.0, min(LINGER + PATIENCE, 0.75 * (limit.end - now))))
+        else:
+            self._lead(round)
+        if round.answers is None:  # the leading thread was interrupted, or its call failed
+            return Responses(silent=set(view.where)), False
+        return round.answers.at(place), len(round.questions) == 1
+
+    def _open(self, view: Configuration, limit: TimeLimit, now: float) -> _Shared[Q, A]:
+        """Make a round. It takes further questions while it has to wait. The caller holds the mutex."""
+        round: _Shared[Q, A] = _Shared(view, limit, now)
+        if _young(self._running, now) or _young(self._next, now):
+            self._release_next()
+            self._next, round.turn = round, _held()
+        else:
+            self._running, self._next = round, None
+        return round
+
+    def _lead(self, round: _Shared[Q, A]) -> None:
+        try:
+            if round.turn is not None:
+                soon = round.turn.acquire(timeout=min(LINGER, _half_of_the_time(round) / 2))
+                with self._mutex:
+                    self._running, round.since = round, time.monotonic()
+                    if self._next is round:
+                        self._next = None
+                if not soon and len(round.questions) > 1:
+                    round.answers = Responses()  # nothing was asked
+                    return
+            limit = round.limit
+            if len(round.questions) > 1:
+                limit = TimeLimit(min(PATIENCE, _half_of_the_time(round)), fixed=True)
+            round.answers = self._run(round.view, round.questions, limit)
+        finally:
+            with self._mutex:
+                if self._next is round:
+                    self._next = None
+                for answered in round.waiting:  # first, so that their next questions can join the next round
+                    answered.release()
+                if self._running is round:
+                    self._running = None
+                    self._release_next()
+
+    def _release_next(self) -> None:
+        """Let the waiting round begin. The caller holds the mutex."""
+        if self._next is not None and self._next.turn is not None and self._next.turn.locked():
+            self._next.turn.release()
+
+
+def _young(round: _Shared[Q, A] | None, now: float) -> bool:
+    return round is not None and now - round.since < LINGER
+
+
+def _half_of_the_time(round: _Shared[Q, A]) -> float:
+    """Seconds; the other half is left for the questions that must be asked again."""
+    return round.limit.left / 2
+
+
+def _held() -> threading.Lock:
+    """Return a lock that one thread waits for, and another releases: an Event takes ten times as long."""
+    lock = threading.Lock()
+    lock.acquire()
+    return lock

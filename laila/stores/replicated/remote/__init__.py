@@ -1,0 +1,1 @@
+"""Replicas on other nodes: the client, the service and their messages."""

@@ -1,0 +1,218 @@
+"""The messages between replicas on a link: one table, by which both sides encode and decode them.
+
+docs/reference/replica-service.md lists the questions and their answers. Each side checks type, size and meaning of
+every value that it decodes. This module limits the size of every question and answer.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from laila.artifacts.trust import packed, unpacked
+from laila.codec import Buffer
+from laila.common.name_rules import check_name
+from laila.errors import LailaError, LimitExceeded
+from laila.stores.replicated.model.configuration import MOST_MEMBERS
+from laila.stores.replicated.model.field_types import (
+    FLAG,
+    HASH,
+    NUMBER,
+    FieldType,
+    exact,
+    list_of,
+    perhaps,
+    row,
+    text,
+)
+from laila.stores.replicated.model.replica import TOGETHER, Health, MerkleNode, ReplicaIdentity
+from laila.stores.replicated.model.versions import VERSION, Found, Suspect, Tag, VersionInfo
+
+NAMES = 4096
+"""Maximum names in one question, and reports in one answer; longer lists are sent in pages."""
+LISTED = 65536
+"""Names in one page of a list."""
+PREFIXES = 256
+"""Parts of the digest tree in one question."""
+WEIGHT = 4 << 20
+"""Bytes after which an answer about the tree ends; the client asks again for the rest."""
+DOCUMENT = 1 << 20
+"""Maximum bytes of a membership document, or of an acceptor's state."""
+BYTES = 16 << 30
+"""Maximum bytes of a copy, and of all copies of one peer that are under way."""
+PAGE = 8192
+"""Key certificates in one answer or question; 96 bytes each."""
+_LONGEST = 1000
+"""Characters of a text."""
+BUFFERS = "buffers"
+"""Stands in the table for the one buffer that a message has beside its map."""
+
+
+# ---- kinds of values ----
+
+TEXT = text(_LONGEST)
+REASON = FieldType(TEXT.decode, lambda value: value[:_LONGEST])
+MARK = text(100)
+PREFIX = exact(str, "text of up to 64 hex digits", re.compile(r"[0-9a-f]{0,64}", re.ASCII).fullmatch)
+DATA = exact(bytes, f"bytes, at most {DOCUMENT}", lambda value: len(value) <= DOCUMENT)
+DIGEST = exact(bytes, "digest", lambda value: len(value) == 16)
+DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
+DELEGATION = perhaps(exact(bytes, "delegation", lambda value: len(value) in (64, 128)))
+CERTIFICATES = FieldType(lambda value: unpacked(DATA.decode(value)), packed)
+NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
+IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
+TAG = row(Tag, NUMBER, HASH, HASH, parts=tuple)
+SUSPECT = row(Suspect, REASON, MARK)
+
+
+def _found(value: Any) -> Found:
+    found: Found = (SUSPECT if type(value) is list and len(value) == 2 else VERSION).decode(value)
+    return found
+
+
+FOUND = perhaps(FieldType(_found, lambda one: (SUSPECT if isinstance(one, Suspect) else VERSION).encode(one)))
+HEALTH = row(Health, FOUND, FLAG, REASON)
+NAMED_HEALTH = row(
+    lambda name, *health: (name, Health(*health)),
+    *(NAME, FOUND, FLAG, REASON),
+    parts=lambda one: (one[0], one[1].found, one[1].valid, one[1].error),
+)
+_ENTRIES = list_of(row(lambda *entry: entry, NAME, FOUND, parts=tuple), LISTED)
+ENTRIES = FieldType(lambda value: tuple(_ENTRIES.decode(value)), _ENTRIES.encode)
+BRANCH = row(MerkleNode, PREFIX, DIGEST, NUMBER, DIGESTS, ENTRIES)
+ONE_BUFFER = FieldType(
+    lambda value: exact(list, "single one", lambda value: len(value) == 1).decode(value)[0],
+    lambda buffer: [buffer],
+)
+
+
+# ---- questions and answers ----
+
+Fields = Mapping[str, FieldType]
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """One kind of question. `method` answers it: a replica's, or with `_` one of `ReplicaService`. It gets the values
+    of the question in this order. It returns the value of an answer that has one, else a dict with its values.
+    """
+
+    method: str
+    question: Fields
+    answer: Fields
+
+
+OPERATIONS = {
+    # identity and membership
+    "stamp": Operation(
+        "_stamp", {}, {"stamp": IDENTITY, "vouchers": perhaps(text(32)), "home": perhaps(FLAG)}
+    ),
+    "mark": Operation("mark", {"stamp": IDENTITY, "before": perhaps(IDENTITY)}, {"done": FLAG}),
+    "membership": Operation("membership", {}, {"document": perhaps(DATA)}),
+    "learn": Operation("learn", {"document": DATA}, {}),
+    "ballot": Operation("ballot", {}, {"state": perhaps(DATA)}),
+    "cast": Operation("_cast", {"before": perhaps(DATA), "after": DATA}, {"cast": FLAG}),
+    "reach": Operation(
+        "_reach",
+        {"milliseconds": NUMBER},
+        {"unreachable": list_of(row(lambda *pair: pair, TEXT, REASON, parts=tuple), 2 * MOST_MEMBERS)},
+    ),
+    "vouchers": Operation("_vouchers", {"at": NUMBER}, {"vouchers": CERTIFICATES, "more": FLAG}),
+    "vouch": Operation("vouch", {"vouchers": CERTIFICATES}, {}),
+    # versions
+    "look": Operation(
+        "stat", {"names": list_of(NAME, NAMES), "number": NUMBER}, {"found": list_of(FOUND, NAMES)}
+    ),
+    "fetch": Operation(
+        "_fetch",
+        {"name": NAME, "number": NUMBER},
+        {BUFFERS: perhaps(ONE_BUFFER), "stand": perhaps(VERSION), "loan": perhaps(TEXT)},
+    ),
+    "read": Operation("_read", {"loan": TEXT, "at": NUMBER, "count": NUMBER}, {BUFFERS: ONE_BUFFER}),
+    "return": Operation("_return", {"loan": TEXT, "number": NUMBER}, {}),
+    "put": Operation(
+        "_put",
+        {BUFFERS: ONE_BUFFER, "name": NAME, "number": NUMBER, "stand": VERSION, "delegation": DELEGATION},
+        {"stand": VERSION},
+    ),
+    "puts": Operation(
+        "_puts",
+        {
+            BUFFERS: ONE_BUFFER,
+            "names": list_of(NAME, TOGETHER),
+            "number": NUMBER,
+            "stands": list_of(VERSION, TOGETHER),
+            "delegations": perhaps(list_of(DELEGATION, TOGETHER)),
+        },
+        {"stands": list_of(VERSION, TOGETHER)},
+    ),
+    "begin": Operation(
+        "_begin",
+        {"name": NAME, "number": NUMBER, "stand": VERSION},
+        {"upload": perhaps(TEXT), "stand": perhaps(VERSION)},
+    ),
+    "piece": Operation("_piece", {BUFFERS: ONE_BUFFER, "upload": TEXT, "at": NUMBER}, {}),
+    "end": Operation(
+        "_end", {"upload": TEXT, "number": NUMBER, "delegation": DELEGATION}, {"stand": VERSION}
+    ),
+    "drop": Operation("_drop", {"token": TEXT}, {}),
+    # lists, verification and repair
+    "branches": Operation(
+        "_branches", {"prefixes": list_of(PREFIX, PREFIXES)}, {"branches": list_of(BRANCH, PREFIXES)}
+    ),
+    "names": Operation(
+        "_names",
+        {"number": NUMBER, "after": TEXT},
+        {"names": list_of(NAME, LISTED), "unsure": list_of(NAME, LISTED), "more": FLAG},
+    ),
+    "quarantined": Operation("_quarantined", {"after": TEXT}, {"names": list_of(NAME, LISTED), "more": FLAG}),
+    "check": Operation("_check", {"name": NAME, "number": NUMBER}, {"health": HEALTH}),
+    "scrub": Operation(
+        "_scrub",
+        {"run": perhaps(TEXT)},
+        {"run": perhaps(TEXT), "healths": perhaps(list_of(NAMED_HEALTH, NAMES)), "done": perhaps(FLAG)},
+    ),
+    "distrust": Operation("mark_suspect", {"name": NAME, "reason": REASON}, {}),
+    "settle": Operation("clear_suspect", {"name": NAME, "tag": perhaps(TAG), "mark": MARK}, {}),
+}
+
+
+def encode(fields: Fields, values: Mapping[str, Any]) -> tuple[dict[str, Any], list[Buffer]]:
+    """Return the map and the buffers of a message. Keys without a value are left out. Raises BadName."""
+    words = {key: fields[key].encode(value) for key, value in values.items()}
+    return words, words.pop(BUFFERS, [])
+
+
+def decode(
+    fields: Fields, words: Mapping[str, Any], buffers: Sequence[Buffer], who: str, refuse: type[LailaError]
+) -> dict[str, Any]:
+    """Return the checked values of a message, None for missing ones that may be. Raises `refuse`; `who` is its
+    subject.
+    """
+    if buffers and BUFFERS not in fields:
+        raise refuse(f"{who} has buffers, which do not belong to it")
+    values = {}
+    for key, kind in fields.items():
+        try:
+            values[key] = kind.decode((list(buffers) or None) if key == BUFFERS else words.get(key))
+        except (ValueError, LailaError) as error:
+            raise refuse(f"{who} has no valid {key!r}: {error}") from None
+    return values
+
+
+def same_file(one: VersionInfo, other: VersionInfo) -> bool:
+    """Return whether two versions can have the same bytes. Their times may differ: no decision depends on them."""
+    return (one.tag, one.root, one.gone, one.size) == (other.tag, other.root, other.gone, other.size)
+
+
+def check_size(size: int) -> None:
+    """Raise LimitExceeded for a copy that is too large to be sent."""
+    if size > BYTES:
+        raise LimitExceeded(
+            f"a copy of {size} bytes is larger than the {BYTES} that travel between replicas",
+            limit="BYTES",
+            allowed=BYTES,
+            got=size,
+        )

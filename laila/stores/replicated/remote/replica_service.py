@@ -1,0 +1,490 @@
+"""The service `replica/NAME`: a node's answers to peers about a replica that it serves.
+
+Rules
+- Every value from a peer is checked. An invalid question is refused with a reason and has no effect.
+- Every version is verified here before it is put into the replica: by its digest if its writer sent it
+  (delegation.py), else in full.
+- Answers are bounded: long lists are sent in pages, large copies in pieces. Scrubs run in short turns, so that they
+  do not keep threads from other calls.
+- An open transfer or scrub belongs to the peer that started it, and has a random token. Their number and bytes are
+  limited. One that was not used for some time, or whose peer is gone, is dropped; its file is closed when no call uses
+  it any more. So a peer that is killed in the middle leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import secrets
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any
+
+from laila.artifacts import TrustSet
+from laila.artifacts.trust import Pair, digest
+from laila.codec import Buffer
+from laila.common.system.durable_files import storage_error
+from laila.errors import (
+    ArtifactCorrupt,
+    BadValue,
+    Busy,
+    Closed,
+    LailaError,
+    LimitExceeded,
+    MixedReplicas,
+    StorageError,
+)
+from laila.peering.services import Caller
+from laila.peering.wire.messages import ServiceAnswer
+from laila.stores.replicated.model.paxos import is_founding_vote
+from laila.stores.replicated.model.replica import Health, MerkleNode, Replica, next_healths
+from laila.stores.replicated.model.version_file import CHUNK, VersionFile
+from laila.stores.replicated.model.versions import VersionInfo
+from laila.stores.replicated.remote.delegation import certificate_in, is_valid
+from laila.stores.replicated.remote.replica_messages import (
+    BUFFERS,
+    BYTES,
+    LISTED,
+    NAMES,
+    OPERATIONS,
+    PAGE,
+    WEIGHT,
+    check_size,
+    decode,
+    encode,
+    same_file,
+)
+
+HUNG = 10.0
+"""Seconds after which a call counts as hanging on a dead disk."""
+MAY_HANG = 12
+"""Maximum hanging calls; further ones are refused at once, so that the node keeps threads for its other services."""
+LOOKS = 2
+"""Maximum checks of bytes at rest that run at the same time."""
+PROBES = 4
+"""Maximum probes of the other members that run at the same time; each keeps a thread while one of them hangs."""
+IDLE = 60.0
+"""Seconds without a call after which an open transfer or scrub is dropped."""
+FOR_EACH = 8
+"""Maximum open items of one kind per peer."""
+IN_ALL = 64
+TURN = 0.5
+"""Seconds after which a scrub pauses for other calls; the bytes of one name are read without a pause."""
+_LOOKS = 12
+"""How often within `IDLE` seconds old items are searched for."""
+UPLOADS, LOANS, SCRUBS = "incoming copies", "outgoing copies", "scrubs"
+
+Who = tuple[str, str]
+"""The peer that asks, and the origin behind it if it relays, or an empty text."""
+
+
+@dataclass(eq=False, repr=False)
+class ReplicaService:
+    """The handler of the service `replica/NAME`. Close it before the replica, which its owner closes.
+
+    `trust`: the trusted signers. `alive`: whether a peer is connected, so that the transfers of a lost peer are
+    dropped early. `probe_members(seconds)`: see the function of this name in reachability.py.
+    """
+
+    replica: Replica
+    trust: TrustSet
+    idle: float = IDLE
+    alive: Callable[[str], bool] = lambda peer: True
+    probe_members: Callable[[float], Mapping[str, str]] = lambda seconds: {}
+
+    def __post_init__(self) -> None:
+        self.counts = Counter[str]()
+        """Since the start: `puts` (verified versions, newer or not), `fetches`, `bytes_in`, `bytes_out`."""
+        self._book: tuple[list[Pair] | None, str] = (None, "")
+        self._counting = threading.Lock()
+        self._inside: dict[int, float] = {}
+        self._looks = threading.BoundedSemaphore(LOOKS)
+        self._probing = threading.BoundedSemaphore(PROBES)
+        self.under_way = UnderWay(self.idle, self.alive)
+        self.taken: Callable[[str], None] = lambda name: None
+        """Called with the name of each version that was stored."""
+        self.peer_with_store: Callable[[], str | None] = lambda: None
+        """Returns the address of a peer whose replica of the same name belongs to a store, if there is one."""
+
+    def __call__(
+        self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer] = ()
+    ) -> ServiceAnswer:
+        """Answer one question. Raises BadValue for an invalid one, and what the replica raises."""
+        thread = self._enter()
+        try:
+            return self._answer(asker, words, buffers)
+        except (LailaError, FileNotFoundError):
+            raise
+        except OSError as error:
+            raise storage_error("serve this replica", error) from error
+        finally:
+            del self._inside[thread]
+
+    def _answer(self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer]) -> ServiceAnswer:
+        do = words.get("do")
+        operation = OPERATIONS.get(do) if type(do) is str else None
+        if operation is None:
+            raise BadValue(f"a replica has no operation {str(do)[:32]!r}; it has {', '.join(OPERATIONS)}")
+        values = decode(operation.question, words, buffers, f"the question {do!r}", BadValue).values()
+        if operation.method.startswith("_"):
+            who = asker.node_id, asker.origin[0] if asker.origin is not None else ""
+            answer = getattr(self, operation.method)(who, *values)
+        else:
+            answer = getattr(self.replica, operation.method)(*values)
+        if len(operation.answer) < 2:
+            answer = dict.fromkeys(operation.answer, answer)
+        return ServiceAnswer(*encode(operation.answer, answer))
+
+    def close(self) -> None:
+        """Drop all transfers and scrubs. Idempotent."""
+        self.under_way.close()
+
+    # ---- identity and key certificates ----
+
+    def _stamp(self, who: Who) -> dict[str, Any]:
+        stamp = self.replica.stamp()
+        found = self.replica.vouchers()
+        if found is not self._book[0]:  # while they are unchanged, the replica returns the same list
+            self._book = found, digest(found)
+        return {"stamp": stamp, "vouchers": self._book[1], "home": stamp.at_home}
+
+    def _reach(self, who: Who, milliseconds: int) -> list[tuple[str, str]]:
+        if not self._probing.acquire(blocking=False):
+            raise Busy(f"{PROBES} probes of the other members are under way here; ask again in a moment")
+        try:
+            return list(self.probe_members(milliseconds / 1000).items())
+        finally:
+            self._probing.release()
+
+    def _cast(self, who: Who, before: bytes | None, after: bytes) -> bool:
+        if before is None and is_founding_vote(after) and (peer := self.peer_with_store()):
+            raise MixedReplicas(
+                f"this replica is blank, and its peer {peer} has a store of this name, so no second store is created "
+                "here; list that peer too, or give the replicas of another store another name"
+            )
+        return self.replica.cast(before, after)
+
+    def _vouchers(self, who: Who, at: int) -> dict[str, Any]:
+        found = self.replica.vouchers()
+        return {"vouchers": found[at : at + PAGE], "more": at + PAGE < len(found)}
+
+    # ---- versions ----
+
+    def _fetch(self, who: Who, name: str, number: int) -> dict[str, Any]:
+        copy = self.replica.fetch(name, number)
+        if copy is None:
+            return {"stand": None}
+        answer: dict[str, Any] = {BUFFERS: self._sent(copy, 0, min(copy.size, CHUNK)), "stand": copy.stand}
+        if copy.size > CHUNK:
+            answer["loan"] = self.under_way.begin(who, LOANS, copy, copy.size)
+        self._note(fetches=1)
+        return answer
+
+    def _read(self, who: Who, loan: str, at: int, count: int) -> Buffer:
+        _require_piece(count)
+        with self.under_way.use(who, LOANS, loan) as copy:
+            if at + count > copy.size:
+                raise BadValue(f"a piece of {count} bytes from {at} on lies outside of {copy.size} bytes")
+            return self._sent(copy, at, count)
+
+    def _return(self, who: Who, loan: str, number: int) -> None:
+        with self.under_way.use(who, LOANS, loan) as copy:
+            # The membership may have changed during the transfer: then this raises MembershipStale.
+            self.replica.stat([copy.name], number)
+        self.under_way.drop(who, loan)
+
+    def _put(
+        self, who: Who, data: Buffer, name: str, number: int, stand: VersionInfo, delegation: bytes | None
+    ) -> VersionInfo:
+        size = _size_of_put(data)
+        return self._store([self._received(who, name, stand, data, delegation)], number, size)[0]
+
+    def _puts(
+        self,
+        who: Who,
+        data: Buffer,
+        names: list[str],
+        number: int,
+        stands: list[VersionInfo],
+        delegations: list[bytes | None] | None,
+    ) -> list[VersionInfo]:
+        size, view = _size_of_put(data), memoryview(data).cast("B")
+        ends, delegations = (
+            list(accumulate(stand.size for stand in stands)),
+            delegations or [None] * len(names),
+        )
+        if not len(names) == len(stands) == len(delegations) or ends[-1:] != [size]:
+            raise BadValue(
+                f"{len(names)} names, {len(stands)} versions, {len(delegations)} delegations and {size} bytes do not "
+                "belong together"
+            )
+        copies = [
+            self._received(who, name, stand, view[end - stand.size : end], delegation)
+            for name, stand, end, delegation in zip(names, stands, ends, delegations, strict=True)
+        ]
+        return self._store(copies, number, size)
+
+    def _begin(self, who: Who, name: str, number: int, stand: VersionInfo) -> dict[str, Any]:
+        check_size(stand.size)
+        there = self.replica.stat([name], number)[0]
+        if isinstance(there, VersionInfo) and there.tag >= stand.tag:
+            return {"stand": there}
+        arriving = self.replica.arrival(name, stand.size), stand
+        return {"upload": self.under_way.begin(who, UPLOADS, arriving, stand.size)}
+
+    def _piece(self, who: Who, piece: Buffer, upload: str, at: int) -> None:
+        size = memoryview(piece).nbytes
+        _require_piece(size)
+        with self.under_way.use(who, UPLOADS, upload) as (arriving, _):
+            arriving.write(at, piece)
+        self._note(bytes_in=size)
+
+    def _end(self, who: Who, token: str, number: int, delegation: bytes | None) -> VersionInfo:
+        with self.under_way.use(who, UPLOADS, token, alone=True) as (arriving, stand):
+            self.under_way.drop(who, token)
+            copy = _announced(arriving.seal(None), stand)
+            (copy.require_digest if _delegated(who, stand, delegation) else copy.require)(self.trust)
+            return self._store([copy], number)[0]
+
+    def _drop(self, who: Who, token: str) -> None:
+        self.under_way.drop(who, token)
+
+    def _received(
+        self, who: Who, name: str, stand: VersionInfo, data: Buffer, delegation: bytes | None
+    ) -> VersionFile:
+        """Return the verified copy of a version that came in one piece. Raises ArtifactError."""
+        if delegation is None or not _delegated(who, stand, delegation) or len(data) != stand.size:
+            return _announced(VersionFile.of_bytes(name, data, self.trust), stand)
+        copy = VersionFile(name, stand, memoryview(data), certificate=certificate_in(delegation))
+        copy.require_digest(self.trust)
+        return copy
+
+    def _store(self, copies: Sequence[VersionFile], number: int, came: int = 0) -> list[VersionInfo]:
+        """Store verified copies. `came`: their bytes, unless they were counted before."""
+        found = self.replica.put_many(copies, number)
+        self._note(puts=len(copies), bytes_in=came)
+        for copy, there in zip(copies, found, strict=True):
+            if there.tag == copy.stand.tag:
+                self.taken(copy.name)
+        return found
+
+    # ---- repair and verification ----
+
+    def _branches(self, who: Who, prefixes: list[str]) -> list[MerkleNode]:
+        """Return the first parts, at least one, up to about WEIGHT bytes."""
+        found: list[MerkleNode] = []
+        weight = 0
+        for branch in self.replica.branches(prefixes):
+            weight += 64 + len(branch.branches) + 400 * len(branch.entries)
+            if found and weight > WEIGHT:
+                break
+            found.append(branch)
+        return found
+
+    def _names(self, who: Who, number: int, after: str) -> dict[str, Any]:
+        listing = self.replica.names(number)
+        unsure = set(listing.unsure)
+        page, more = _page(sorted([*listing.live, *unsure]), after)
+        return {
+            "names": [name for name in page if name not in unsure],
+            "unsure": [name for name in page if name in unsure],
+            "more": more,
+        }
+
+    def _quarantined(self, who: Who, after: str) -> dict[str, Any]:
+        page, more = _page(self.replica.quarantined(), after)
+        return {"names": page, "more": more}
+
+    def _check(self, who: Who, name: str, number: int) -> Health:
+        with self._looking():
+            return self.replica.check(name, number)
+
+    def _scrub(self, who: Who, run: str | None) -> dict[str, Any]:
+        if run is None:
+            return {"run": self.under_way.begin(who, SCRUBS, self.replica.scrub())}
+        with self._looking(), self.under_way.use(who, SCRUBS, run, alone=True) as found:
+            healths, done = next_healths(found, NAMES, TURN)
+        if done:
+            self.under_way.drop(who, run)
+        return {"healths": healths, "done": done}
+
+    # ---- inside ----
+
+    @contextlib.contextmanager
+    def _looking(self) -> Iterator[None]:
+        if not self._looks.acquire(blocking=False):
+            raise Busy(f"{LOOKS} checks of stored bytes are under way here; ask again in a moment")
+        try:
+            yield
+        finally:
+            self._looks.release()
+
+    def _enter(self) -> int:
+        """Count a call of this thread, and return the thread's id. Raises StorageError if too many others hang."""
+        now, thread = time.monotonic(), threading.get_ident()
+        if len(self._inside) >= MAY_HANG:
+            hanging = sum(now - since > HUNG for since in list(self._inside.values()))
+            if hanging >= MAY_HANG:
+                raise StorageError(
+                    f"the disk of this replica does not answer: {hanging} calls have been waiting for it for more than "
+                    f"{HUNG:g} s; see to it",
+                    reason="ETIMEDOUT",
+                )
+        self._inside[thread] = now
+        return thread
+
+    def _note(self, **counts: int) -> None:
+        with self._counting:
+            self.counts.update(counts)
+
+    def _sent(self, copy: VersionFile, at: int, count: int) -> Buffer:
+        data = copy.read(at, count)
+        if len(data) != count:
+            raise Closed(f"the file of {copy.name!r} was cut while it was read; begin again")
+        self._note(bytes_out=count)
+        return data
+
+
+def _delegated(who: Who, stand: VersionInfo, delegation: bytes | None) -> bool:
+    """Return whether the writer of a version has sent it, and no relay could change it."""
+    return delegation is not None and not who[1] and is_valid(delegation, stand.tag.writer, who[0])
+
+
+def _announced(copy: VersionFile, stand: VersionInfo) -> VersionFile:
+    """Return the copy. Raises ArtifactCorrupt unless it is this version."""
+    if not same_file(copy.stand, stand):
+        raise ArtifactCorrupt(
+            f"version {stand.tag} of {copy.name!r} was announced, and {copy.stand.tag} came", path=copy.name
+        )
+    return copy
+
+
+def _page(names: Sequence[str], after: str) -> tuple[Sequence[str], bool]:
+    """Return the names after `after`, as many as fit into one answer, and whether there are more."""
+    start = bisect.bisect_right(names, after)
+    return names[start : start + LISTED], start + LISTED < len(names)
+
+
+def _size_of_put(data: Buffer) -> int:
+    size = memoryview(data).nbytes
+    if size > CHUNK:
+        raise LimitExceeded(
+            f"{size} bytes in one put; above {CHUNK} they come in pieces, after `begin`",
+            limit="CHUNK",
+            allowed=CHUNK,
+            got=size,
+        )
+    return size
+
+
+def _require_piece(count: int) -> None:
+    if not 0 < count <= CHUNK:
+        raise BadValue(f"a piece has from 1 to {CHUNK} bytes, not {count}")
+
+
+@dataclass(slots=True)
+class _Item:
+    kind: str
+    thing: Any
+    who: Who
+    size: int
+    last: float
+    users: int = 0
+    alone: bool = False
+    """Whether its user lets no other call use it."""
+
+
+@dataclass(eq=False, repr=False)
+class UnderWay:
+    """The open transfers and scrubs of all peers. Close it."""
+
+    idle: float = IDLE
+    alive: Callable[[str], bool] = lambda peer: True
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        self._items: dict[str, _Item] = {}
+        self._lock = threading.Lock()
+        self._watched = False
+        self._closed = threading.Event()
+
+    def begin(self, who: Who, kind: str, thing: Any, size: int = 0) -> str:
+        """Add an item and return its token.
+
+        Raises: Busy when there are too many, LimitExceeded for one that is too large, Closed.
+        """
+        check_size(size)
+        token = secrets.token_hex(16)
+        with self._lock:
+            if self._closed.is_set():
+                raise Closed("this node is stopping; ask another")
+            items = [item for item in self._items.values() if item.kind == kind]
+            own = [item for item in items if item.who == who]
+            if len(own) >= FOR_EACH or len(items) >= IN_ALL:
+                raise Busy(
+                    f"{len(own)} {kind} of this peer are under way, {len(items)} in all; {FOR_EACH} and {IN_ALL} may "
+                    "be: try again when one has ended"
+                )
+            if sum(item.size for item in own) + size > BYTES:
+                raise Busy(f"{kind} of more than {BYTES} bytes of this peer would be under way; try later")
+            self._items[token] = _Item(kind, thing, who, size, self.clock())
+            if not self._watched:
+                threading.Thread(target=self._watch, name="laila-transfers", daemon=True).start()
+                self._watched = True
+        return token
+
+    @contextlib.contextmanager
+    def use(self, who: Who, kind: str, token: str, *, alone: bool = False) -> Iterator[Any]:
+        """The item. Raises Closed when there is none; Busy while another call uses it, if one of them is `alone`."""
+        with self._lock:
+            item = self._items.get(token)
+            if item is None or (item.who, item.kind) != (who, kind):
+                raise Closed(f"this is none of the {kind} under way here, or is no longer; begin again")
+            if item.users and (alone or item.alone):
+                raise Busy("another call uses it; wait for all answers, then ask again")
+            item.users += 1
+            item.alone = alone
+        try:
+            yield item.thing
+        finally:
+            with self._lock:
+                item.users -= 1
+                item.last = self.clock()
+
+    def drop(self, who: Who, token: str) -> None:
+        """Remove an item, if it still exists."""
+        with self._lock:
+            item = self._items.get(token)
+            if item is not None and item.who == who:
+                del self._items[token]
+
+    def sweep(self) -> None:
+        """Drop items that were not used for too long, and those of peers that are gone."""
+        peers = {item.who[0] for item in list(self._items.values())}
+        gone = {peer for peer in peers if not self.alive(peer)}
+        now = self.clock()
+        with self._lock:
+            self._items = {
+                token: item
+                for token, item in self._items.items()
+                if item.users or (now - item.last <= self.idle and item.who[0] not in gone)
+            }
+
+    def close(self) -> None:
+        """Drop all items and refuse new ones. Idempotent."""
+        with self._lock:
+            self._closed.set()
+            self._items = {}
+
+    def _watch(self) -> None:
+        """Sweep from time to time, while there are items."""
+        while not self._closed.wait(self.idle / _LOOKS):
+            self.sweep()
+            with self._lock:
+                if not self._items:
+                    self._watched = False
+                    return

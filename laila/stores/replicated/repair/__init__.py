@@ -1,0 +1,1 @@
+"""Background work that brings replicas up to date, and its reports."""

@@ -1,0 +1,391 @@
+"""The anti-entropy worker: one thread that brings the replicas of a store into agreement and reports their state.
+
+It delivers hints (hinted_handoff.py) as soon as a replica answers again. It compares digest trees every `interval`
+seconds. It reads all bytes at rest once every `scrub_every` seconds, a little at a time.
+
+When several nodes maintain the same store
+- Each worker delivers the hints of its own process. Other processes do not know them.
+- Each worker is responsible for the replicas in `mine`: those that its node serves. It copies missing versions to
+  them and scrubs them, so that a scrub sends no bytes over the network. Every `NEIGHBOURS`-th comparison it repairs
+  all other replicas too, because the worker of such a replica may be dead.
+- A worker without own replicas (a program with a store on plain directories) is responsible for all.
+- All times have jitter, a comparison of equal replicas costs one exchange, and a replica takes only newer versions.
+  So two workers that do the same work at the same time waste a little and do no harm.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import random
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from laila.common.clock import RateLimit
+from laila.stores.replicated.model.quorum_call import ReplicaGroup, listed, said_of
+from laila.stores.replicated.model.replica import Health, Replica, next_healths
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.versions import VersionInfo
+from laila.stores.replicated.repair.hinted_handoff import EVERYTHING, Hints
+from laila.stores.replicated.repair.repair import Repair
+from laila.stores.replicated.repair.reports import LISTED, SCRUB, Problem, Progress, RepairReport, ScrubReport
+
+log = logging.getLogger("laila.stores.replicated")
+log.addHandler(logging.NullHandler())  # without a handler, logging prints warnings to stderr
+
+INTERVAL = 300.0
+SCRUB_EVERY = 7 * 86400.0
+RATE = 32 << 20
+"""Maximum bytes per second for repairs."""
+SCRUB_RATE = 8 << 20
+"""Maximum bytes per second that a scrub reads."""
+NEIGHBOURS = 4
+SOON = 0.2
+"""Seconds from a new hint to its delivery: usually more hints follow."""
+FIRST_TRY = 0.5
+LONGEST_TRY = 30.0
+"""Longest pause, in seconds, between two attempts to deliver hints to a replica that does not answer."""
+POLL = 5.0
+"""Seconds after which the hints of other processes are noticed and the clock is read again."""
+PING = 5.0
+LONGEST_SCRUB_PAUSE = 3600.0
+"""Seconds until the next scrub, at most, when a replica could not be read: it may answer then."""
+_AT_ONCE = 256
+_SCRUBBED = "scrubbed"
+_HINTS, _COMPARISON, _SCRUB = "hints", "comparison", "scrub"
+_COUNTED = ("comparisons", "scrubs", "repairs", "failures", "quorum_failures")
+_random = random.SystemRandom()
+
+
+@dataclass(eq=False, repr=False)
+class AntiEntropyWorker:
+    """Repairs the replicas of one store; starts at once. Close it.
+
+    `mine`: member ids for which this worker is responsible; empty: all. `interval` and `scrub_every` are in seconds.
+    `state`: a directory that keeps the time of the last scrub over restarts.
+    """
+
+    repair: Repair
+    hints: Hints
+    mine: Collection[str] = ()
+    interval: float = INTERVAL
+    scrub_every: float = SCRUB_EVERY
+    state: str | os.PathLike[str] | None = None
+
+    def __post_init__(self) -> None:
+        self._rate = RateLimit(RATE)
+        self._scrub_rate = RateLimit(SCRUB_RATE)
+        self._scrubbed = None if self.state is None else Path(self.state) / _SCRUBBED
+        self._over = threading.Event()
+        self._woken = threading.Event()
+        self._mutex = threading.Lock()
+        self._troubles: dict[str, str] = {}
+        """By work, why the replicas do not agree."""
+        self._counts = Counter[str]()
+        self._tries: dict[str, tuple[float, float]] = {}
+        """For each replica that does not take its hints: the last pause, and the time of the next attempt."""
+        self._haste = 0.0
+        """Seconds until a failed comparison is repeated."""
+        self._scrub: Iterator[tuple[list[str], str, float]] | None = None
+        self._scrubbing = ScrubReport()
+        now = time.monotonic()
+        self._due = {
+            _HINTS: now,
+            _COMPARISON: now + _random.uniform(0, min(2.0, self.interval / 10)),
+            _SCRUB: now + self._scrub_in(),
+        }
+        self._thread = threading.Thread(target=self._run, name="laila-anti-entropy", daemon=True)
+        self._thread.start()
+
+    # -- called by the store -----------------------------------------------------------------------------
+
+    def record_hint(self, replica: str, name: str) -> None:
+        """Record that a replica (member id) missed the newest version of a name. Raises BadName for an invalid name."""
+        self.hints.record_hint(replica, name)
+        if replica not in self._tries:  # else the next attempt has its time already
+            self._hasten(_HINTS, SOON)
+            self._woken.set()
+
+    def wake(self, replica: str | None = None) -> None:
+        """Try now: this replica (member id) may answer again; None: any replica may."""
+        with self._mutex:
+            for id in [*self._tries] if replica is None else [replica]:
+                self._tries.pop(id, None)
+            self._haste = 0.0
+        self._hasten(_HINTS, 0.0)
+        self._hasten(_COMPARISON, _random.uniform(0, min(1.0, self.interval)))
+        self._woken.set()
+
+    def note_quorum_lost(self) -> None:
+        """Count a read or write that had no quorum."""
+        self._count(quorum_failures=1)
+
+    def status(self) -> dict[str, Any]:
+        """Return the state, for JSON: counters since the start; `trouble`, why the replicas do not agree, or None; and
+        for each replica `owed`, the number of its hints, or "everything".
+        """
+        owed: dict[str, list[str]] = {}
+        with contextlib.suppress(OSError):
+            owed = self.hints.pending()
+        amounts = {id: "everything" if EVERYTHING in names else len(names) for id, names in owed.items()}
+        replicas = [{"id": one.id, "owed": amounts.get(one.id, 0)} for one in self.repair.members.view]
+        with self._mutex:
+            return {
+                **{name: self._counts[name] for name in _COUNTED},
+                "trouble": "; ".join(self._troubles.values()) or None,
+                "replicas": replicas,
+            }
+
+    def close(self, timeout: float = 10.0) -> None:
+        """Stop within seconds and give up the current work. Idempotent."""
+        self._over.set()
+        self._woken.set()
+        if self._thread is not threading.current_thread():
+            self._thread.join(timeout)
+
+    # -- the thread --------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        works: dict[str, tuple[Callable[[], str | None], float]] = {
+            _HINTS: (self._deliver, POLL),
+            _COMPARISON: (self._compare, self.interval),
+            _SCRUB: (self._scrub_some, self.interval),
+        }
+        while not self._over.is_set():
+            for name, (work, pause) in works.items():
+                with self._mutex:
+                    if self._over.is_set() or time.monotonic() < self._due[name]:
+                        continue
+                    self._due[name] = time.monotonic() + _about(pause)  # from now on it can be hastened
+                try:
+                    trouble = work()
+                except Exception as error:  # no error may end this thread
+                    trouble = f"{type(error).__name__}: {error}"
+                    log.debug("the work of the anti-entropy worker failed", exc_info=True)
+                self._tell(name, trouble)
+            with self._mutex:
+                due = min(self._due.values())
+            self._woken.wait(min(POLL, max(0.01, due - time.monotonic())))
+            self._woken.clear()
+        self._scrub = None  # while the replicas are open: those on other nodes are told to end it
+
+    # Each work returns why the replicas do not agree after it, "" if they do, and None if that is not known yet.
+
+    def _deliver(self) -> str | None:
+        """Deliver the hints of each replica whose next attempt is due."""
+        members = self.repair.members.view.where
+        for id in self.hints.pending():
+            if self._over.is_set():
+                return None
+            if id not in members:
+                self.hints.drop(id)
+                self._tries.pop(id, None)
+            elif time.monotonic() >= self._tries.get(id, (0.0, 0.0))[1]:
+                self._try(id, members[id])
+        for _, at in list(self._tries.values()):
+            self._hasten(_HINTS, at - time.monotonic())
+        return ""
+
+    def _try(self, id: str, where: str) -> None:
+        seconds = min(PING, self.repair.timeout)
+        answers = self.repair.crowd.ask(
+            [id], lambda id, replica: replica.stamp(), seconds, lambda _: self._over.is_set()
+        )
+        delivered = bool(answers.got) and self._deliver_all(id, where)
+        with self._mutex:
+            last, _ = self._tries.pop(id, (FIRST_TRY / 2, 0.0))
+            if not delivered and not self._over.is_set():
+                pause = min(last * 2, LONGEST_TRY, self.interval)
+                self._tries[id] = (pause, time.monotonic() + _about(pause))
+
+    def _deliver_all(self, id: str, where: str) -> bool:
+        """Deliver all hints of one replica. Return False when some are left."""
+        while batch := self.hints.take(id, _AT_ONCE):
+            names = [hint.name for hint in batch]
+            report = self._mend(None if EVERYTHING in names else names, {id})
+            failed = {one.name for one in report.failed if one.replica == where}
+            bad = report.cancelled or where in report.unreachable or report.left.get(where, 0) > len(failed)
+            for hint in batch:
+                if bad or hint.name in failed or (hint.name == EVERYTHING and failed):
+                    self.hints.hint_failed(hint)
+                else:
+                    self.hints.hint_delivered(hint)
+            if bad or failed:
+                return False
+        return True
+
+    def _compare(self) -> str | None:
+        neighbours = self._counts["comparisons"] % NEIGHBOURS == NEIGHBOURS - 1
+        report = self._mend(None, None if neighbours else self.mine or None)
+        if report.cancelled:
+            return None
+        self._count(comparisons=1)
+        if report.ok:
+            self._haste = 0.0
+            return ""
+        self._haste = min(self.interval, self._haste * 2 or POLL)
+        self._hasten(_COMPARISON, _about(self._haste))
+        words = [said_of(where, reason) for where, reason in report.unreachable.items()]
+        words += [f"{one.name!r} on {one.replica or 'none'}: {one.reason}" for one in report.failed[:3]]
+        more = report.failures - 3
+        return "; ".join(words) + (f"; and {more} more" if more > 0 else "")
+
+    def _scrub_some(self) -> str | None:
+        run, self._scrub = self._scrub, None  # after an error, the next turn begins another scrub
+        if run is None:
+            view = self.repair.members.view
+            where = {id: where for id, where in view.where.items() if not self.mine or id in self.mine}
+            self._scrubbing = ScrubReport()
+            run = scrubbing(self.repair.crowd, where, self._scrub_rate, self._scrubbing, self._over)
+        damaged, _, pause = next(run, (None, "", 0.0))
+        if damaged:
+            log.warning("damaged files were found", extra={"names": damaged[:10], "count": len(damaged)})
+            self._mend(damaged, self.mine or None)
+        if damaged is not None or self._over.is_set():
+            self._scrub = run
+            self._put_off(_SCRUB, pause)
+            return None
+        self._count(scrubs=1)
+        if unreachable := self._scrubbing.unreachable:
+            self._put_off(_SCRUB, min(LONGEST_SCRUB_PAUSE, self.scrub_every))
+            return f"not everything could be read in a scrub: {listed(unreachable)}"
+        if self._scrubbed is not None:
+            with contextlib.suppress(OSError):
+                self._scrubbed.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._scrubbed.touch()
+        self._put_off(_SCRUB, self.scrub_every * _random.uniform(0.9, 1.0))
+        return ""
+
+    # -- parts -------------------------------------------------------------------------------------------
+
+    def _mend(self, names: Iterable[str] | None, targets: Collection[str] | None) -> RepairReport:
+        report = self.repair.run(names, targets, rate=self._rate, cancel=self._over)
+        self._count(repairs=report.repairs, failures=report.failures, quorum_failures=report.quorum_failures)
+        if report.repairs:
+            words = {"repairs": report.repairs, "bytes": report.bytes, "seconds": round(report.seconds, 3)}
+            log.info("replicas were repaired", extra=words)
+        if report.rebuilt:
+            log.info("a replica was rebuilt and counts again", extra={"replicas": report.rebuilt})
+        return report
+
+    def _scrub_in(self) -> float:
+        """Seconds until the first scrub; random, so that not all nodes read their disks at the same time."""
+        every, past = self.scrub_every, -1.0
+        if self._scrubbed is not None:
+            with contextlib.suppress(OSError):
+                past = time.time() - self._scrubbed.stat().st_mtime
+        if past < 0:
+            return every * _random.uniform(0.0, 0.1)
+        return max(0.0, every - past) * _random.uniform(0.9, 1.0)
+
+    def _hasten(self, work: str, seconds: float) -> None:
+        """Do the work in so many seconds at the latest."""
+        with self._mutex:
+            self._due[work] = min(self._due[work], time.monotonic() + seconds)
+
+    def _put_off(self, work: str, seconds: float) -> None:
+        with self._mutex:
+            self._due[work] = time.monotonic() + seconds
+
+    def _count(self, **more: int) -> None:
+        with self._mutex:
+            self._counts.update(more)
+
+    def _tell(self, work: str, trouble: str | None) -> None:
+        """Keep why the replicas do not agree, and log it when it is new."""
+        if trouble is None:
+            return
+        with self._mutex:
+            new = self._troubles.pop(work, "") != trouble
+            if trouble:
+                self._troubles[work] = trouble
+        if new and trouble:
+            log.warning("replicas could not be brought to agree", extra={"reason": trouble})
+
+
+def _about(seconds: float) -> float:
+    """With jitter."""
+    return seconds * _random.uniform(0.75, 1.25)
+
+
+# -- scrubs --
+
+TURN = 1.0
+"""Approximate seconds of a turn; one large file may take longer."""
+MOST = 256
+"""Maximum names in a turn."""
+PATIENCE = 600.0
+"""Seconds after which a replica that makes no progress in a turn counts as one that hangs."""
+
+
+def scrubbing(
+    crowd: ReplicaGroup,
+    where: Mapping[str, str],
+    rate: RateLimit,
+    report: ScrubReport,
+    cancel: threading.Event,
+) -> Iterator[tuple[list[str], str, float]]:
+    """Scrub the replicas with these member ids (`where`: id and location), and fill in `report`. Yield after each turn
+    the damaged names, the last name, and the seconds until the next turn.
+    """
+    going: dict[str, Iterator[tuple[str, Health]] | None] = dict.fromkeys(where)
+
+    def some(
+        id: str, replica: Replica
+    ) -> tuple[list[tuple[str, Health]], Iterator[tuple[str, Health]] | None]:
+        names = going[id] or replica.scrub()
+        healths, ended = next_healths(names, MOST, TURN)
+        return healths, None if ended else names
+
+    while going and not cancel.is_set():
+        answers = crowd.ask(going, some, TimeLimit(PATIENCE), lambda answers: cancel.is_set())
+        damaged, last, size = dict[str, None](), "", 0
+        for id, (healths, names) in answers.got.items():
+            going[id] = names
+            for last, health in healths:
+                report.looked += 1
+                size += health.found.size if isinstance(health.found, VersionInfo) else 0
+                if not health.valid:
+                    damaged[last] = None
+                    if len(report.damaged) < LISTED:
+                        report.damaged.append(Problem(last, where[id], health.error))
+        if cancel.is_set():
+            answers.silent.clear()
+        report.unreachable |= answers.reasons(where, f"it was at one turn for {PATIENCE:g} s")
+        # A turn that still runs uses its iterator, which nothing else may use then.
+        going = {id: going[id] for id in answers.got if going[id] is not None}
+        report.bytes += size
+        yield list(damaged), last, rate.delay(size)
+
+
+def scrub(
+    repair: Repair,
+    *,
+    rate: RateLimit | None = None,
+    progress: Callable[[Progress], None] | None = None,
+    cancel: threading.Event | None = None,
+) -> ScrubReport:
+    """Scrub all replicas and repair damaged versions. `rate`: bytes per second, for all replicas together."""
+    cancel = cancel or threading.Event()
+    started = time.monotonic()
+    where = repair.members.view.where
+    report, damaged = ScrubReport(), dict[str, None]()
+    counts = repair.crowd.ask(where, lambda id, replica: replica.branches([""])[0].count, repair.timeout)
+    total = sum(counts.got.values())  # approximate, for the progress
+    for found, last, pause in scrubbing(repair.crowd, where, rate or RateLimit(), report, cancel):
+        damaged |= dict.fromkeys(found)
+        if progress is not None:
+            progress(Progress(report.looked, max(total, report.looked), report.bytes, last, SCRUB))
+        if cancel.wait(pause):
+            break
+    if damaged and not cancel.is_set():
+        report.repair = repair.run(damaged, rate=rate, progress=progress, cancel=cancel)
+    report.cancelled = cancel.is_set()
+    report.seconds = time.monotonic() - started
+    return report

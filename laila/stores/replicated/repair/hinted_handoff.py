@@ -1,0 +1,139 @@
+"""Hinted handoff: names whose newest version a replica missed.
+
+Each replica has a directory with one empty file per name, and the file has that name. So no lock is needed, no write
+can be partial, several processes may share the directory, and it survives them. Beyond `MOST` names, one file stands
+for all names: comparing the digest trees is cheaper then.
+
+- A hint is taken before it is delivered, by renaming its file. A hint that is recorded meanwhile is a new file, and
+  stays when the first one is delivered. A hint that a killed process had taken still exists, under its new name.
+- The files are not fsynced: a power failure may lose the hints of the last seconds. Comparing replicas finds these
+  names.
+- Recording never fails, because the write beside it succeeded. When a hint cannot be stored on disk, this process
+  keeps in memory that the whole replica needs a comparison.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from laila.common.name_rules import check_name
+from laila.common.system.durable_files import reported
+from laila.errors import StorageError
+from laila.stores.shared.store_directory import names_in
+
+MOST = 100_000
+"""Maximum hints for one replica; beyond it one hint stands for all names."""
+EVERYTHING = ".all"
+"""The name in a hint for all names; no artifact name begins with a dot."""
+_TAKEN = re.compile(r"\.([0-9a-f]{8})\.(.+)", re.ASCII | re.DOTALL)
+
+
+@dataclass(frozen=True, slots=True)
+class Hint:
+    """One name that was taken for delivery; `name` is EVERYTHING for a whole comparison."""
+
+    replica: str
+    name: str
+    file: str
+    """Its file until it is delivered; empty when it is in memory only."""
+
+
+class Hints:
+    """The hints in `directory`, which is created with the first hint. Safe for threads and processes."""
+
+    def __init__(self, directory: str | os.PathLike[str], *, most: int = MOST) -> None:
+        self.directory = Path(directory)
+        self._most = most
+        self._counts: dict[str, int] = {}
+        self._unkept: set[str] = set()
+
+    def record_hint(self, replica: str, name: str) -> None:
+        """Record that this replica lacks the newest version of `name`. Raises BadName."""
+        check_name("replica", replica)
+        check_name("artifact", name)
+        try:
+            with reported(f"keep a hint in {self.directory}"):
+                self._record_hint(replica, name)
+        except StorageError:
+            self._unkept.add(replica)
+
+    def pending(self) -> dict[str, list[str]]:
+        """Names by replica, sorted; `[EVERYTHING]` where a whole comparison is due. Raises StorageError."""
+        pending = {
+            replica: sorted({name for name, _ in self._files(replica)})
+            for replica in names_in(self.directory)
+        }
+        pending |= {replica: [EVERYTHING] for replica in list(self._unkept)}
+        return {
+            replica: [EVERYTHING] if EVERYTHING in names else names
+            for replica, names in sorted(pending.items())
+            if names
+        }
+
+    def take(self, replica: str, count: int = 256) -> list[Hint]:
+        """Take up to `count` hints for delivery; only the hint for all names if there is one. Raises StorageError."""
+        try:
+            self._unkept.remove(replica)  # in one step: another thread may add it at any time
+            unkept = True
+        except KeyError:
+            unkept = False
+        files = sorted(self._files(replica))
+        if unkept or any(name == EVERYTHING for name, _ in files):
+            # The names are part of it: a comparison that begins after they were taken finds them, too.
+            count = len(files)
+        batch = [Hint(replica, EVERYTHING, "")] if unkept else []
+        for name, file in files[:count]:
+            taken = f".{secrets.token_hex(4)}.{name}"
+            with reported(f"take {name!r} from the hints in {self.directory}"):
+                try:
+                    (self.directory / replica / file).rename(self.directory / replica / taken)
+                except FileNotFoundError:  # another process delivers it
+                    continue
+            batch.append(Hint(replica, name, taken))
+        self._counts.pop(replica, None)
+        return batch
+
+    def hint_delivered(self, hint: Hint) -> None:
+        """Remove a hint: the replica got this version or a newer one after the hint was taken. Raises StorageError."""
+        if hint.file:
+            with reported(f"remove the hint {hint.name!r} from {self.directory}"):
+                (self.directory / hint.replica / hint.file).unlink(missing_ok=True)
+
+    def hint_failed(self, hint: Hint) -> None:
+        """Keep a hint that was not delivered. A hint on disk is still there; one in memory is recorded again."""
+        if not hint.file:
+            self._unkept.add(hint.replica)
+
+    def drop(self, replica: str) -> None:
+        """Remove all hints of a replica that is no longer a member."""
+        self._unkept.discard(replica)
+        self._counts.pop(replica, None)
+        shutil.rmtree(self.directory / check_name("replica", replica), ignore_errors=True)
+
+    def _record_hint(self, replica: str, name: str) -> None:
+        if any(os.access(f"{self.directory}/{replica}/{file}", os.F_OK) for file in (name, EVERYTHING)):
+            # If it is taken in between, its delivery begins after now, and brings this version too.
+            return
+        directory, count = self.directory / replica, self._counts.get(replica)
+        if count is None:
+            count = len(self._files(replica))
+        covered = []
+        if count >= self._most:
+            covered, name = self._files(replica), EVERYTHING
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        (directory / name).touch(mode=0o600)
+        for other, file in covered:
+            if other == file:  # the process that took a hint removes it
+                (directory / file).unlink(missing_ok=True)
+        self._counts[replica] = 1 if name == EVERYTHING else count + 1
+
+    def _files(self, replica: str) -> list[tuple[str, str]]:
+        """Name and file of each hint of a replica."""
+        files = names_in(self.directory / replica, checked=False)
+        taken = ((_TAKEN.fullmatch(file), file) for file in files)
+        return [(match[2] if match else file, file) for match, file in taken]

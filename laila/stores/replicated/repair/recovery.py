@@ -1,0 +1,86 @@
+"""Recovery from a lost majority: so many members lost their data that the others cannot rebuild them.
+
+The members that are left may lack acknowledged versions, so a store never does this by itself.
+
+The order of the steps makes a recovery safe to interrupt and to repeat. Lost members get their stamps and votes first,
+but do not count yet. Then they are filled one after the other, each from all members that count. So no quorum ever
+consists of empty replicas. The fullest member comes first: it may have newer versions than the survivors, and those
+would overrule the saves of a quorum that was formed without it.
+"""
+
+from __future__ import annotations
+
+import time
+import uuid
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeVar
+
+from laila.errors import QuorumLost
+from laila.stores.replicated.members.member_connections import MemberConnections, enrol, share_vouchers
+from laila.stores.replicated.members.reconfiguration import Reconfiguration
+from laila.stores.replicated.model.configuration import READ, WRITE, verify_identity
+from laila.stores.replicated.model.quorum_call import listed, no_quorum
+from laila.stores.replicated.model.replica import RESTORED, Replica
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.repair.repair import Repair
+
+T = TypeVar("T")
+_RETRY_PAUSE = 0.25
+"""Seconds."""
+
+
+def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair: Repair) -> list[str]:
+    """Rebuild the lost members from those that are left, and return their locations. See `ReplicatedStore.recover`."""
+    document = members.document
+    view = document.view
+    stamps = _ask_every_member(members, lambda id, replica: verify_identity(view, id, replica, blank=True))
+    lost = [id for id in view.where if not stamps[id].store or stamps[id].rebuilding]
+    left = stamps.keys() - lost
+    if view.enough(READ, left) and view.enough(WRITE, left):
+        return []
+
+    def prepare(id: str, replica: Replica) -> None:
+        if id in lost:
+            share_vouchers(replica, members.trust)
+            stamp = enrol(replica, id, document, confirm=lambda: document)
+            # This tells running programs to accept versions that are older than those they have seen.
+            replica.mark(replace(stamp, incarnation=f"{RESTORED}{uuid.uuid4().hex[:16]}"), stamp)
+
+    _ask_every_member(members, prepare)
+    reconfiguration.restore_votes()
+    counts = _ask_every_member(members, lambda id, replica: replica.branches([""])[0].count)
+    for id in sorted(lost, key=lambda id: -counts[id]):
+        members.vet_again()
+        report = repair.run(targets={id}, from_survivors=True)
+        # The member's node may have completed the rebuild itself, once a quorum counted.
+        if _ask_every_member(members, lambda id, replica: replica.stamp())[id].rebuilding:
+            reasons = report.unreachable | {one.name: one.reason for one in report.failed}
+            raise QuorumLost(
+                f"{view.where[id]} could not be rebuilt: {listed(reasons)}; run the recovery again",
+                reasons=report.unreachable,
+            )
+    members.vet_again()
+    repair.run()  # a lost member may have had newer versions than the survivors; later repairs retry what fails here
+    return [view.where[id] for id in lost]
+
+
+def _ask_every_member(members: MemberConnections, call: Callable[[str, Replica], T]) -> dict[str, T]:
+    """Return the answers by member id. Raises QuorumLost unless all answer: a silent one may have newer versions.
+
+    The call is repeated until the timeout while members are unreachable. The name of a new pod resolves only some
+    seconds after the pod has started.
+    """
+    where, limit = members.view.where, TimeLimit(members.timeout)
+    answers = members.crowd.ask(where, call, limit)
+    while answers.failed and answers.failed.keys() <= answers.unreachable and limit.left > _RETRY_PAUSE:
+        time.sleep(_RETRY_PAUSE)
+        answers = members.crowd.ask(where, call, limit)
+    if answers.failed or answers.silent:
+        raise no_quorum(
+            "a recovery needs every member to answer",
+            answers.reasons(where),
+            len(where),
+            "; bring them back, or put an empty replica at the place of one that is gone",
+        )
+    return answers.got

@@ -1,0 +1,531 @@
+"""Repair: every replica gets the newest version of each name that it lacks.
+
+The names that differ are found by digest trees (merkle_tree.py), or given by the caller. The newest version of a name
+is the result of a quorum read, or a newer one that some replica has: a write that was never acknowledged is
+completed, as a read would do. The version is fetched once and put to all replicas that lack it, in parallel.
+Tombstones are versions too, so no forgotten name comes back.
+
+Rules
+- A replica takes only newer versions, so a repair does no harm to concurrent writes. A replica that has a newer
+  version than the repair offers is no failure.
+- A name that a replica marked as suspect counts again (`clear_suspect`) only after a quorum read that began after the
+  mark. So the quorum consists of other replicas. Where no such quorum is possible, as with two replicas, it is
+  sufficient that no write was acknowledged without one of the other replicas (`_covered`).
+- A replica that is being rebuilt is marked as complete only after a pass over all names. Enough other replicas must
+  have answered during the whole pass, and no repair of this replica may have failed. All identities are checked again
+  at the end: a replica whose disk was exchanged during the pass does not count, and is not complete.
+- An error of one name or replica does not stop the others. A replica that hangs, or fails several times in a row with
+  one kind of call, is left out of the rest of the pass and reported. Without a read quorum the pass ends.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TypeVar
+
+from laila.common.clock import RateLimit
+from laila.errors import ArtifactError, DeadlineExceeded, LailaError, QuorumLost
+from laila.stores.replicated.model.configuration import READ, WRITE, Configuration, Quorums, verify_identity
+from laila.stores.replicated.model.quorum_call import LOST_MAJORITY
+from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.version_file import VersionFile
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.register.quorum_register import QuorumRegister
+from laila.stores.replicated.repair.reports import (
+    COMPARE,
+    LISTED,
+    REPAIR,
+    Problem,
+    Progress,
+    Repaired,
+    RepairReport,
+)
+from laila.stores.replicated.storage.merkle_tree import TreeDifference, TreeWalk
+
+T = TypeVar("T")
+
+PARALLEL = 4
+"""Names that are repaired at the same time."""
+STRIKES = 8
+"""Failures in a row after which a replica is left out."""
+_ATTEMPTS = 3
+_PAGE = 256
+_GIVEN_UP = "it was given up"
+
+
+class Repair:
+    """Repairs of one store. Safe under threads; each call is a separate pass.
+
+    `rebuilt` is called after a pass that completed the rebuild of a replica. `timeout`, that of the register: maximum
+    seconds that a call to a replica may make no progress.
+    """
+
+    def __init__(self, register: QuorumRegister, *, rebuilt: Callable[[], None] = lambda: None) -> None:
+        self.register = register
+        self.members = register.members
+        self.crowd = register.crowd
+        self.timeout = register.timeout
+        self._rebuilt = rebuilt
+
+    def run(
+        self,
+        names: Iterable[str] | None = None,
+        targets: Collection[str] | None = None,
+        *,
+        rate: RateLimit | None = None,
+        progress: Callable[[Progress], None] | None = None,
+        cancel: threading.Event | None = None,
+        from_survivors: bool = False,
+    ) -> RepairReport:
+        """Compare these names, or all, and repair the differences; with `targets`, only on these member ids.
+
+        `rate` in bytes per second. Failures are not raised but listed in the report. `from_survivors`: rebuild from the
+        replicas that count, even if they are no quorum and may lack acknowledged versions (recovery.py).
+        """
+        rate, cancel = rate or RateLimit(), cancel or threading.Event()
+        run = _Pass(self.register, self.timeout, targets, rate, progress, cancel, from_survivors)
+        report = run.run(None if names is None else list(dict.fromkeys(names)))
+        if report.rebuilt:
+            self._rebuilt()
+        return report
+
+    def accept_loss(self, name: str) -> VersionInfo | None:
+        """Make the newest version that is left of a name its newest version. Return it; None when there is none.
+
+        When so many replicas lost a name that no read quorum can find its newest version, every load and save of the
+        name raises QuorumLost, permanently. The store never guesses. An operator who knows that no better copy will
+        come back, or who has restored files by hand, can accept what is left. Raises QuorumLost when no majority
+        answers: the missing replicas may have a newer version.
+        """
+        run = _Pass(self.register, self.timeout, None, RateLimit(), None, threading.Event())
+        return self.register.under_the_view(partial(run.accept_loss, name), pauses=(), wait=False)
+
+
+@dataclass(eq=False, repr=False)
+class _Pass:
+    """One pass of a repair."""
+
+    _register: QuorumRegister
+    _timeout: float
+    _targets: Collection[str] | None
+    _rate: RateLimit
+    _progress: Callable[[Progress], None] | None
+    _cancel: threading.Event
+    _from_survivors: bool = False
+
+    def __post_init__(self) -> None:
+        self._started = time.monotonic()
+        self._mutex = threading.Lock()
+        self._turn = threading.Lock()  # held while a thread takes the next name
+        self._telling = threading.Lock()
+        self._done = self._total = 0
+        self._behind: Counter[str] = Counter()
+        self._left: Counter[str] = Counter()
+        self._unreachable: dict[str, str] = {}
+        self._strikes: Counter[tuple[str, str]] = Counter()
+        self._answered: set[str] = set()
+        self._hopeless = False
+        self._view = self._register.members.view
+        self._members = self._view.where
+        self._report = RepairReport(self._view.number)
+        self._stamps: dict[str, ReplicaIdentity] = {}
+        self._rebuilding: dict[str, ReplicaIdentity] = {}
+
+    # -- passes ------------------------------------------------------------------------------------------
+
+    def run(self, names: list[str] | None) -> RepairReport:
+        self._stamps, failed = self._identities(self._members)
+        self._leave_out(failed)
+        self._rebuilding = {id: stamp for id, stamp in self._stamps.items() if stamp.rebuilding}
+        if names is None:
+            self._compare_all()
+        else:
+            self._total = len(names)
+            self._work(self._looked_at(names))
+            self._report.looked = self._done
+        return self._result()
+
+    def _compare_all(self) -> None:
+        crowd, report = self._register.crowd, self._report
+        walk = TreeWalk(crowd, self._reachable(self._view), timeout=self._timeout, stop=self._over)
+        self._work(self._differences(walk))
+        self._leave_out(walk.unreachable)
+        report.looked = round(walk.names * walk.share)
+        self._answered = walk.asked
+        if not self._over():
+            asked = self._unchanged(walk.asked & self._stamps.keys())
+            complete = walk.ended and self._register.members.view.number == report.number
+            if complete and not report.unknown:
+                self._complete(asked)
+            report.asked = frozenset(asked)
+            self._tell("", REPAIR, walk.names)
+            report.complete = complete and not self._over()
+
+    def _differences(self, walk: TreeWalk) -> Iterator[TreeDifference]:
+        for difference in walk:
+            with self._mutex:
+                self._total = walk.names
+                self._done = min(round(walk.names * walk.share), walk.names)
+            yield difference
+
+    def _looked_at(self, names: list[str]) -> Iterator[TreeDifference]:
+        for at in range(0, len(names), _PAGE):
+            page = names[at : at + _PAGE]
+            states, failed = self._under_the_view(partial(self._stat, page))
+            self._leave_out(failed)
+            self._answered |= states[0].keys()
+            for name, found in zip(page, states, strict=True):
+                with self._mutex:
+                    self._done += 1
+                yield TreeDifference(name, found)
+
+    def _work(self, differences: Iterator[TreeDifference]) -> None:
+        """Repair the differences, several names in parallel."""
+        errors: list[BaseException] = []
+
+        def work() -> None:
+            try:
+                while True:
+                    with self._turn:
+                        difference = None if self._over() else next(differences, None)
+                    if difference is None:
+                        return
+                    self._mend(difference)
+            except BaseException as error:  # Ctrl-C, or an error in `progress`: all threads stop
+                errors.append(error)
+                self._cancel.set()
+
+        # No executor: those refuse work when the main thread has ended, and others may still use the store.
+        threads = [threading.Thread(target=work, name="laila-repair") for _ in range(PARALLEL)]
+        try:
+            for thread in threads:
+                thread.start()
+            for thread in threads:
+                thread.join()
+        except BaseException:
+            self._cancel.set()
+            raise
+        if errors:
+            raise errors[0]
+
+    def _result(self) -> RepairReport:
+        report, where = self._report, self._where
+        report.unreachable = {where(id): reason for id, reason in sorted(self._unreachable.items())}
+        report.behind = {where(id): self._behind[id] for id in self._answered}
+        report.left = {where(id): self._left[id] for id in self._answered}
+        report.incomplete = frozenset(self._rebuilding)
+        report.cancelled = self._cancel.is_set()
+        report.seconds = time.monotonic() - self._started
+        return report
+
+    def accept_loss(self, name: str, view: Configuration) -> VersionInfo | None:
+        where = view.where
+        (found,), failed = self._stat([name], view)
+        if len(found) * 2 <= len(where):
+            raise QuorumLost(
+                f"{len(found)} of {len(where)} replicas answer; accept the loss of {name!r} only when more do: the "
+                "others may have it",
+                needed=len(where) // 2 + 1,
+                reasons={where[id]: reason for id, reason in failed.items()},
+            )
+        if view.beyond_repair(set(filter(self._register.members.rebuilding, where))):
+            raise QuorumLost(
+                f"cannot accept {name!r}: too many replicas are being rebuilt. {LOST_MAJORITY}",
+                needed=view.needed(READ),
+            )
+        marks = _marks(found)
+        best = _newest(found)
+        # A file that was put back by hand counts when its mark is cleared.
+        self._ask(marks, lambda id, replica: replica.clear_suspect(name, best and best[0], marks[id]))
+        (found,), _ = self._stat([name], view, found)
+        if (best := _newest(found)) is None:
+            return None
+        copy = self._register.crowd.replicas[best[1]].fetch(name, view.number)
+        if copy is None:
+            raise QuorumLost(f"version {best[0]} of {name!r} went away while it was accepted; try again")
+        self._put(view, name, copy, found, marks)
+        return copy.stand
+
+    # -- one name ----------------------------------------------------------------------------------------
+
+    def _mend(self, difference: TreeDifference) -> None:
+        name, found, report = difference.name, dict(difference.found), self._report
+        lacking = difference.behind | {id for id, one in found.items() if isinstance(one, Suspect)}
+        with self._mutex:
+            self._behind.update(lacking)
+        self._tell(name, COMPARE)
+        mine = {id for id in lacking if self._targets is None or id in self._targets}
+        if self._cancel.is_set():
+            mine.clear()
+        failed = dict.fromkeys(lacking - mine, "")
+        if mine:
+            try:
+                failed |= self._under_the_view(lambda view: self._mend_once(view, name, found, mine))
+            except Exception as error:  # an error must not stop the other names
+                failed |= dict.fromkeys(mine, _in_words(error))
+                with self._mutex:
+                    report.unknown += 1
+        with self._mutex:
+            self._left.update(list(failed))
+            for id, reason in failed.items():
+                if reason and id not in self._unreachable and not self._cancel.is_set():
+                    report.failures += 1
+                    if len(report.failed) < LISTED:
+                        report.failed.append(Problem(name, self._where(id), reason))
+        self._tell(name, REPAIR)
+
+    def _mend_once(
+        self, view: Configuration, name: str, found: dict[str, Found], ids: set[str]
+    ) -> dict[str, str]:
+        """Repair one name on these replicas. Return the replicas for which it failed, with reasons."""
+        failed: dict[str, str] = {}
+        for _ in range(_ATTEMPTS):
+            copy, doubted = self._newest(view, name, found, ids)
+            trouble, unsettled = self._bring(view, name, copy, doubted, found, ids)
+            failed |= trouble
+            if not unsettled:
+                return failed
+            # These became suspect only now, so the quorum read may have included them.
+            found, ids = found | unsettled, set(unsettled)
+        return failed | dict.fromkeys(ids, "it became suspect again while it was repaired")
+
+    def _newest(
+        self, view: Configuration, name: str, found: Mapping[str, Found], ids: set[str]
+    ) -> tuple[VersionFile | None, dict[str, str]]:
+        """Return the newest version, and the replicas in `ids` whose marks it cannot clear, with reasons.
+
+        Without a read quorum, the replicas that answer are read, if that suffices for one of `ids`. Raises QuorumLost.
+        """
+        lost = QuorumLost("the replicas that answer and count are no read quorum")
+        asked = set(self._reachable(view)) - self._rebuilding.keys()
+        if view.enough(READ, asked):
+            tags = {id: one.tag for id, one in found.items() if isinstance(one, VersionInfo)}
+            holders = [id for id, tag in tags.items() if tag == max(tags.values())]
+            try:
+                return self._register.read(name, spread=False, holders=holders), {}
+            except QuorumLost as error:
+                lost = error
+        (there,), silent = self._stat([name], view, asked)
+        if self._from_survivors and silent:
+            raise lost
+        sure = [id for id, one in there.items() if not isinstance(one, Suspect)]
+        doubted = {id: str(lost) for id in ids if id in sure or not self._covered(view, sure, id)}
+        if len(doubted) == len(ids):
+            with self._mutex:
+                self._report.quorum_failures += 1
+            stamps, failed = self._identities(self._reachable(view))
+            if not view.enough(READ, stamps) and not self._cancel.is_set():
+                self._hopeless = True
+                self._leave_out(failed)
+            raise lost
+        if not sure:  # in a recovery: no survivor has a version that counts
+            return None, doubted
+        members = tuple(member for member in view if member.id in sure)
+        everyone = Quorums(write=len(members), read=len(members))
+        among = replace(view, members=members, next=(), quorums=everyone)
+        return self._register.read(name, spread=False, among=among), doubted
+
+    def _covered(self, view: Configuration, sure: Collection[str], id: str) -> bool:
+        """Return whether every write that this replica acknowledged is also on one of `sure`.
+
+        A new replica, which is not among the members yet, cannot have acknowledged a write that they do not know.
+        """
+        if self._from_survivors:
+            return not self._unreachable  # the operator accepts a loss, but only of what no replica has
+        new = id in self._rebuilding and all(member.id != id for member in view.members)
+        return view.enough(READ, sure) or all(
+            sum(member.id not in sure for member in group) < view.quorums.of(WRITE, len(group))
+            for group in ((view.members,) if new else view.groups)
+        )
+
+    def _bring(
+        self,
+        view: Configuration,
+        name: str,
+        copy: VersionFile | None,
+        doubted: Mapping[str, str],
+        found: Mapping[str, Found],
+        ids: set[str],
+    ) -> tuple[dict[str, str], dict[str, Found]]:
+        """Put it to the replicas in `ids` that lack it. Return the failures and the newly suspect replicas."""
+        failed = {id: self._unreachable[id] for id in ids if id in self._unreachable}
+        # A replica that is being rebuilt answers Suspect for every name.
+        there = {id: found[id] for id in ids & self._rebuilding.keys() if id not in failed}
+        (answered,), silent = self._stat([name], view, ids - self._rebuilding.keys())
+        there |= answered
+        # Another mark means another loss, perhaps after the quorum read.
+        before = dict(_marks(found).items() & _marks(there).items())
+        lacking = {id for id, one in there.items() if copy is not None and _less(one, copy.stand.tag)}
+        doubted = {id: doubted[id] for id in doubted.keys() & (before.keys() | self._rebuilding.keys())}
+        marks = {id: mark for id, mark in before.items() if id not in doubted}
+        size = 0 if copy is None else copy.size
+        if not lacking or self._rate.take(size * len(lacking), self._cancel):
+            wrong = self._put(view, name, copy, lacking, marks)
+            with self._mutex:
+                self._report.transferred += len(lacking - wrong.keys())
+                self._report.bytes += len(lacking - wrong.keys()) * size
+        else:
+            wrong = dict.fromkeys(lacking | marks.keys(), _GIVEN_UP)
+        failed = {**doubted, **failed, **silent, **wrong}
+        unsettled = {id: there[id] for id in _marks(there).keys() - before.keys() - failed.keys()}
+        for id in sorted((lacking | marks.keys()) - failed.keys() - unsettled.keys()):
+            version = copy.stand.sequence if copy is not None and id in lacking else 0
+            with self._mutex:
+                self._report.repairs += 1
+                if len(self._report.repaired) < LISTED:
+                    self._report.repaired.append(
+                        Repaired(name, self._where(id), version, _was(found.get(id)))
+                    )
+        return failed, unsettled
+
+    # -- calls -------------------------------------------------------------------------------------------
+
+    def _identities(self, ids: Iterable[str]) -> tuple[dict[str, ReplicaIdentity], dict[str, str]]:
+        """Ask these members for their stamps. Replicas that are blank or not this member fail."""
+        return self._ask(ids, partial(verify_identity, self._view))
+
+    def _stat(
+        self, names: list[str], view: Configuration, ids: Iterable[str] | None = None
+    ) -> tuple[list[dict[str, Found]], dict[str, str]]:
+        """Ask all members, or these ones, for the state of each name."""
+        asked = [id for id in (self._reachable(view) if ids is None else ids) if id not in self._unreachable]
+        found, failed = self._ask(asked, lambda id, replica: replica.stat(names, view.number))
+        return [{id: stands[place] for id, stands in found.items()} for place in range(len(names))], failed
+
+    def _put(
+        self,
+        view: Configuration,
+        name: str,
+        copy: VersionFile | None,
+        lacking: Collection[str],
+        marks: Mapping[str, str],
+    ) -> dict[str, str]:
+        """Put the newest version to the replicas that lack it, and clear suspect marks, in parallel. Return failures.
+
+        `copy`: None when there is no version. `marks`: by id, the mark that was seen before the copy was read.
+        """
+        tag = None if copy is None else copy.stand.tag
+
+        def call(id: str, replica: Replica) -> None:
+            if copy is not None and id in lacking:
+                there = replica.put(copy, view.number).tag
+                if there < copy.stand.tag:
+                    raise ArtifactError(f"it acknowledged version {tag} and says that it has {there}")
+            if id in marks:
+                replica.clear_suspect(name, tag, marks[id])
+
+        return self._ask({*lacking, *marks}, call, "put")[1]
+
+    def _ask(
+        self,
+        ids: Iterable[str],
+        call: Callable[[str, Replica], T],
+        kind: str = "",
+    ) -> tuple[dict[str, T], dict[str, str]]:
+        """Return the answers, and the reasons of the replicas that failed. Cancelling ends the wait.
+
+        Failures are counted per `kind` of call, because a full disk can still be read. An error about one name does
+        not count. Raises MembershipStale when a replica does.
+        """
+        answers = self._register.crowd.ask(
+            ids, call, TimeLimit(self._timeout), lambda answers: self._cancel.is_set()
+        )
+        if answers.outdated is not None:
+            raise answers.outdated
+        errors = dict(answers.failed)
+        if not self._cancel.is_set():
+            errors |= dict.fromkeys(answers.silent, DeadlineExceeded(f"no answer within {self._timeout:g} s"))
+        failed = {id: _in_words(error) for id, error in errors.items()}
+        with self._mutex:
+            for id in answers.got:
+                self._strikes[id, kind] = 0
+            for id, error in errors.items():
+                if not isinstance(error, ArtifactError):
+                    self._strikes[id, kind] += STRIKES if id in answers.silent else 1
+                if self._strikes[id, kind] >= STRIKES:
+                    self._unreachable.setdefault(id, failed[id])
+        return answers.got, dict.fromkeys(answers.silent, _GIVEN_UP) | failed
+
+    def _under_the_view(self, work: Callable[[Configuration], T]) -> T:
+        return self._register.under_the_view(work, pauses=(), wait=False)
+
+    def _reachable(self, view: Configuration) -> list[str]:
+        return [id for id in view.where if id not in self._unreachable]
+
+    def _leave_out(self, reasons: Mapping[str, str]) -> None:
+        """Do not call these replicas again."""
+        with self._mutex:
+            for id, reason in reasons.items():
+                self._unreachable.setdefault(id, reason)
+
+    # -- rebuilt replicas --------------------------------------------------------------------------------
+
+    def _unchanged(self, asked: Collection[str]) -> set[str]:
+        """Return the replicas of `asked` that still answer and have the same stamp as at the start."""
+        last, failed = self._identities(id for id in asked if id not in self._unreachable)
+        changed = {id for id, stamp in last.items() if stamp != self._stamps[id]}
+        self._leave_out(failed | dict.fromkeys(changed, "its disk was exchanged meanwhile"))
+        return last.keys() - changed
+
+    def _complete(self, asked: set[str]) -> None:
+        """Mark rebuilt replicas as complete, if this pass compared all names with enough other replicas."""
+        others = asked - self._rebuilding.keys()
+        for id, stamp in self._rebuilding.items():
+            wanted = self._targets is None or id in self._targets
+            whole = id in asked and id not in self._unreachable and not self._left[id]
+            if wanted and whole and self._covered(self._view, others, id):
+                marked, _ = self._ask([id], partial(_mark_complete, stamp))
+                if marked.get(id):
+                    self._report.rebuilt.append(self._where(id))
+
+    # -- parts -------------------------------------------------------------------------------------------
+
+    def _over(self) -> bool:
+        return self._hopeless or self._cancel.is_set()
+
+    def _tell(self, name: str, phase: str, done: int | None = None) -> None:
+        with self._telling:  # one at a time, and in order
+            with self._mutex:
+                if done is not None:
+                    self._done = self._total = done
+                total = max(self._total, self._done)
+                progress = Progress(self._done, total, self._report.bytes, name, phase)
+            if self._progress is not None:
+                self._progress(progress)
+
+    def _where(self, id: str) -> str:
+        return self._members.get(id, id)
+
+
+def _mark_complete(stamp: ReplicaIdentity, id: str, replica: Replica) -> bool:
+    return replica.mark(replace(stamp, rebuilding=False), stamp)
+
+
+def _marks(found: Mapping[str, Found]) -> dict[str, str]:
+    """The suspect marks, by replica."""
+    return {id: one.mark for id, one in found.items() if isinstance(one, Suspect)}
+
+
+def _newest(found: Mapping[str, Found]) -> tuple[Tag, str] | None:
+    """Return the newest tag, and a replica that has it."""
+    return max(((one.tag, id) for id, one in found.items() if isinstance(one, VersionInfo)), default=None)
+
+
+def _less(found: Found, tag: Tag) -> bool:
+    return not isinstance(found, VersionInfo) or found.tag < tag
+
+
+def _was(found: Found) -> str:
+    if found is None:
+        return "missing"
+    return "unsure" if isinstance(found, Suspect) else "stale"
+
+
+def _in_words(error: Exception) -> str:
+    return str(error) if isinstance(error, LailaError) else f"{type(error).__name__}: {error}"

@@ -1,0 +1,373 @@
+"""The results of repairs and scrubs, and the state of a store's replicas: of each replica, and of each name."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from laila.errors import LailaError, MixedReplicas
+from laila.stores.replicated.members.reachability import ask_nodes
+from laila.stores.replicated.model.configuration import READ, WRITE, Configuration, Member, SignedMembership
+from laila.stores.replicated.model.quorum_call import Responses
+from laila.stores.replicated.model.replica import Health, Replica
+from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo, suspect_marks
+from laila.stores.replicated.storage.clones import is_probe
+from laila.stores.replicated.storage.merkle_tree import TreeDifference, TreeWalk
+
+if TYPE_CHECKING:
+    from laila.stores.replicated.members.member_connections import MemberConnections
+
+LISTED = 10_000
+"""Maximum repairs, failures and damaged files in a report; further ones are only counted."""
+COMPARE, REPAIR, SCRUB = "compare", "repair", "scrub"
+OK, BEHIND, REBUILDING, UNREACHABLE, FOREIGN = "ok", "behind", "rebuilding", "unreachable", "foreign"
+
+
+# -- repairs and scrubs -----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The progress of a repair or a scrub: `done` of `total` names, `bytes` so far, and the last name.
+
+    `phase`: "compare", "repair" or "scrub".
+    """
+
+    done: int
+    total: int
+    bytes: int
+    name: str
+    phase: str
+
+
+@dataclass(frozen=True, slots=True)
+class Repaired:
+    """A replica that has the newest version of a name now. `version` is 0 when only a suspect mark was cleared."""
+
+    name: str
+    replica: str
+    version: int
+    was: str
+    """"missing", "stale" or "unsure"."""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """A name that is damaged on a replica, or could not be repaired there, and why."""
+
+    name: str
+    replica: str
+    reason: str
+
+
+@dataclass(slots=True)
+class RepairReport:
+    """The result of a repair, which fills it in. Replicas are named by their locations."""
+
+    number: int
+    """The number of the membership at the start."""
+    looked: int = 0
+    """Names that were compared."""
+    transferred: int = 0
+    """Copies that were put to replicas."""
+    bytes: int = 0
+    repairs: int = 0
+    """The number of all repairs, also those that are not listed in `repaired`."""
+    repaired: list[Repaired] = field(default_factory=list)
+    failures: int = 0
+    """The number of all failures, also those that are not listed in `failed`."""
+    failed: list[Problem] = field(default_factory=list)
+    unreachable: dict[str, str] = field(default_factory=dict)
+    """Replicas that did not answer, or not until the end, with reasons."""
+    rebuilt: list[str] = field(default_factory=list)
+    """Replicas that lacked everything, or were new, and are complete now."""
+    quorum_failures: int = 0
+    """Names without a read quorum."""
+    unknown: int = 0
+    """Names whose newest version could not be found."""
+    behind: dict[str, int] = field(default_factory=dict)
+    """For each replica that answered: names whose newest version it lacked before."""
+    left: dict[str, int] = field(default_factory=dict)
+    """The same, afterwards."""
+    cancelled: bool = False
+    complete: bool = False
+    """All names were compared, on the replicas that answered."""
+    seconds: float = 0.0
+    asked: frozenset[str] = frozenset()
+    """Member ids of the replicas that answered the whole comparison and lost nothing until its end."""
+    incomplete: frozenset[str] = frozenset()
+    """Member ids of the replicas that were being rebuilt at the start: a missing name there proves nothing."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether every replica has all versions now, within the requested repair."""
+        return not (self.failures or self.unreachable or self.cancelled)
+
+    def caught_up(self, view: Configuration) -> str:
+        """Return why the next members of the joint `view` may lack acknowledged versions; empty when they do not.
+
+        The result is empty when every name that was acknowledged before, or under `view`, is certainly on a write
+        quorum of the next members. Three things must be true: all names were compared with so many members of both
+        groups that no write was acknowledged without one of them; the newest version of each name was found; and a
+        write quorum of the next members has all of these versions.
+        """
+        if self.number != view.number:
+            return f"the comparison was made under membership {self.number}, and {view.number} is asked for"
+        if self.cancelled:
+            return "it was given up"
+        problem = self._lacking(view)
+        return f"{problem}: {self._troubles(view) or 'the others do not count'}" if problem else ""
+
+    def _lacking(self, view: Configuration) -> str:
+        if not self.complete:
+            return "the comparison did not finish"
+        for group, which in ((view.members, "present"), (view.next, "next")):
+            telling = [one for one in group if one.id in self.asked and one.id not in self.incomplete]
+            least = min(
+                view.quorums.of(READ, len(group)), len(group) - view.quorums.of(WRITE, len(group)) + 1
+            )
+            if len(telling) < least:
+                return f"{len(telling)} of the {len(group)} {which} members listed all their names, and {least} have to"
+        if self.unknown:
+            return f"the newest version of {self.unknown} names is not known"
+        fit = [one for one in view.next if self._has_all(one)]
+        needed = view.quorums.of(WRITE, len(view.next))
+        if len(fit) < needed:
+            return f"{len(fit)} of the {len(view.next)} next members have every name, and {needed} have to"
+        return ""
+
+    def _has_all(self, member: Member) -> bool:
+        whole = member.id not in self.incomplete or member.where in self.rebuilt
+        lacks = self.left.get(member.where, 0)
+        return whole and member.id in self.asked and member.where not in self.unreachable and not lacks
+
+    def _troubles(self, view: Configuration) -> str:
+        """Describe the errors: one reason per replica."""
+        reasons = {
+            member.where: "it is being rebuilt"
+            for member in view
+            if member.id in self.incomplete and member.where not in self.rebuilt
+        }
+        reasons |= {where: f"it lacks {lacks} names" for where, lacks in self.left.items() if lacks}
+        reasons |= {one.replica: f"{one.name!r}: {one.reason}" for one in reversed(self.failed)}
+        reasons |= self.unreachable
+        return "; ".join(f"{where or 'a name'}: {reason}" for where, reason in sorted(reasons.items()))
+
+    def as_dict(self) -> dict[str, Any]:
+        """For JSON."""
+        words = {"ok": self.ok, **asdict(self), "seconds": round(self.seconds, 3)}
+        for inner in ("number", "asked", "incomplete"):
+            del words[inner]
+        return words
+
+
+@dataclass(slots=True)
+class ScrubReport:
+    """The result of a scrub, which fills it in."""
+
+    looked: int = 0
+    """Files that were read."""
+    bytes: int = 0
+    damaged: list[Problem] = field(default_factory=list)
+    unreachable: dict[str, str] = field(default_factory=dict)
+    repair: RepairReport | None = None
+    """The repair of the damaged versions; None when there were none."""
+    cancelled: bool = False
+    seconds: float = 0.0
+
+    @property
+    def ok(self) -> bool:
+        """Whether everything was read and all damage was repaired."""
+        mended = self.repair.ok if self.repair is not None else not self.damaged
+        return mended and not self.unreachable and not self.cancelled
+
+    def as_dict(self) -> dict[str, Any]:
+        """For JSON."""
+        repair = None if self.repair is None else self.repair.as_dict()
+        return {"ok": self.ok, **asdict(self), "repair": repair, "seconds": round(self.seconds, 3)}
+
+
+# -- the state of the replicas, for an operator -----------------------------------------------------------
+
+
+def describe(
+    members: MemberConnections, label: Callable[[Member], str], timeout: float | None = None
+) -> dict[str, Any]:
+    """Return the state of the store, whether it has a quorum, and for each replica: where, id, state, names,
+    behind, suspect, quarantined, number (of the membership that it knows), error. `lost` has the count and the first
+    names of those that are suspect on so many replicas that only `accept` helps. JSON-ready. Compares digests and reads
+    no content.
+    """
+    view, answers = _survey(members, timeout)
+    walk = TreeWalk(members.crowd, answers.got, timeout=timeout or members.timeout)
+    behind, suspect = Counter[str](), Counter[str]()
+    rebuilding_ids = {id for id, (rebuilding, _, _) in answers.got.items() if rebuilding}
+    lost = []
+    for difference in walk:
+        if not _is_only_a_probe(difference):
+            behind.update(difference.behind)
+            suspect.update(id for id, found in difference.found.items() if isinstance(found, Suspect))
+            marked = suspect_marks(difference.found).keys()
+            if (
+                marked
+                and not view.beyond_repair(rebuilding_ids)
+                and view.beyond_repair(marked | rebuilding_ids)
+            ):
+                lost.append(difference.name)
+    errors = answers.reasons({}) | walk.unreachable
+    rows = []
+    for member in view:
+        id = member.id
+        row: dict[str, Any] = {"where": label(member), "id": id, "error": errors.get(id, "")}
+        numbers: tuple[int | None, ...] = (None,) * 5
+        if id in errors:
+            row["state"] = FOREIGN if isinstance(answers.failed.get(id), MixedReplicas) else UNREACHABLE
+        else:
+            rebuilding, quarantined, number = answers.got[id]
+            row["state"] = REBUILDING if rebuilding else BEHIND if behind[id] or suspect[id] else OK
+            numbers = (walk.counts.get(id, 0), behind[id], suspect[id], quarantined, number)
+        row |= zip(("names", "behind", "suspect", "quarantined", "number"), numbers, strict=True)
+        rows.append(row)
+    counting = [row["id"] for row in rows if row["state"] in (OK, BEHIND)]
+    return {
+        "store": view.store,
+        "number": view.number,
+        "changing": bool(view.next),
+        "fit": len(counting),
+        "count": len(rows),
+        "needed": max(view.needed(READ), view.needed(WRITE)),
+        "quorum": view.enough(READ, counting) and view.enough(WRITE, counting),
+        "lost": {"count": len(lost), "names": sorted(lost)[:LISTED]},
+        "replicas": rows,
+    }
+
+
+def _survey(
+    members: MemberConnections, timeout: float | None
+) -> tuple[Configuration, Responses[tuple[bool, int, int]]]:
+    """Return the newest membership that a member knows, and the answer of each of its members: whether it is being
+    rebuilt, the number of names in its quarantine, and the number of its membership.
+    """
+    documents: dict[int, SignedMembership] = {}
+
+    def call(id: str, replica: Replica) -> tuple[bool, int, int]:
+        raw, number = replica.membership(), 0
+        if raw is not None:
+            document = SignedMembership.read(raw, members.trust)
+            number = document.view.number
+            documents[number] = document
+        return replica.stamp().rebuilding, len(replica.quarantined()), number
+
+    while True:
+        view = members.view
+        answers = members.ask(call, timeout)
+        newest = max((number for _, _, number in answers.got.values()), default=0)
+        if newest > view.number:  # an idle node learns of new members and addresses only in this way
+            with contextlib.suppress(LailaError):  # a member that cannot be opened is reported as unreachable
+                members.take(documents[newest])
+        if members.view is view:
+            return view, answers
+
+
+def add_reachability(members: MemberConnections, rows: list[dict[str, Any]], timeout: float) -> None:
+    """Add `cannot_reach` to the rows of `describe`: the members that answer this program but not the node of this
+    replica, by their address in the membership, with the reason.
+    """
+    where = members.view.where
+    answers = ask_nodes(members, [row["id"] for row in rows if not row["error"]], timeout)
+    errors = answers.reasons({})
+    for row in rows:
+        failed = answers.got.get(row["id"], {})
+        row["cannot_reach"] = {where.get(id, id): reason for id, reason in failed.items()}
+        if row["id"] in errors:
+            row["error"] = f"it did not report whether it reaches the other nodes: {errors[row['id']]}"
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The result of a comparison. `names`: the number on the fullest replica. `differing`: for each name that
+    differs, the state on each replica, by label: version, digest, gone, error. `unreachable`: the replicas that could
+    not be asked, with reasons.
+    """
+
+    names: int
+    differing: Mapping[str, Mapping[str, Mapping[str, Any]]]
+    unreachable: Mapping[str, str]
+    exchanges: int
+    """Requests to the replica that was asked most often."""
+
+    @property
+    def ok(self) -> bool:
+        """Whether all replicas answered and agree."""
+        return not self.differing and not self.unreachable
+
+    def as_dict(self) -> dict[str, Any]:
+        """For JSON."""
+        return {"ok": self.ok, **asdict(self)}
+
+
+def compare_all(members: MemberConnections, label: Callable[[Member], str]) -> Comparison:
+    """Compare all names of all members."""
+    labels = {member.id: label(member) for member in members.view}
+    walk = TreeWalk(members.crowd, labels, timeout=members.timeout)
+    differing = {
+        one.name: {labels[id]: _version(found) for id, found in one.found.items()}
+        for one in walk
+        if not _is_only_a_probe(one)
+    }
+    unreachable = {labels[id]: reason for id, reason in walk.unreachable.items()}
+    return Comparison(walk.names, differing, unreachable, max(walk.exchanges.values(), default=0))
+
+
+def _is_only_a_probe(difference: TreeDifference) -> bool:
+    return all(found is None or is_probe(difference.name, found) for found in difference.found.values())
+
+
+def _version(found: Found) -> dict[str, Any]:
+    if isinstance(found, VersionInfo):
+        return {"version": found.sequence, "digest": found.tag.digest, "gone": found.gone, "error": ""}
+    error = found.reason if isinstance(found, Suspect) else "it has never had it"
+    return {"version": 0, "digest": "", "gone": False, "error": error}
+
+
+def compare(answers: Responses[Health], labels: Mapping[str, str]) -> dict[str, dict[str, Any]]:
+    """Return the comparison by replica label: exists, valid, version, digest, lag, error.
+
+    `lag` is the number of versions behind the newest; None when unknown. A forgotten name does not exist; a replica
+    that has its tombstone is valid.
+    """
+    valid = [one.found for one in answers.got.values() if one.valid and isinstance(one.found, VersionInfo)]
+    newest = max(valid, key=lambda stand: stand.tag, default=None)
+    reasons = answers.reasons({})
+    empty = {"exists": False, "valid": False, "version": 0, "digest": "", "lag": None, "error": ""}
+    results = {}
+    for id, label in labels.items():
+        health = answers.got.get(id)
+        silent = {"error": reasons.get(id, "it is not open here")}
+        results[label] = empty | (silent if health is None else _row(health, newest))
+    return results
+
+
+def _row(health: Health, newest: VersionInfo | None) -> dict[str, Any]:
+    """Return what differs from the row of a replica that does not answer."""
+    found, error = health.found, health.error
+    if found is None:
+        forgotten = newest is not None and newest.gone
+        error = "" if newest is None or forgotten else "it has never had it"
+        return {"valid": forgotten, "lag": 0 if newest is None else newest.sequence, "error": error}
+    if isinstance(found, Suspect):
+        return {"exists": True, "error": error or found.reason}
+    row = {"exists": True, "version": found.sequence, "digest": found.tag.digest, "error": error}
+    if not health.valid or newest is None:
+        return row
+    lag = newest.sequence - found.sequence
+    if not error and found.tag < newest.tag:
+        error = (
+            f"it is {lag} versions behind"
+            if lag
+            else f"it has another version {found.sequence}, which came second to that of {newest.tag.writer[:8]}"
+        )
+    return row | {"exists": not found.gone, "valid": True, "lag": lag, "error": error}

@@ -1,0 +1,282 @@
+"""The index of a directory replica: the version of each name, read from the heads of the files that changed.
+
+- A file counts as unchanged while its fingerprint proves that. Otherwise its head is read and its signatures are
+  verified. After a start, the saved index (saved_index.py) has the fingerprints. Whether a writer is trusted is
+  decided anew.
+- A file that another program wrote is made durable before it is reported: its directory is synced first. So no
+  decision is based on a version that a power failure removes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Container, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from typing import Self
+
+from laila.artifacts import TrustSet, read_head
+from laila.artifacts.layout import unpack_file_header
+from laila.common.name_rules import is_name, refuse_case_clash
+from laila.common.system.durable_files import sync_directory, sync_file
+from laila.errors import ArtifactError, BadName, LailaError, StorageError, UntrustedSigner
+from laila.stores.replicated.model.versions import Suspect, VersionInfo
+from laila.stores.replicated.storage import saved_index
+from laila.stores.replicated.storage.directory_layout import DirectoryLayout
+from laila.stores.replicated.storage.known_names import KnownNames, Slot
+from laila.stores.shared.store_directory import SUFFIX, Fingerprint
+
+_ATTEMPTS = 20
+WORTH_SAVING = 200
+"""Minimum names that changed since the index was saved, for saving it again; also a sixteenth of all names."""
+_BATCH = 1000
+"""Names that are read before their directories are synced."""
+_SEVERAL = 3
+"""Names from which on the marks are listed once. A listing takes several system calls, and each name saves two."""
+
+
+@dataclass(frozen=True, slots=True)
+class File:
+    """One file as it was when its head was read. `ours`: set when only this process cannot use the file; the class of
+    the error that it must raise before it touches the file.
+    """
+
+    fingerprint: Fingerprint
+    found: VersionInfo | Suspect
+    ours: type[LailaError] | None = None
+    certificate: bytes | None = field(default=None, compare=False)
+    """The certificate of the writer's key, as the file has it."""
+    put_here: bool = field(default=False, compare=False)
+    """Whether this process has put it. Then its digest was verified; that of a head is only what the footer says."""
+
+
+@dataclass(frozen=True, slots=True)
+class IndexEntry(Slot):
+    """The state of one name: live file, tombstone and suspect mark."""
+
+    live: File | None = None
+    gone: File | None = None
+
+    @classmethod
+    def of(cls, live: File | None, gone: File | None, fear: Suspect | None) -> Self:
+        files = [file for file in (live, gone) if file is not None]
+        stands = [file.found for file in files if isinstance(file.found, VersionInfo)]
+        reasons = [file.found.reason for file in files if isinstance(file.found, Suspect)]
+        return cls(
+            max(stands, key=lambda stand: stand.tag, default=None),
+            fear,
+            reasons[0] if reasons else "",
+            any(file.ours is not None for file in files),
+            clash=bool(reasons) and any(file.ours is BadName for file in files),
+            live=live,
+            gone=gone,
+        )
+
+
+_NOTHING = IndexEntry()
+
+
+@dataclass(eq=False, repr=False)
+class Index:
+    """The names of one directory. Safe under threads; notices changes by other processes. Raises OSError."""
+
+    _layout: DirectoryLayout
+    _trust: TrustSet
+    _known: KnownNames[IndexEntry]
+    _state: Path | None = None
+
+    def __post_init__(self) -> None:
+        self._saved: dict[str, saved_index.Entry] | None = None
+        """By path; from the beginning of the first scan to its end."""
+        self._changes_saved = 0
+
+    def scanned(self) -> None:
+        """End a scan: save the index if many names have changed."""
+        self._saved = {}
+        changes, entries = self._known.changes, self._known.slots()
+        if changes - self._changes_saved < max(WORTH_SAVING, len(entries) // 16):
+            return
+        self._changes_saved = changes
+        files = [(self._layout.live_file(name), entry.live) for name, entry in entries.items()]
+        files += [(self._layout.gone_file(name), entry.gone) for name, entry in entries.items()]
+        saved_index.save(
+            self._layout.root,
+            self._state,
+            (
+                (path, (file.fingerprint.facts, file.found, file.certificate))
+                for path, file in files
+                if file is not None and isinstance(file.found, VersionInfo) and not file.fingerprint.unsettled
+            ),
+        )
+
+    def changed(self) -> list[str]:
+        """Return the names whose files or marks may have changed since their state was kept."""
+        fears = self._layout.marked()
+        entries = self._known.slots()
+        live = _listed(self._layout.root, entries)
+        gone = _listed(self._layout.gone, entries)
+        if self._saved is None and len(live) + len(gone) >= WORTH_SAVING:
+            self._saved = saved_index.load(self._layout.root, self._state)
+        changed = [name for name in {*live, *gone, *fears} if name not in entries]
+        changed += [
+            name
+            for name, entry in entries.items()
+            if entry.doubt
+            or entry.fear is not None  # another mark may be there by now
+            or name in fears
+            or not unchanged(entry.live, live.get(name))
+            or not unchanged(entry.gone, gone.get(name))
+        ]
+        return changed
+
+    def stat(self, names: Iterable[str]) -> Iterator[tuple[str, IndexEntry]]:
+        """Yield each name with its state now."""
+        left = iter(names)
+        while some := list(islice(left, _BATCH)):
+            now, live, gone = {}, False, False
+            same = self._unchanged(some) if len(some) >= _SEVERAL else {}
+            for name in some:
+                known = same.get(name) or self._known.get(name) or _NOTHING
+                entry = now[name] = known if name in same else self._look(name, known)
+                if entry is not known:
+                    live, gone = (
+                        live or _other(entry.live, known.live),
+                        gone or _other(entry.gone, known.gone),
+                    )
+            if live:
+                sync_directory(self._layout.root)
+            if gone:
+                sync_directory(self._layout.gone)
+            yield from now.items()
+
+    def _unchanged(self, names: Iterable[str]) -> dict[str, IndexEntry]:
+        """Return the names that still have nothing but the live file that was read last; none while any has a mark.
+
+        One listing of the marks replaces two looks for each name. It follows the tombstones, which are marked before
+        they go to quarantine. The live files come last: an unchanged one was there all the time.
+        """
+        layout, plain = self._layout, {}
+        for name in names:
+            entry = self._known.get(name)
+            if entry is None or entry.gone or entry.fear or entry.doubt:
+                continue
+            if _status(layout.gone_file(name)) is None:
+                plain[name] = entry
+        if not plain or layout.marked():
+            return {}
+        return {
+            name: one for name, one in plain.items() if unchanged(one.live, _status(layout.live_file(name)))
+        }
+
+    def _look(self, name: str, known: IndexEntry) -> IndexEntry:
+        fear = self._layout.mark_of(name)  # it may be cleared, or set, while the files are read
+        live, gone = self._both(name, known)
+        fear = self._layout.mark_of(name) or fear
+        if live is known.live and gone is known.gone and fear is known.fear and not known.doubt:
+            return known
+        return IndexEntry.of(live, gone, fear)
+
+    def _both(self, name: str, known: IndexEntry) -> tuple[File | None, File | None]:
+        """Return the live file and the tombstone.
+
+        The tombstone is read first: a new live version is in place before the tombstone is removed. If there is
+        neither, a new tombstone may have replaced the live version in between.
+        """
+        live_path, gone_path = self._layout.live_file(name), self._layout.gone_file(name)
+        for _ in range(_ATTEMPTS):
+            gone = self._read(gone_path, name, known.gone)
+            live = self._read(live_path, name, known.live)
+            if gone is not None or live is not None or not os.path.lexists(gone_path):
+                break
+        return live, gone
+
+    def _read(self, path: str, name: str, known: File | None) -> File | None:
+        for _ in range(_ATTEMPTS):
+            try:
+                status = os.lstat(path)
+                if unchanged(known, status):
+                    return known
+                fingerprint = Fingerprint.of(status)
+                if saved := self._as_saved(path, fingerprint):
+                    return saved
+                file = File(fingerprint, *self._judged(path, name, status, known))
+                if Fingerprint.of(os.lstat(path)) == fingerprint:
+                    return file
+            except FileNotFoundError:
+                if not os.path.lexists(path):  # else it was replaced just now
+                    return None
+        return File(fingerprint, Suspect(f"{path} changes all the time"), ours=StorageError)
+
+    def _as_saved(self, path: str, fingerprint: Fingerprint) -> File | None:
+        """Return a file as the saved index has it, if it is unchanged and its writer is still trusted."""
+        facts, stand, certificate = (self._saved or {}).get(path, ((), None, None))
+        if stand is None or facts != fingerprint.facts:
+            return None
+        if not self._trust.trusts(bytes.fromhex(stand.tag.writer), certificate):
+            return None
+        self._changes_saved += 1
+        return File(fingerprint, stand, None, certificate)
+
+    def _judged(
+        self, path: str, name: str, status: os.stat_result, known: File | None
+    ) -> tuple[VersionInfo | Suspect, type[LailaError] | None, bytes | None]:
+        """Return the fields of a `File`: its version or why it is suspect, `ours`, and `certificate`."""
+        if not stat.S_ISREG(status.st_mode):
+            return Suspect(f"{path} is no regular file"), None, None
+        try:
+            head = read_head(path)
+            stand = VersionInfo.of(head, head.size, unpack_file_header(head.header).modified / 1e6)
+            if known is not None and known.found == stand:
+                return known.found, None, known.certificate  # read again only because the file is so new
+            head.require(self._trust)
+        except UntrustedSigner as error:
+            return Suspect(str(error)), UntrustedSigner, None
+        except ArtifactError as error:
+            return Suspect(str(error)), None, None
+        if head.version is not None and head.version.name != name:
+            try:
+                refuse_case_clash(Path(path), name, head.version.name)
+            except BadName as clash:  # the file is intact, so it must not go to quarantine
+                return Suspect(str(clash)), BadName, None
+            reason = f"{path} is version {head.sequence} of {head.version.name!r}, not one of {name!r}"
+            return Suspect(reason), None, None
+        if head.version is None:  # written in place by a program that does not sync
+            sync_file(path)
+        return stand, None, None if head.version is None else head.version.certificate
+
+
+def _listed(directory: Path, known: Container[str]) -> dict[str, os.stat_result]:
+    """The versions in a directory, by name. Names in `known` are not checked again."""
+    found = {}
+    with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
+        for entry in entries:
+            name = entry.name.removesuffix(SUFFIX)
+            if name != entry.name and (name in known or is_name(name)):
+                try:
+                    found[name] = entry.stat(follow_symlinks=False)
+                except FileNotFoundError:  # replaced or removed just now: `stat` will notice
+                    continue
+    return found
+
+
+def _status(path: str) -> os.stat_result | None:
+    try:
+        return os.lstat(path)
+    except FileNotFoundError:
+        return None
+
+
+def unchanged(file: File | None, status: os.stat_result | None) -> bool:
+    """Return whether a file, and the trust in its signer, are surely unchanged. None is a missing file."""
+    if file is None or status is None:
+        return file is None and status is None
+    if file.ours is UntrustedSigner:  # the trust set may change while the file does not
+        return False
+    return file.fingerprint.proves(status)
+
+
+def _other(file: File | None, known: File | None) -> bool:
+    return file is not None and (known is None or file.fingerprint != known.fingerprint)

@@ -1,0 +1,132 @@
+"""The names of a storage, directory or pool, as they were read last."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field, replace
+from typing import Generic, TypeVar
+
+from laila.stores.replicated.model.replica import MerkleNode
+from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.storage.merkle_tree import NameTree
+
+
+@dataclass(frozen=True, slots=True)
+class Slot:
+    """The state of a name in a storage. An empty one: the name never existed."""
+
+    stand: VersionInfo | None = None
+    """The newest version that can be read."""
+    fear: Suspect | None = None
+    """The suspect mark."""
+    trouble: str = ""
+    """Why something there cannot be read or is not trusted."""
+    ours: bool = False
+    """Whether that is so only for this process: others may trust it."""
+    doubt: str = field(default="", compare=False)
+    """Why the name does not count although it could not be marked, as on a read-only disk."""
+    clash: bool = False
+    """Whether its file is that of a name that differs only in case. Then this name is not stored, and cannot be."""
+
+    @property
+    def found(self) -> Found:
+        if self.fear is not None:
+            return self.fear
+        reason = self.doubt or self.trouble
+        return Suspect(reason) if reason else self.stand
+
+
+S = TypeVar("S", bound=Slot)
+
+
+class KnownNames(Generic[S]):
+    """The state of each name as it was read last, the digest tree, and the newest version that was seen. Safe under
+    threads.
+    """
+
+    def __init__(self, where: str) -> None:
+        self._where = where
+        self._mutex = threading.Lock()
+        self._slots: dict[str, S] = {}
+        self._seen: dict[str, Tag] = {}
+        self._tree = NameTree()
+        self._logged = set[str]()
+        """The names for which the tree may have another state than their slot."""
+        self.changes = 0
+        """How often a name that has a version got another state."""
+
+    def get(self, name: str) -> S | None:
+        return self._slots.get(name)
+
+    def slots(self) -> dict[str, S]:
+        with self._mutex:
+            return dict(self._slots)
+
+    def branches(
+        self,
+        prefixes: Iterable[str],
+        logged: Collection[str] = (),
+        newer: Callable[[str, Found], Found] = lambda name, found: found,
+    ) -> list[MerkleNode]:
+        """Return parts of the digest tree. For the `logged` names it has `newer(name, state)`. Raises BadValue."""
+        with self._mutex:
+            for name in self._logged.union(logged):
+                slot = self._slots.get(name)
+                self._tree.set(name, newer(name, None if slot is None else slot.found))
+            self._logged = set(logged)
+            return [self._tree.branch(prefix) for prefix in prefixes]
+
+    def loss(self, name: str, slot: S) -> str:
+        """Return why a name that has this state now must be marked as suspect, in words; "" if it need not be."""
+        known = self._slots.get(name)
+        if slot.ours or _newly_marked(slot, known):
+            return ""
+        if slot.fear is None and slot.trouble:
+            return slot.trouble
+        seen = self._seen.get(name)
+        if seen is None or (slot.stand is not None and (slot.stand.tag is seen or slot.stand.tag >= seen)):
+            return known.doubt if known is not None and known == slot else ""
+        now = "nothing is" if slot.stand is None else f"version {slot.stand.tag} is"
+        return (
+            f"version {seen} of {name!r} was in {self._where}, and {now} there now: it was removed, or an older one "
+            "was put back"
+        )
+
+    def keep(self, name: str, slot: S) -> None:
+        """Set the state of a name."""
+        if slot.clash:
+            slot = type(slot)()
+        with self._mutex:
+            known = self._slots.get(name)
+            if known is slot and name in self._seen:
+                return
+            self.changes += slot != known and slot.stand is not None
+            if _newly_marked(slot, known):
+                self._seen.pop(name, None)
+            if slot.stand is not None:
+                self._seen[name] = max(slot.stand.tag, self._seen.get(name, slot.stand.tag))
+            if slot.stand is None and slot == type(slot)() and not slot.doubt:
+                self._slots.pop(name, None)
+            else:
+                self._slots[name] = slot
+            self._tree.set(name, slot.found)
+
+    def saw(self, name: str, tag: Tag) -> None:
+        """Remember a version that was in the storage: an older one is a loss from now on."""
+        with self._mutex:
+            self._seen[name] = max(tag, self._seen.get(name, tag))
+
+    def forgive(self, *names: str) -> None:
+        """Forget the versions that were seen of these names, or of all: an older one is no loss any more."""
+        with self._mutex:
+            for name in names or {*self._seen, *self._slots}:
+                self._seen.pop(name, None)
+                slot = self._slots.get(name)
+                if slot is not None and slot.doubt:
+                    self._slots[name] = replace(slot, doubt="")
+
+
+def _newly_marked(slot: Slot, known: Slot | None) -> bool:
+    """Return whether the mark is another one than before. It covers all versions that were seen until then."""
+    return slot.fear is not None and (known is None or known.fear != slot.fear)

@@ -1,0 +1,305 @@
+"""The digest tree (Merkle tree) of a replica's names and versions. Two replicas compare it part by part.
+
+The SHA-256 of a name is its place in the tree. A part contains all names whose hash begins with a prefix; its digest
+covers their hashes and tags. A part of more than `SMALL_PART` names has 256 branches, one per next byte; a smaller
+part is a leaf. The parts depend only on the names, not on the order in which they were added. So equal maps have
+equal digests at every prefix, and different maps have different ones.
+
+- A Suspect entry differs from every other entry, also from a Suspect on another replica. So a comparison finds it.
+- Digests are computed on demand, and only for parts that changed.
+
+All replicas are asked for the same part of the tree at the same time, beginning with the root (`TreeWalk`). A part with
+equal digests is finished. Of a part that differs, the differing branches are requested, many at a time, until a part is
+so small that its answer contains its names. So equal replicas cost one exchange each, and three differing names of
+100,000 a handful.
+- The search is depth first. One exchange requests so many parts that about one mebibyte comes back. So memory is
+  bounded, however many names differ.
+- A replica that does not answer, or gives an invalid answer, is left out from then on. The comparison of the others
+  continues.
+- Writes continue during a comparison, so its result may be outdated. A caller that acts on a difference must check it
+  again, and its action must be harmless when the difference no longer exists.
+"""
+
+from __future__ import annotations
+
+import bisect
+import hashlib
+import re
+import secrets
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from laila.errors import BadValue
+from laila.stores.replicated.model.quorum_call import ReplicaGroup
+from laila.stores.replicated.model.replica import MerkleNode, Replica
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.model.versions import Found, Suspect, VersionInfo
+
+SMALL_PART = 32
+"""Maximum names of a leaf, which is sent with its entries."""
+DIGEST = 16
+DEPTH = 32
+"""Hex digits of a prefix from which on a part cannot be large."""
+NOTHING = bytes(DIGEST)
+"""The digest of a part without names."""
+_PREFIX = re.compile("(?:[0-9a-f]{2}){0,32}", re.ASCII)
+BATCH = 4096
+"""Maximum size of the answer to one exchange, in names of about 250 bytes."""
+_BRANCHES = 256
+_MOST = 16
+"""The digests of a large part are as long as this many names."""
+_BYTES = [bytes([number]) for number in range(_BRANCHES)]
+_ABOVE = b"\xff" * 32
+"""A prefix and these bytes are more than every hash that begins with the prefix."""
+
+
+class NameTree:
+    """The digest tree of a map of names. Not safe under threads."""
+
+    def __init__(self, entries: Iterable[tuple[str, Found]] = ()) -> None:
+        self._entries: dict[bytes, tuple[str, Found]] = {}
+        """The names by their hashes."""
+        self._hashes: list[bytes] = []
+        """The same hashes, in order if `_sorted`."""
+        self._sorted = True
+        self._digests: dict[bytes, bytes] = {}
+        """The digests that were computed, by prefix."""
+        self._salt = secrets.token_bytes(DIGEST)
+        for name, found in entries:
+            self.set(name, found)
+
+    def set(self, name: str, found: Found) -> None:
+        """Set the state of a name; None removes it."""
+        key = hash_of(name)
+        if found is not None:
+            if key not in self._entries:
+                self._hashes.append(key)
+                self._sorted = False
+            self._entries[key] = name, found
+        elif key in self._entries:
+            del self._hashes[self._part(key)[0]]
+            del self._entries[key]
+        if self._digests:
+            for at in range(len(key) + 1):
+                self._digests.pop(key[:at], None)
+
+    def branch(self, prefix: str) -> MerkleNode:
+        """Return the part with this prefix. Raises BadValue unless it is an even number of hex digits, at most 64."""
+        key = _key(prefix)
+        start, end = self._part(key)
+        if end - start > SMALL_PART:
+            branches = b"".join([self._digest(key + byte) for byte in _BYTES])
+            return MerkleNode(prefix, self._digest(key), end - start, branches=branches)
+        entries = tuple(self._entries[hash] for hash in self._hashes[start:end])
+        return MerkleNode(prefix, self._compute(key), end - start, entries=entries)
+
+    def _part(self, key: bytes) -> tuple[int, int]:
+        """Return where the hashes with this prefix begin and end."""
+        if not self._sorted:
+            self._hashes.sort()
+            self._sorted = True
+        start = bisect.bisect_left(self._hashes, key)
+        return start, bisect.bisect_left(self._hashes, key + _ABOVE, start)
+
+    def _digest(self, key: bytes) -> bytes:
+        digest = self._digests.get(key)
+        if digest is None:
+            digest = self._digests[key] = self._compute(key)
+        return digest
+
+    def _compute(self, key: bytes) -> bytes:
+        start, end = self._part(key)
+        if start == end:
+            return NOTHING
+        if end - start > SMALL_PART:
+            digests = [(byte, self._digest(key + byte)) for byte in _BYTES]
+            return _hash(b"part", *(byte + digest for byte, digest in digests if digest != NOTHING))
+        names = self._hashes[start:end]
+        return _hash(b"leaf", *(hash + _bytes_of(self._entries[hash][1], self._salt) for hash in names))
+
+
+def hash_of(name: str) -> bytes:
+    """The place of a name in the tree: its hex digits begin with the prefixes of all its parts."""
+    return hashlib.sha256(name.encode()).digest()
+
+
+def every_name(replica: Replica) -> Iterator[tuple[str, Found]]:
+    """Yield every name with its state, as the replica reports it."""
+    prefixes = [""]
+    while prefixes:
+        asked = prefixes[-_BRANCHES:]
+        del prefixes[-_BRANCHES:]
+        for part in replica.branches(asked):
+            yield from part.entries
+            digests = [part.branches[at : at + DIGEST] for at in range(0, len(part.branches), DIGEST)]
+            prefixes += [f"{part.prefix}{byte:02x}" for byte, one in enumerate(digests) if one != NOTHING]
+
+
+def wrong_parts(parts: Sequence[MerkleNode], prefixes: Sequence[str]) -> str:
+    """Return why these cannot be the parts with these prefixes, as another replica sent them; "" if they can."""
+    if [part.prefix for part in parts] != list(prefixes):
+        return "it was asked for parts of its digest tree and answered with others"
+    for part in parts:
+        if part.branches and (len(part.branches) != 256 * DIGEST or len(part.prefix) >= DEPTH):
+            return f"part {part.prefix!r} of its digest tree is none"
+        if not all(hash_of(name).hex().startswith(part.prefix) for name, _ in part.entries):
+            return f"part {part.prefix!r} of its digest tree holds names of others"
+    return ""
+
+
+def _hash(*pieces: bytes) -> bytes:
+    return hashlib.sha256(b"".join(pieces)).digest()[:DIGEST]
+
+
+def _bytes_of(found: Found, salt: bytes) -> bytes:
+    if isinstance(found, VersionInfo):
+        tag = found.tag
+        return tag.sequence.to_bytes(8, "big") + bytes.fromhex(tag.writer + tag.digest)
+    return b"unsure" + salt
+
+
+def _key(prefix: str) -> bytes:
+    if not isinstance(prefix, str) or not _PREFIX.fullmatch(prefix):
+        raise BadValue(
+            f"{str(prefix)[:80]!r} is no prefix of the digest tree: give pairs of hex digits, at most 32"
+        )
+    return bytes.fromhex(prefix)
+
+
+# -- comparing replicas -----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class TreeDifference:
+    """A name whose versions differ: the state on each replica that answered, by member id."""
+
+    name: str
+    found: Mapping[str, Found]
+
+    @property
+    def behind(self) -> set[str]:
+        """The replicas that lack the newest version found."""
+        tags = {id: one.tag if isinstance(one, VersionInfo) else None for id, one in self.found.items()}
+        newest = max((tag for tag in tags.values() if tag is not None), default=None)
+        return {id for id, tag in tags.items() if tag != newest}
+
+
+@dataclass(frozen=True, slots=True)
+class _Open:
+    """A part that may differ. `known`: the part on replicas that sent its names with a larger part already."""
+
+    prefix: str
+    known: Mapping[str, MerkleNode] = field(default_factory=dict)
+    cost: int = _MOST
+    """Approximate number of names in the answer."""
+
+
+@dataclass(eq=False, repr=False)
+class TreeWalk:
+    """One comparison of the replicas `ids`; iterate over it once, in one thread at a time.
+
+    Results: `unreachable` (reasons, by id), `exchanges` and `counts` of names (by id).
+    `names` is the number of names on the fullest replica, `share` the compared share of all names, and `ended` is
+    true when all names were compared, on the replicas that answered.
+    """
+
+    crowd: ReplicaGroup
+    ids: Collection[str]
+    timeout: float = 30.0
+    stop: Callable[[], bool] = lambda: False
+
+    def __post_init__(self) -> None:
+        self.unreachable: dict[str, str] = {}
+        self.exchanges = Counter[str]()
+        self.counts: dict[str, int] = {}
+        self.share = 0.0
+        self.ended = False
+
+    @property
+    def names(self) -> int:
+        return max(self.counts.values(), default=0)
+
+    @property
+    def asked(self) -> set[str]:
+        """The replicas that have answered every request so far."""
+        return set(self.ids) - set(self.unreachable)
+
+    def __iter__(self) -> Iterator[TreeDifference]:
+        parts = [_Open("")]
+        while parts and not self.stop():
+            now = self._next(parts)
+            answers = self._ask(now)
+            for place, part in enumerate(now):
+                sides = {id: answered[place] for id, answered in answers.items()}
+                if not part.prefix:
+                    self.counts = {id: side.count for id, side in sides.items()}
+                different, deeper = _compare(part.prefix, sides)
+                # The part is 16 ** -digits of all names; its branches in `deeper` are counted later.
+                self.share += 16.0 ** -len(part.prefix) * (1 - len(deeper) / _BRANCHES)
+                parts.extend(deeper)
+                yield from different
+        if not parts:
+            self.share = 1.0
+            self.ended = not self.stop()
+
+    def _next(self, parts: list[_Open]) -> list[_Open]:
+        """Remove from the end as many parts as fit into one exchange."""
+        cost, now = 0, list[_Open]()
+        while parts and (not now or cost + parts[-1].cost <= BATCH):
+            now.append(parts.pop())
+            cost += now[-1].cost
+        return now
+
+    def _ask(self, parts: Sequence[_Open]) -> dict[str, list[MerkleNode]]:
+        """Return the answers for these parts, by id. Parts that are known already are not requested."""
+        wanted = {id: [part.prefix for part in parts if id not in part.known] for id in self.asked}
+        asked = [id for id in wanted if wanted[id]]
+        answers = self.crowd.ask(
+            asked,
+            lambda id, replica: replica.branches(wanted[id]),
+            TimeLimit(self.timeout),
+            lambda answers: self.stop(),
+        )
+        self.exchanges.update(asked)
+        why = "not waited for" if self.stop() else f"no answer within {self.timeout:g} s"
+        self.unreachable |= answers.reasons({}, why)
+        for id, branches in answers.got.items():
+            if wrong := wrong_parts(branches, wanted[id]):
+                self.unreachable[id] = wrong
+        laid: dict[str, list[MerkleNode]] = {}
+        for id in self.ids:
+            if id not in self.unreachable:
+                came = iter(answers.got.get(id, ()))
+                laid[id] = [part.known[id] if id in part.known else next(came) for part in parts]
+        return laid
+
+
+def _compare(prefix: str, sides: Mapping[str, MerkleNode]) -> tuple[list[TreeDifference], list[_Open]]:
+    """Return the names that differ in a part, or the branches that differ."""
+    if len({side.digest for side in sides.values()}) < 2:
+        return [], []
+    large = [side for side in sides.values() if side.branches]
+    if not large:
+        return _differing({id: dict(side.entries) for id, side in sides.items()}), []
+    # A small part is compared by the branches that it would have if it were large.
+    small = {id: NameTree(side.entries) for id, side in sides.items() if not side.branches}
+    cost = max(1, min(_MOST, max(side.count for side in large) // _BRANCHES))
+    deeper = []
+    for number in range(_BRANCHES):
+        branch, at = f"{prefix}{number:02x}", number * DIGEST
+        known = {id: tree.branch(branch) for id, tree in small.items()}
+        digests = {side.branches[at : at + DIGEST] for side in large}
+        if len(digests.union(part.digest for part in known.values())) > 1:
+            deeper.append(_Open(branch, known, cost))
+    return [], deeper
+
+
+def _differing(sides: Mapping[str, Mapping[str, Found]]) -> list[TreeDifference]:
+    differing = []
+    for name in sorted(set[str]().union(*sides.values())):
+        found = {id: entries.get(name) for id, entries in sides.items()}
+        tags = {one.tag if isinstance(one, VersionInfo) else one for one in found.values()}
+        if len(tags) > 1 or any(isinstance(one, Suspect) for one in found.values()):
+            differing.append(TreeDifference(name, found))
+    return differing

@@ -1,0 +1,270 @@
+"""The keys and the contents of a replica's entries in a pool.
+
+    replica/<store>/format                           the format of these entries (format_file.py)
+    replica/<store>/stamp                            the identity of the replica
+    replica/<store>/membership                       the number and the key of the newest membership document
+    replica/<store>/membership/<number>.<random>     the document
+    replica/<store>/ballot                           the acceptor's state
+    replica/<store>/vouchers                         key certificates for a new cluster secret
+    replica/<store>/head/<name>                      a slot: the state of a name, in a few bytes
+    replica/<store>/body/<name>/<digest>.<random>/0  the first PART bytes of a version; then /1, …
+    replica/<store>/quarantine/<name>/<random>       a note about a damaged body, which stays in its place
+
+- Entries that several programs may change at the same time are changed only by `Pool.swap`: stamp, membership,
+  ballot, slots.
+- A body is complete before a slot names it. Its key is unique and is never written again. So the program that
+  replaced a slot may delete the old body, and deletes no other one.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Any, Self
+
+from laila.artifacts import TrustSet
+from laila.codec import Encoded
+from laila.common.activity import checkpoint
+from laila.common.name_rules import check_name, is_name
+from laila.common.system.format_file import REPLICA, unknown_format
+from laila.errors import ArtifactCorrupt, Corrupt, StorageError
+from laila.pools import Pool
+from laila.stores.replicated.model.field_types import STRING, perhaps, row
+from laila.stores.replicated.model.version_file import IncomingVersion, VersionFile
+from laila.stores.replicated.model.versions import VERSION, Suspect
+from laila.stores.replicated.storage.known_names import Slot
+
+PART = 8 << 20
+"""Bytes of a version in one entry: the memory that a transfer needs, for a version of any size."""
+_BODY = b"laila body"
+_BATCH = 5000
+"""Slots in one request."""
+UNREADABLE = Encoded(b"unreadable")
+"""Stands for the entry of a slot that the pool cannot return."""
+_STAND = perhaps(VERSION)
+_MARK = perhaps(row(Suspect, STRING, STRING))
+
+
+@dataclass(frozen=True, slots=True)
+class NameRecord(Slot):
+    """The state of one name, and the entry in which it is."""
+
+    body: str = ""
+    """The key of the version, without the part numbers; empty when there is none."""
+    parts: int = 0
+    entry: Encoded | None = field(default=None, compare=False)
+
+    def feared(self, reason: str) -> NameRecord:
+        """Return the same record with a new suspect mark."""
+        return replace(self, fear=Suspect(reason, secrets.token_hex(8)), trouble="")
+
+    def record(self) -> Encoded:
+        stand, fear = _STAND.encode(self.stand), _MARK.encode(self.fear)
+        return written({"stand": stand, "body": self.body, "parts": self.parts, "fear": fear})
+
+    @classmethod
+    def of(cls, entry: Encoded | None) -> Self:
+        """Read a slot's entry."""
+        if entry is None:
+            return cls()
+        try:
+            words = parsed(entry)
+            stand, fear = _STAND.decode(words["stand"]), _MARK.decode(words["fear"])
+            body, parts = words["body"], words["parts"]
+            if type(body) is not str or type(parts) is not int or (stand is None) != (not body):
+                raise ValueError("a version has a body")
+        except (Corrupt, KeyError, ValueError, TypeError):
+            return cls(trouble="its record is damaged", entry=entry)
+        return cls(stand, fear, body=body, parts=parts, entry=entry)
+
+
+def parsed(record: Encoded) -> dict[str, Any]:
+    """Return the fields of a small entry. Raises Corrupt."""
+    try:
+        words = json.loads(record.head)
+    except ValueError:
+        words = None
+    if type(words) is not dict:
+        raise Corrupt("it is no entry of a replica")
+    return words
+
+
+def written(words: dict[str, Any]) -> Encoded:
+    return Encoded(json.dumps(words).encode())
+
+
+def content(record: Encoded) -> bytes:
+    """Return the bytes in an entry."""
+    return b"".join(bytes(buffer) for buffer in record.buffers)
+
+
+class PoolLayout:
+    """The entries of one store's replica in `pool`. Raises StorageError, Corrupt."""
+
+    def __init__(self, pool: Pool, store: str) -> None:
+        self._pool = pool
+        self._root = f"replica/{check_name('store', store)}/"
+        self.stamp, self.membership, self.ballot, self.vouchers = (
+            f"{self._root}{what}" for what in ("stamp", "membership", "ballot", "vouchers")
+        )
+        self._format = f"{self._root}format"
+        self._heads, self._bodies, self._notes = (
+            f"{self._root}{what}/" for what in ("head", "body", "quarantine")
+        )
+
+    @property
+    def pool(self) -> Pool:
+        """The pool. Raises StorageError when it has an upstream: it would return entries of another pool."""
+        if self._pool.upstream is not None:
+            raise StorageError(
+                f"{self._pool!r} reads through to {self._pool.upstream!r}, so it returns entries of another pool; give "
+                "a replica a pool of its own, without upstream",
+                reason="EINVAL",
+            )
+        return self._pool
+
+    def check_format(self, where: str) -> bool:
+        """Return whether the format is stated. Raises StorageError unless this build knows it."""
+        try:
+            record = self.pool.get(self._format)
+        except Corrupt:
+            record = UNREADABLE
+        if record is not None and record.head != REPLICA.encode():
+            raise unknown_format(where, bytes(record.head), REPLICA, f"its entry {self._format!r}")
+        return record is not None
+
+    def write_format(self) -> None:
+        """State the format, unless another program has done that."""
+        self.pool.swap(self._format, None, Encoded(REPLICA.encode()))
+
+    # -- slots --
+
+    def head(self, name: str) -> str:
+        return self._heads + name
+
+    def names(self) -> list[str]:
+        """Return the names of all slots, unsorted."""
+        return [name for name in self._below(self._heads) if is_name(name)]
+
+    def heads(self, names: Iterable[str]) -> Iterator[tuple[str, Encoded | None]]:
+        """Yield each name with its slot's entry, or UNREADABLE."""
+        left = iter(names)
+        while some := list(islice(left, _BATCH)):
+            try:
+                yield from zip(some, self.pool.get_many([self.head(name) for name in some]), strict=True)
+            except Corrupt:
+                for name in some:
+                    try:
+                        entry = self.pool.get(self.head(name))
+                    except Corrupt:
+                        entry = UNREADABLE
+                    yield name, entry
+
+    # -- bodies --
+
+    def store(self, copy: VersionFile) -> NameRecord:
+        """Write a version's bytes, durably. Return the record, which the caller puts into the slot."""
+        body = f"{self._bodies}{copy.name}/{copy.stand.tag.digest[:16]}.{secrets.token_hex(8)}"
+        parts = 0
+        try:
+            for _, piece in copy.chunks(PART):
+                parts += 1
+                self.pool.put(f"{body}/{parts - 1}", Encoded(_BODY, (bytes(piece),)))
+        except BaseException:
+            self._pool.delete_many(_parts(body, parts))
+            raise
+        return NameRecord(copy.stand, body=body, parts=parts)
+
+    def open(self, name: str, slot: NameRecord, trust: TrustSet) -> VersionFile | None:
+        """Return the version that a slot names, verified; None when its bytes are missing. Raises ArtifactError."""
+        assert slot.stand is not None
+        arrival = IncomingVersion(name, slot.stand.size)
+        at = 0
+        for key in _parts(slot.body, slot.parts):
+            if at:
+                checkpoint()
+            try:
+                record = self.pool.get(key)
+            except Corrupt as error:
+                raise ArtifactCorrupt(str(error), path=name) from error
+            if record is None:
+                return None
+            for piece in record.buffers:
+                arrival.write(at, piece)
+                at += memoryview(piece).nbytes
+        copy = arrival.seal(trust)
+        if copy.stand != slot.stand:
+            raise ArtifactCorrupt(
+                f"the copy of {name!r} stored as version {slot.stand.tag} is another one", path=name
+            )
+        return copy
+
+    def whole(self, slot: NameRecord) -> bool:
+        """Return whether all parts of the slot's version exist."""
+        return all(self.pool.contains_many(_parts(slot.body, slot.parts)))
+
+    def drop(self, slot: NameRecord) -> None:
+        """Delete the bytes of a slot that no longer names them."""
+        if slot.body:
+            self.pool.delete_many(_parts(slot.body, slot.parts))
+
+    def strays(self) -> dict[str, list[str]]:
+        """Return bodies that no slot or note names, with their keys: unfinished or left by killed programs."""
+        bodies: dict[str, list[str]] = {}
+        notes = []
+        for key in self.pool.keys(include_index=True):
+            if key.startswith(self._bodies):
+                bodies.setdefault(key.rpartition("/")[0], []).append(key)
+            elif key.startswith(self._notes):
+                notes.append(key)
+        named = set()
+        for _, entry in self.heads(self.names()):
+            slot = NameRecord.of(entry)
+            if slot.trouble:
+                raise Corrupt("a slot cannot be read")
+            named.add(slot.body)
+        for note in self.pool.get_many(notes):
+            named.add(str(parsed(note).get("body")) if note is not None else "")
+        return {body: keys for body, keys in bodies.items() if body not in named}
+
+    # -- quarantine --
+
+    def note(self, name: str, slot: NameRecord, reason: str) -> str:
+        """Write a note that keeps the slot's bytes for people, even when no slot names them. Return the note's key."""
+        if not slot.body:
+            return ""
+        key = f"{self._notes}{name}/{secrets.token_hex(8)}"
+        words = {"body": slot.body, "parts": slot.parts, "stand": _STAND.encode(slot.stand), "reason": reason}
+        self.pool.put(key, written(words))
+        return key
+
+    def noted(self) -> list[str]:
+        """Return the names with something in quarantine, sorted."""
+        return sorted({note.rpartition("/")[0] for note in self._below(self._notes)})
+
+    def _below(self, prefix: str) -> list[str]:
+        """Return the keys with this prefix, without it."""
+        keys = self.pool.keys(include_index=True)
+        return [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
+
+    # -- records --
+
+    def entry_of(self, record: str, data: bytes, number: int) -> Encoded:
+        """Return the entry for the content of a record. A membership document is written, and the entry names it and
+        its `number`.
+        """
+        if record == "stamp":
+            return Encoded(data)
+        entry = Encoded(f"laila {record}".encode(), (data,))
+        if record != "membership":
+            return entry
+        key = f"{self.membership}/{number}.{secrets.token_hex(8)}"
+        self.pool.put(key, entry)
+        return written({"number": number, "document": key})
+
+
+def _parts(body: str, parts: int) -> list[str]:
+    return [f"{body}/{part}" for part in range(parts)]

@@ -1,0 +1,119 @@
+"""The index of a large directory replica, saved for the next start: verifying a head again takes half a millisecond.
+
+It lists the fingerprint and the version of each file whose head was verified. An entry counts only while the
+fingerprint proves that its file is unchanged, as in the index of Git. It is a cache in the private directory of this
+user or node, and not in the replica: a program that can write there must not be able to declare a version verified.
+Without it, or with a damaged one, all heads are read.
+
+A file has the machine's name and the replica's path, NUL, a checksum, and the entries. Each save removes the files
+that are no longer needed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import stat
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgpack
+
+from laila.common.system.durable_files import AtomicWrite, cache_home, private_directory, sweep
+from laila.common.system.mounts import mount_of
+from laila.errors import LailaError
+from laila.stores.replicated.model.versions import Tag, VersionInfo
+from laila.stores.replicated.storage.directory_layout import contents
+
+Entry = tuple[tuple[int, ...], VersionInfo, bytes | None]
+"""The facts of a file's fingerprint, its version, and the certificate of its writer."""
+UNUSED = 90 * 86_400
+"""Seconds without a load or a save after which an index is removed."""
+_TROUBLE = (OSError, LailaError, OverflowError)
+"""OverflowError: a file time exceeds 64 bits."""
+_SCHEME = b"laila replica index, version 2\0"
+_CHECKSUM = 32
+_NAME = re.compile("[0-9a-f]{32}")
+_LONGEST_PLACE = 8192
+
+
+def load(root: Path, state: Path | None) -> dict[str, Entry]:
+    """Return the saved entries of the replica in this directory, by the path of their files.
+
+    `state`: the private directory; None is the cache directory of this user or node.
+    """
+    with contextlib.suppress(*_TROUBLE):
+        file = _file_of(root, state)
+        data = contents(file).partition(b"\0")[2]
+        checksum, data = data[:_CHECKSUM], data[_CHECKSUM:]
+        if checksum == _checksum(data):
+            with contextlib.suppress(OSError):  # a read-only index can still be used
+                os.utime(file)
+            rows = msgpack.unpackb(data, use_list=False, unicode_errors="surrogateescape")
+            return {
+                path: (facts, VersionInfo(Tag(*words[:3]), *words[3:]), certificate)
+                for path, facts, words, certificate in rows
+            }
+    return {}
+
+
+def save(root: Path, state: Path | None, entries: Iterable[tuple[str, Entry]]) -> None:
+    """Replace the saved entries, if that is possible."""
+    with contextlib.suppress(*_TROUBLE):
+        rows = [(path, facts, stand.words(), certificate) for path, (facts, stand, certificate) in entries]
+        data = msgpack.packb(rows, unicode_errors="surrogateescape")
+        target = _file_of(root, state)
+        _remove_unneeded(target.parent)
+        with AtomicWrite(target.parent, private=True) as file:  # no fsync: a torn file has a wrong checksum
+            file.write(_place(root) + b"\0" + _checksum(data) + data)
+            file.publish(target, durably=False)
+
+
+def _machine() -> bytes:
+    return os.fsencode(f"{os.uname().nodename}:")
+
+
+def _place(root: Path) -> bytes:
+    """Name a replica for `_is_gone`; not one on a network volume, because looking for it may hang."""
+    with contextlib.suppress(LailaError):  # there is no /proc
+        if mount_of(root).one_kernel:
+            return _machine() + os.fsencode(root)
+    return b""
+
+
+def _is_gone(place: bytes) -> bool:
+    """Return whether this is a directory of this machine that no longer exists. Raises OSError if that is unknown."""
+    if place.startswith(_machine()):
+        try:
+            os.lstat(place.removeprefix(_machine()))
+        except FileNotFoundError:
+            return True
+    return False
+
+
+def _remove_unneeded(directory: Path) -> None:
+    """Remove the indexes whose replica is gone or that were not used for long, and the files of killed writers."""
+    for path in directory.iterdir():
+        with contextlib.suppress(OSError):  # another program was first
+            status = path.lstat()
+            if _NAME.fullmatch(path.name) and stat.S_ISREG(status.st_mode):
+                with path.open("rb") as file:
+                    place = file.read(_LONGEST_PLACE).partition(b"\0")[0]
+                if time.time() - status.st_mtime > UNUSED or _is_gone(place):
+                    path.unlink()
+    with contextlib.suppress(OSError):
+        sweep(directory)
+
+
+def _checksum(data: bytes) -> bytes:
+    return hashlib.sha256(_SCHEME + data).digest()
+
+
+def _file_of(root: Path, state: Path | None) -> Path:
+    return (
+        private_directory(state or cache_home(), "replica-indexes")
+        / hashlib.sha256(os.fsencode(root)).hexdigest()[:32]
+    )

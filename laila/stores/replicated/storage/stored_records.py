@@ -1,0 +1,271 @@
+"""The records of a replica with a storage of its own: stamp, membership, ballot, key certificates.
+
+- A record is replaced atomically, and durably, after a decision on its present content.
+- A damaged record is an error and never counts as missing: a replica that lost its promises must not continue as if it
+  had made none. Only a damaged membership is replaced by the next one that is learned.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from abc import abstractmethod
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
+
+from laila.artifacts import TrustSet
+from laila.artifacts.trust import MOST, Pair, packed, unpacked
+from laila.errors import (
+    ArtifactError,
+    BadValue,
+    Corrupt,
+    MembershipStale,
+    MixedReplicas,
+    StorageError,
+    UntrustedSigner,
+)
+from laila.stores.replicated.model.configuration import NAME, SignedMembership
+from laila.stores.replicated.model.replica import RESTORED, Replica, ReplicaIdentity
+from laila.stores.replicated.model.version_file import VersionFile
+from laila.stores.replicated.storage.clones import stamp_in, stamp_record
+from laila.stores.replicated.storage.known_names import KnownNames
+
+STAMP, MEMBERSHIP, BALLOT, VOUCHERS = "stamp", "membership", "ballot", "vouchers"
+MOST_TRIES = 1000
+"""Maximum attempts at a change that loses against changes by other programs."""
+BLANK = ReplicaIdentity()
+_DAMAGED = "EBADMSG"
+
+
+class StoredRecords(Replica):
+    """The part of a replica that keeps its records, over the storage calls at the end of this class."""
+
+    def __init__(self, where: str, trust: TrustSet) -> None:
+        self.where = where
+        self._trust = trust
+        self._know_nothing()
+
+    def _know_nothing(self) -> None:
+        """Forget all that was read from the storage."""
+        self._stamped: tuple[bytes | None, ReplicaIdentity] = (None, BLANK)
+        """The record of the stamp as read last, and the stamp in it."""
+        self._learned: tuple[bytes | None, int] = (None, 0)
+        """The membership document as read last, and its number."""
+        self._book: tuple[bytes, list[Pair]] = (b"", [])
+        """The key certificates as read last, and those of them that are trusted."""
+        self._names = KnownNames[Any](self.where)
+
+    # -- identity and membership --
+
+    def stamp(self) -> ReplicaIdentity:
+        self._require()
+        return self._identity()
+
+    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+        if not stamp.store or not stamp.replica:
+            raise BadValue("a stamp names a store and a replica")
+        self._require()
+
+        def decide(record: bytes | None) -> bytes | None:
+            now = self._identity_in(record)
+            if before is not None and now != before:
+                return None
+            if (now.store or stamp.store, now.replica or stamp.replica) != (stamp.store, stamp.replica):
+                raise MixedReplicas(
+                    f"{self.where} is replica {now.replica} of store {now.store}, not replica {stamp.replica} of store "
+                    f"{stamp.store}: two stores were mixed up; give the directory or pool that belongs here, or an "
+                    "empty one"
+                )
+            return stamp_record(stamp, self._home())
+
+        return self._change(STAMP, "mark it", decide)
+
+    def membership(self) -> bytes | None:
+        self._require()
+        return self._undamaged(MEMBERSHIP, lambda: self._read(MEMBERSHIP))
+
+    def learn(self, document: bytes) -> None:
+        self._require()
+        view = SignedMembership.read(document, self._trust).view
+        if self.membership() == document:
+            return  # without a change, which needs write permission
+        stamp = self._identity()
+
+        def decide(known: bytes | None) -> bytes | None:
+            stores = {stamp.store}
+            if known is not None:
+                with contextlib.suppress(ArtifactError):  # an unreadable document names no store
+                    stores.add(SignedMembership.read(known, self._trust).view.store)
+            for store in stores - {"", view.store}:
+                raise MixedReplicas(
+                    f"{self.where} belongs to store {store[:8]}…, and was given the membership of store "
+                    f"{view.store[:8]}…: replicas were mixed up; nothing of it was taken over"
+                )
+            return document if known is None or view.number > self._number_in(known) else None
+
+        self._change(MEMBERSHIP, "learn the membership", decide)
+
+    def ballot(self) -> bytes | None:
+        self._require()
+        return self._record(BALLOT)
+
+    def cast(self, before: bytes | None, after: bytes) -> bool:
+        self._require()
+        done = self._change(BALLOT, "cast a ballot", lambda now: after if now == before else None)
+        self._require()
+        return done
+
+    # -- key certificates --
+
+    def vouchers(self) -> list[Pair]:
+        self._require()
+        return self._certified(self._record(VOUCHERS))
+
+    def vouch(self, vouchers: Collection[Pair]) -> None:
+        believed = {pair for pair in vouchers if self._trust.vouches(*pair)}
+        if believed <= set(self.vouchers()):
+            return
+
+        def decide(record: bytes | None) -> bytes | None:
+            return packed(sorted(believed.union(self._certified(record)))[:MOST])
+
+        self._change(VOUCHERS, "keep key certificates", decide)
+        self._trust.learn(believed)
+
+    # -- records --
+
+    def _record(self, record: str) -> bytes | None:
+        """Return the content of a record. Raises StorageError when it is damaged."""
+        try:
+            return self._read(record)
+        except Corrupt as error:
+            raise self._damaged(record, error) from error
+
+    def _undamaged(self, record: str, read: Callable[[], bytes | None]) -> bytes | None:
+        """Return the content of a record. A damaged membership counts as missing: the next one replaces it."""
+        try:
+            with self._readable(record):
+                found = read()
+            if record == MEMBERSHIP and found is not None:
+                self._number_in(found)
+            return found
+        except StorageError as error:
+            if record != MEMBERSHIP or error.reason != _DAMAGED:
+                raise
+            return None
+
+    @contextlib.contextmanager
+    def _readable(self, record: str) -> Iterator[None]:
+        """Turn Corrupt into StorageError."""
+        try:
+            yield
+        except Corrupt as error:
+            raise self._damaged(record, error) from error
+
+    def _damaged(self, record: str, error: Corrupt) -> StorageError:
+        advice = (
+            f"remove {self._location(record)}: the artifacts stay, and the other replicas restore the rest"
+        )
+        if record == MEMBERSHIP:
+            advice = "let the replica learn it again"
+        return StorageError(f"the {record} of {self.where} is damaged ({error}); {advice}", reason=_DAMAGED)
+
+    def _identity(self) -> ReplicaIdentity:
+        """Return the stamp. After older versions were restored on purpose, forget the newer ones that were seen."""
+        record = self._record(STAMP)
+        known, last = self._stamped
+        if record == known:
+            return last
+        stamp = self._identity_in(record)
+        if stamp.incarnation != last.incarnation and stamp.incarnation.startswith(RESTORED):
+            self._names.forgive()
+        self._stamped = record, stamp
+        return stamp
+
+    def _identity_in(self, record: bytes | None) -> ReplicaIdentity:
+        with self._readable(STAMP):
+            return BLANK if record is None else stamp_in(record, self._home())
+
+    def _number(self) -> int:
+        """Return the number of the newest membership that was learned; 0 when there is none."""
+        document = self._record(MEMBERSHIP)
+        return 0 if document is None else self._number_in(document)
+
+    def _number_in(self, document: bytes) -> int:
+        """Raises UntrustedSigner: the document is intact, but this process does not trust its signer."""
+        known, number = self._learned
+        if document == known:
+            return number
+        self._certified(self._record(VOUCHERS))  # the trust in its signer may depend on them
+        with self._readable(MEMBERSHIP):
+            try:
+                number = VersionFile.of_bytes(NAME, document, self._trust).stand.sequence
+            except UntrustedSigner:
+                raise
+            except ArtifactError as error:
+                raise Corrupt(str(error)) from error
+        self._learned = document, number
+        return number
+
+    def _certified(self, record: bytes | None) -> list[Pair]:
+        """Return the trusted key certificates in the record, which the trust set learns: the same list while it is
+        unchanged.
+        """
+        record = record or b""
+        if record != self._book[0]:
+            found = unpacked(record)
+            self._trust.learn(found)
+            self._book = record, sorted(pair for pair in found if pair in self._trust.learned)
+        return self._book[1]
+
+    # -- parts --
+
+    @contextlib.contextmanager
+    def _member(self, number: int) -> Iterator[None]:
+        """Run a call. Raises MembershipStale, before or after it, when the replica knows a newer membership."""
+        self._require_member(number)
+        yield
+        self._require_member(number)
+
+    def _require_member(self, number: int) -> None:
+        self._require()
+        known = self._number()
+        if number < known:
+            document = self._record(MEMBERSHIP)
+            assert document is not None
+            raise MembershipStale(
+                f"{self.where} knows membership {known}, and was asked under {number}; take over the newer one",
+                number=self._number_in(document),
+                document=document,
+            )
+
+    def _tries(self, doing: str) -> Iterator[int]:
+        yield from range(MOST_TRIES)
+        raise StorageError(
+            f"cannot {doing} in {self.where}: others change it all the time; try again", reason="EAGAIN"
+        )
+
+    # -- storage --
+
+    def _require(self) -> None:
+        """Raise StorageError unless the storage is the one that was opened."""
+        if self._closed:
+            raise StorageError(f"the replica {self.where} was closed; open it again", reason="EBADF")
+
+    @abstractmethod
+    def _home(self) -> str | os.PathLike[str]:
+        """Return the file or directory of the storage, for the stamp; "" when it has none."""
+
+    @abstractmethod
+    def _location(self, record: str) -> str:
+        """Return the file or the key of a record, for messages."""
+
+    @abstractmethod
+    def _read(self, record: str) -> bytes | None:
+        """Return the content of a record, None when there is none. Raises Corrupt."""
+
+    @abstractmethod
+    def _change(self, record: str, doing: str, decide: Callable[[bytes | None], bytes | None]) -> bool:
+        """Replace a record, atomically and durably, by what `decide` returns for its present content (`_undamaged`).
+        Return whether that was something. `decide` may be called several times.
+        """

@@ -1,0 +1,447 @@
+"""The write-ahead log of a directory replica: versions that are on disk, and whose files may not exist yet.
+
+The log consists of segments: files in `.laila/log`, named by 32 random hex digits. One process appends to a segment,
+and holds its flock meanwhile. Any process may read it. A segment has three parts; each is a sequence of records, and
+then zeros. A record is a u32 size of the body, a u32 CRC-32 of the body, and the body.
+
+    offset 0        the header     one record: a u64, the size of the segment after the last fsync, and `_INDEXED`
+    offset `INDEX`  the index      for each version a record with the msgpack list `[start, end, name, sequence]`
+    offset `DATA`   the versions   for each a record with the msgpack list `[[name, version, bytes of the file]]`
+
+The header is written after each fsync. So a segment is damaged if its valid versions end before that size. Behind it, a
+power failure may have torn a record that was never acknowledged.
+
+The index is read only after damage. It says which version a damaged record had, and where the next record begins. It is
+in other blocks of the disk than the versions, and a truncated file loses it last. Only damage to both the index and
+another part leaves it unknown which names are affected.
+
+The first segments had no index: their header is only the u64, and their versions follow it. They can still be read.
+
+Each version in a record is a put that may be repeated at any time, because a replica takes only newer versions. So the
+order of records and segments does not matter.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+import re
+import secrets
+import struct
+import threading
+import zlib
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgpack
+
+from laila.artifacts import TrustSet
+from laila.common.name_rules import check_name
+from laila.common.system.durable_files import (
+    AtomicWrite,
+    closing,
+    fsync,
+    identity,
+    move_durably,
+    sync_directory,
+)
+from laila.errors import ArtifactError, LailaError, UntrustedSigner
+from laila.stores.replicated.model.version_file import VersionFile
+from laila.stores.replicated.model.versions import VERSION, Found, Suspect, Tag, VersionInfo
+from laila.stores.replicated.storage.directory_layout import LOG_SUFFIX, READING, UNREADABLE, DirectoryLayout
+
+FULL = 4 << 20
+"""Bytes from which on a segment takes no further record. Its versions are in memory, and are verified after a crash."""
+AHEAD = 256 << 10
+"""Bytes of zeros that are written behind a record. A sync takes half as long if the file has not grown."""
+_LONGEST = 64 << 20
+"""Maximum bytes of a segment, whose last group may have the versions of many threads."""
+_HEAD = struct.Struct(">II")
+_SYNCED = 8
+_INDEXED = b"indexed"
+_BLOCK = 4096
+"""Bytes that a disk loses together."""
+INDEX, DATA = _BLOCK, 128 << 10
+"""The offsets of the index and of the versions. The index has room for some 3,000 versions with short names."""
+_GREATEST = "f" * 64
+_NAME = re.compile("[0-9a-f]{32}")
+
+
+@dataclass(slots=True)
+class Logged:
+    """A version in the log. `doubt`: why this process does not accept it, if so."""
+
+    copy: VersionFile
+    doubt: Suspect | None = None
+    untrusted: bool = False
+    """Whether the only reason is that this process does not trust the writer; others may."""
+
+    def follows(self, found: Found) -> bool:
+        """Return whether this version counts instead of the state of its name in the files."""
+        return found is None or (not isinstance(found, Suspect) and found.tag < self.copy.stand.tag)
+
+    @property
+    def found(self) -> Found:
+        return self.doubt or self.copy.stand
+
+
+@dataclass(eq=False, repr=False)
+class Segment:
+    """One file of the log, and the newest version of each name in it."""
+
+    path: Path
+    own: bool
+    """Whether this object's log made it."""
+    versions: dict[str, Logged] = field(default_factory=dict)
+    lost: dict[str, Logged] = field(default_factory=dict)
+    """The newest version of each name among the damaged records. It has no bytes, only its number and a `doubt`."""
+    size: int = 0
+    """Bytes that were written or read."""
+    index_end: int = INDEX
+    """The offset of the next record of the index."""
+    room: int = 0
+    """Bytes of the file, with the zeros behind the last record."""
+    ended: bool = False
+    """Whether it gets no further record."""
+    damaged: bool = False
+    lost_unknown: bool = False
+    """Whether versions may be lost whose names are not known."""
+
+    def add(self, versions: Iterable[Logged]) -> None:
+        for one in versions:
+            known = self.versions.get(one.copy.name)
+            if known is None or not known.follows(one.copy.stand):
+                self.versions[one.copy.name] = one
+
+    def lose(self, name: str, sequence: int) -> None:
+        """Record a damaged version. Its tag is unknown, so only a version with a higher number supersedes it."""
+        known = self.lost.get(name)
+        if known is None or known.copy.stand.sequence < sequence:
+            version = VersionInfo(Tag(sequence, _GREATEST, _GREATEST), _GREATEST, False, 0, 0.0)
+            reason = f"version {sequence} of {name!r} was damaged in the write-ahead log"
+            self.lost[name] = Logged(VersionFile(name, version, b""), Suspect(reason))
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class _Group:
+    """The versions of one fsync, from all threads that came while the group before it was written."""
+
+    copies: list[VersionFile] = field(default_factory=list)
+    logged: bool | None = None
+
+
+class WriteAheadLog:
+    """The log of one directory, as this process knows it. Safe under threads."""
+
+    def __init__(self, layout: DirectoryLayout, trust: TrustSet) -> None:
+        self._layout, self._trust = layout, trust
+        self.segments: dict[str, Segment] = {}
+        """By file name. It is replaced and never changed, so that it can be read without a lock."""
+        self._mutex = threading.Lock()
+        self._reading, self._writing = threading.Lock(), threading.Lock()
+        self._waiting = _Group()
+        self._open: tuple[Segment, AtomicWrite, tuple[int, int]] | None = None
+        """The segment that takes records, its file, and the file's identity."""
+        self._closed = False
+
+    # -- reading --
+
+    def newest(self, name: str) -> Logged | None:
+        """Return the newest version of a name. Call it before a look at the files, which may take it over meanwhile."""
+        found = None
+        for segment in self.segments.values():
+            for one in (segment.versions.get(name), segment.lost.get(name)):
+                if one is not None and (found is None or one.follows(found.copy.stand)):
+                    found = one
+        return found
+
+    @property
+    def lost_unknown(self) -> bool:
+        """Whether acknowledged versions may be lost whose names are not known."""
+        return any(segment.lost_unknown for segment in self.segments.values())
+
+    def everything(self) -> dict[str, Logged]:
+        """Return the newest version of each name."""
+        merged = Segment(self._layout.log, own=False)
+        for segment in self.segments.values():
+            merged.add([*segment.versions.values(), *segment.lost.values()])
+        return merged.versions
+
+    def read(self) -> list[Segment]:
+        """Read what other processes have logged. Return their segments that were removed since. Raises OSError."""
+        try:
+            names = os.listdir(self._layout.log)  # noqa: PTH208  # names are wanted
+        except FileNotFoundError:
+            names = []
+        known = self.segments
+        if known.keys() >= set(names) and all([one.own for one in known.values()]):
+            return []
+        with self._reading:
+            for name in filter(_NAME.fullmatch, names):
+                self._enter(Segment(self._layout.log / name, own=False))
+            return [one for one in self.segments.values() if not one.own and not self._catch_up(one)]
+
+    def _catch_up(self, segment: Segment) -> bool:
+        """Read the new records of another process, and verify their versions. Return whether the segment exists."""
+        try:
+            with closing(os.open(segment.path, READING)) as descriptor:
+                if not segment.ended:
+                    self._take_records(segment, descriptor)
+        except FileNotFoundError:
+            return False
+        except OSError as error:
+            if errno.errorcode.get(error.errno or 0) not in (*UNREADABLE, "EISDIR", "ESPIPE"):
+                raise
+            segment.lost_unknown = segment.damaged = segment.ended = True
+        segment.add([self.verified(one.copy) for one in segment.versions.values() if one.untrusted])
+        return True
+
+    def _take_records(self, segment: Segment, descriptor: int) -> None:
+        ended = _is_unlocked(descriptor)
+        if ended:
+            copies = _recover(segment, descriptor)
+        else:  # a running writer changes the header, and has all its versions in memory
+            at = segment.size or _first_record(os.pread(descriptor, _HEAD.size, 0))
+            count = min(os.fstat(descriptor).st_size, _LONGEST) - at
+            copies, size = _copies(os.pread(descriptor, max(count, 0), at), 0)
+        new = Segment(segment.path, own=False)
+        new.add(map(Logged, copies))
+        if new.versions:
+            _sync(descriptor)  # no decision is based on a version that a power failure removes
+        segment.add(self.verified(one.copy) for one in new.versions.values())
+        if not ended:
+            segment.size = at + size
+        segment.ended = ended
+
+    def verified(self, copy: VersionFile) -> Logged:
+        """Verify every byte of a logged version."""
+        try:
+            copy.require(self._trust)
+        except ArtifactError as error:
+            doubt = Suspect(f"in the log of {self._layout.root}: {error}")
+            return Logged(copy, doubt, isinstance(error, UntrustedSigner))
+        return Logged(copy)
+
+    # -- writing --
+
+    def append(self, copies: Sequence[VersionFile]) -> bool:
+        """Log verified copies that are in memory. Return whether they are on disk; if not, they still may be."""
+        with self._mutex:
+            group = self._waiting
+            group.copies += copies
+        with self._writing:
+            if group.logged is None:
+                with self._mutex:
+                    self._waiting = _Group()
+                group.logged = False
+                try:
+                    group.logged = self._write(group.copies)
+                except (
+                    OSError
+                ):  # the caller writes the files instead, and reports what is wrong with the disk
+                    self._end()
+            return group.logged
+
+    def _write(self, copies: Sequence[VersionFile]) -> bool:
+        if self._open is None:
+            if self._closed or sum(one.own for one in self.segments.values()) > 1:
+                return False  # the files are two segments behind
+            self._open = self._begin()
+        segment, file, same = self._open
+        records, index = _packed(copies, segment.size)
+        size = segment.size + len(records)
+        if size > _LONGEST or segment.index_end + len(index) > DATA:
+            self._end()
+            return False
+        file.write_at(segment.index_end, index)
+        file.write(records)
+        if size > segment.room:
+            file.write_at(size, bytes(AHEAD))
+            segment.room = size + AHEAD
+        file.sync_data()
+        if identity(segment.path) != same:
+            raise FileNotFoundError(f"{segment.path} was replaced")
+        segment.add(map(Logged, copies))
+        file.write_at(0, _header(size))
+        segment.size = size
+        segment.index_end += len(index)
+        if size >= FULL or self._closed:
+            self._end()
+        return True
+
+    def _begin(self) -> tuple[Segment, AtomicWrite, tuple[int, int]]:
+        """Make a segment. It is locked before it has its name, so that no reader takes it for one that has ended."""
+        segment = Segment(self._layout.log / secrets.token_hex(16), own=True, size=DATA)
+        self._layout.make_housekeeping()
+        with contextlib.ExitStack() as undo:
+            file = undo.enter_context(AtomicWrite(self._layout.incoming))
+            undo.callback(setattr, segment, "ended", True)
+            self._enter(segment)
+            file.write(_header(DATA).ljust(DATA, b"\0"))
+            file.sync()
+            status = file.publish(segment.path)
+            undo.pop_all()
+        return segment, file, (status.st_dev, status.st_ino)
+
+    def end_segment(self) -> None:
+        """End the segment that takes records. The next record begins another one."""
+        with self._writing:
+            self._end()
+
+    def _end(self) -> None:
+        open, self._open = self._open, None
+        if open is not None:
+            open[1].__exit__()
+            open[0].ended = True
+
+    def close(self) -> None:
+        """Take no further record. Does not wait for one that is being written: its disk may hang."""
+        self._closed = True
+        if self._writing.acquire(blocking=False):
+            try:
+                self._end()
+            finally:
+                self._writing.release()
+
+    # -- segments --
+
+    def remove(self, segment: Segment) -> None:
+        """Remove a segment whose versions are in their files; one with damage goes to quarantine. Raises OSError."""
+        if segment.damaged or any(one.doubt for one in segment.versions.values()):
+            move_durably(segment.path, self._layout.quarantine / f"{segment.path.name}{LOG_SUFFIX}")
+        else:
+            with contextlib.suppress(FileNotFoundError):
+                segment.path.unlink()
+                sync_directory(self._layout.log)
+        self.forget(segment)
+
+    def forget(self, segment: Segment) -> None:
+        with self._mutex:
+            self.segments = {name: one for name, one in self.segments.items() if one is not segment}
+
+    def _enter(self, segment: Segment) -> None:
+        with self._mutex:
+            self.segments = {segment.path.name: segment, **self.segments}
+
+
+def _is_unlocked(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _sync(descriptor: int) -> None:
+    try:
+        fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.EROFS):  # a read-only file system has nothing to write
+            raise
+
+
+def _record(body: bytes) -> bytes:
+    return _HEAD.pack(len(body), zlib.crc32(body)) + body
+
+
+def _header(synced: int) -> bytes:
+    return _record(synced.to_bytes(_SYNCED) + _INDEXED)
+
+
+def _packed(copies: Sequence[VersionFile], start: int) -> tuple[bytes, bytes]:
+    """Return the records of these copies, which are written at the offset `start`, and their records for the index."""
+    records, index = [], []
+    for copy in copies:
+        records.append(_record(msgpack.packb([(copy.name, copy.stand.words(), copy.read(0, copy.size))])))
+        end = start + len(records[-1])
+        index.append(_record(msgpack.packb([start, end, copy.name, copy.stand.sequence])))
+        start = end
+    return b"".join(records), b"".join(index)
+
+
+def _first_record(data: bytes) -> int:
+    """Return the offset of the versions, from the size of the header. That never changes, unlike its content."""
+    return _HEAD.size + _SYNCED if data[:4] == _SYNCED.to_bytes(4) else DATA
+
+
+def _read_all(descriptor: int) -> tuple[bytes, bool]:
+    """Return the bytes of a segment, with zeros for unreadable blocks, and whether all were readable."""
+    size = min(os.fstat(descriptor).st_size, _LONGEST)
+    data = _read(descriptor, size, 0)
+    if data is not None:
+        return data, True
+    blocks = [_read(descriptor, _BLOCK, at) for at in range(0, size, _BLOCK)]
+    return b"".join(block or bytes(_BLOCK) for block in blocks), None not in blocks
+
+
+def _read(descriptor: int, count: int, at: int) -> bytes | None:
+    """Return None if the disk cannot read these bytes."""
+    try:
+        return os.pread(descriptor, count, at)
+    except OSError as error:
+        if errno.errorcode.get(error.errno or 0) not in UNREADABLE:
+            raise
+        return None
+
+
+def _recover(segment: Segment, descriptor: int) -> list[VersionFile]:
+    """Return the unread copies in a segment that has ended, and record its damage in `segment`."""
+    data, readable = _read_all(descriptor)
+    header = _body(data, 0)
+    # An unreadable block may have had the last versions, of which the header does not know after a power failure.
+    synced = int.from_bytes(header[:_SYNCED]) if header and readable else None
+    copies, at = _copies(data, segment.size or _first_record(data))
+    if synced is None or at < synced:
+        index = _index(data)
+        end = max((end for end, _, _ in index.values()), default=None) if synced is None else synced
+        while at in index and at < (end or 0):
+            after, name, sequence = index[at]
+            segment.lose(name, sequence)
+            more, at = _copies(data, after)
+            copies += more
+        segment.damaged = True
+        segment.lost_unknown = at != end if synced is None else at < synced
+    return copies
+
+
+def _index(data: bytes) -> dict[int, tuple[int, str, int]]:
+    """Return end, name and sequence of each version by its start, up to the first record that is not valid."""
+    index, at = {}, INDEX
+    while at < DATA and (body := _body(data, at)):
+        try:
+            start, end, name, sequence = msgpack.unpackb(body)
+            if not (type(start) is type(end) is type(sequence) is int and start < end):
+                break
+            index[start] = end, check_name("artifact", name), sequence
+        except (ValueError, TypeError, LailaError, msgpack.UnpackException):
+            break
+        at += _HEAD.size + len(body)
+    return index
+
+
+def _body(data: bytes, at: int) -> bytes | None:
+    """Return the body of the record at this offset; None if there is no valid one."""
+    if at + _HEAD.size > len(data):
+        return None
+    size, checksum = _HEAD.unpack_from(data, at)
+    body = data[at + _HEAD.size : at + _HEAD.size + size]
+    return body if len(body) == size and zlib.crc32(body) == checksum else None
+
+
+def _copies(data: bytes, at: int) -> tuple[list[VersionFile], int]:
+    """Return the copies from this offset on, not verified, and the offset of the first record that is not valid."""
+    copies: list[VersionFile] = []
+    while body := _body(data, at):
+        try:
+            copies += [_copy(*row) for row in msgpack.unpackb(body)]
+        except (ValueError, TypeError, LailaError, msgpack.UnpackException):
+            break
+        at += _HEAD.size + len(body)
+    return copies, at
+
+
+def _copy(name: str, words: object, data: bytes) -> VersionFile:
+    return VersionFile(check_name("artifact", name), VERSION.decode(words), data)

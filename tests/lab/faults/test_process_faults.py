@@ -1,0 +1,170 @@
+"""Nodes are killed, paused and restarted: seen from outside, healed by whoever comes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from pathlib import Path
+from typing import ClassVar
+
+import pytest
+
+from laila.errors import BadConfig
+from laila.lab import faults
+from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.faults import fault_journal, healing
+from laila.lab.faults.base import Fault, FaultHadNoEffect
+from laila.lab.faults.probes import PeerProbe, family
+from laila.lab.faults.schedule import FaultSpec
+from laila.lab.topology import Topology, replicated
+from tests.support import fault_holder
+from tests.support.fault_conformance import SEED, FaultConformance, beginning
+from tests.support.labs import until
+
+pytestmark = pytest.mark.real
+
+
+class LifeFaults(FaultConformance):
+    specs: ClassVar[tuple[str, ...]] = ("kill@*", "pause@node2", "restart")
+    turns: ClassVar[tuple[str, ...]] = ("kill@node1+pause@node2",)
+    test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
+
+    @classmethod
+    def shape(cls) -> Topology:
+        return replicated(2)
+
+    def fault(self, driver: Driver, text: str, seed: int = SEED) -> Fault:
+        return faults.make(fault_holder.context_of(driver, seed), FaultSpec.parse(text))
+
+    def test_clients_hurry_until_their_node_is_dead(self, driver: Driver) -> None:
+        """And the lab waits for a node after all of them were started."""
+        told: list[str] = []
+        fault = self.fault(driver, "kill@*")
+        fault.context.hurry = lambda on: told.append(f"hurry {on}")
+        fault.context.dying = lambda node: told.append(f"dying {node} {driver.state(node).value}")
+        fault.context.left = lambda node: told.append(f"left {node} {driver.state(node).value}")
+        fault.context.ready = lambda node: told.append(f"ready {node} {driver.state('node2').value}")
+        entry = fault_journal.inject(fault)
+        fault_journal.heal(fault, entry)
+        assert told == [
+            "hurry True",
+            "dying node1 running",
+            "dying node2 running",
+            "left node1 exited",
+            "left node2 exited",
+            "hurry False",
+            "ready node1 running",
+            "ready node2 running",
+        ]
+
+    def test_a_node_that_died_while_it_stood_still_is_started(self, driver: Driver) -> None:
+        fault = self.fault(driver, "pause@node1")
+        entry = fault_journal.inject(fault)
+        fault.prove()
+        driver.kill("node1")
+        with pytest.raises(FaultHadNoEffect, match="node1 is exited"):
+            fault.prove()
+        fault_journal.heal(fault, entry)
+        assert fault.prove_healed()
+
+    def test_a_door_is_knocked_at_from_beside_another_node(self, driver: Driver) -> None:
+        """Where this machine does not reach it."""
+        address = driver.address("node1")
+        beside = PeerProbe(driver, address.host, address.status_port, "node2", before=0.0)
+        until(lambda: not beside.silence(), "an answer")
+        driver.pause("node1")
+        assert "is silent for" in beside.silence()
+        driver.resume("node1")
+        until(lambda: not beside.silence(), "another answer")
+
+
+class TestLifeOfProcesses(LifeFaults):
+    driver_name = "process"
+
+    def test_the_seed_chooses_the_node(self, driver: Driver) -> None:
+        found = [self.fault(driver, "kill", seed).nodes for seed in range(20)]
+        assert set(found) == {("node1",), ("node2",)}
+        assert found == [self.fault(driver, "kill", seed).nodes for seed in range(20)]
+
+    @pytest.mark.parametrize(
+        ("text", "complaint"),
+        [
+            ("kill@node1/node2", "affects single nodes, there are no sides; write @NODE.NODE"),
+            ("kill@node7", "there is no node node7; there are node1, node2"),
+            ("pause@stranger", "there is no node stranger"),
+            ("restart:grace=-1", "grace must be 0.1 to 600"),
+            ("restart:grace=soon", "grace='soon' is no float"),
+            ("kill:down=3", "kill has no option down; it has none"),
+        ],
+    )
+    def test_bad_words_are_told_before_anything_is_done(
+        self, driver: Driver, text: str, complaint: str
+    ) -> None:
+        with pytest.raises(BadConfig, match=complaint):
+            self.fault(driver, text)
+
+    def test_a_node_that_does_not_end_by_itself_was_not_restarted(self, driver: Driver) -> None:
+        """It stands still, so it cannot hear that it is asked to end, and is killed after its grace."""
+        fault = self.fault(driver, "restart:grace=0.5@node1")
+        pid = family(driver, "node1")[0].pid
+        driver.exec("node1", ["sh", "-c", f"kill -STOP {pid}"])
+        entry = fault_journal.inject(fault)
+        with pytest.raises(FaultHadNoEffect, match="did not end within 0.5 s and was killed; .* use kill"):
+            fault.prove()
+        fault_journal.heal(fault, entry)
+
+    @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+    def test_a_restart_whose_controller_ends_in_the_middle_comes_to_its_end(
+        self, driver: Driver, number: signal.Signals
+    ) -> None:
+        """The node was asked to end, and takes its time; the ledger alone knows that it must be started again."""
+        before = family(driver, "node1")[0]
+        os.kill(before.pid, signal.SIGSTOP)
+        with beginning(driver, "restart:grace=60@node1") as controller:
+            until(lambda: _asked_to_end(before.pid), "node1 to be asked to end", 60)
+            os.killpg(controller.pid, number)
+            going_on = threading.Timer(1.5, os.kill, (before.pid, signal.SIGCONT))
+            going_on.start()
+            controller.communicate(timeout=60)
+        assert len(fault_journal.open_entries(driver.run)) == (number is signal.SIGKILL)
+        assert healing.heal_all(driver) == []
+        going_on.join()
+        assert driver.state("node1") is NodeState.RUNNING
+        assert family(driver, "node1")[0] != before
+        fault_holder.context_of(driver, SEED).ready("node1")
+
+    def test_the_word_of_a_driver_is_not_enough(
+        self, driver: Driver, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """It says that the node stands still, and does nothing: the door answers."""
+        fault = self.fault(driver, "pause@node1")
+        monkeypatch.setattr(
+            driver, "pause", lambda name: (Path(driver.state_path(name)).parent / "paused").touch()
+        )
+        entry = fault_journal.inject(fault)
+        assert driver.state("node1") is NodeState.PAUSED
+        fault.context.within = 1.0
+        with pytest.raises(FaultHadNoEffect, match="the port of node1 to stop answering"):
+            fault.prove()
+        fault_journal.heal(fault, entry)
+
+    def test_a_node_that_is_down_cannot_be_killed(self, driver: Driver) -> None:
+        driver.kill("node1")
+        with pytest.raises(Exception, match="node1"):
+            fault_journal.inject(self.fault(driver, "kill@node1"))
+        assert driver.state("node1") is NodeState.EXITED
+
+
+def _asked_to_end(pid: int) -> bool:
+    status = Path(f"/proc/{pid}/status").read_text(encoding="ascii")
+    pending = [int(line.split()[1], 16) for line in status.splitlines() if line.startswith("ShdPnd")]
+    return bool(pending[0] & 1 << signal.SIGTERM - 1)
+
+
+@pytest.mark.container
+@pytest.mark.thorough(but=["seen_while_it_lasts", "door_is_knocked"])
+class TestLifeOfContainers(LifeFaults):
+    driver_name = "docker"
+    test_clients_hurry_until_their_node_is_dead = None  # the same for every driver
+    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself

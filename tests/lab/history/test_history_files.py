@@ -1,0 +1,383 @@
+"""`laila lab judge`: histories of laila, Jepsen and Porcupine get their verdicts, and a bad file gets an error."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.cli.main import main
+from laila.errors import BadConfig
+from laila.lab.history import edn
+from laila.lab.history.judge import MODELS, judge_file
+from tests.support.histories import seeded
+
+ROOT = Path(__file__).parents[3]
+HISTORIES = ROOT / "tests" / "histories"
+Judge = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture
+def judge(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Judge:
+    """Runs the command on a text; returns its exit code and all that it printed."""
+
+    def run(text: str, model: str, *words: str) -> tuple[int, str]:
+        (tmp_path / "history").write_text(text, encoding="utf-8")
+        code = main(["lab", "judge", str(tmp_path / "history"), "--as", model, *words])
+        return code, "".join(capsys.readouterr())
+
+    return run
+
+
+def events(short: str) -> list[list[str]]:
+    """From `0 invoke write 1; 0 ok write 1`: process, type, function and value of each event."""
+    return [event.split(maxsplit=3) for event in short.split(";")]
+
+
+def as_edn(short: str) -> str:
+    return "".join(f"{{:process {p}, :type :{t}, :f :{f}, :value {v}}}\n" for p, t, f, v in events(short))
+
+
+def as_vector(short: str) -> str:
+    return "; a comment\n[" + as_edn(short).replace("{:p", "#jepsen.history.Op{:p").replace("\n", " ") + "]"
+
+
+def as_log(short: str) -> str:
+    lines = [f"INFO  jepsen.util - {p}\t:{t}\t:{f}\t{v}\n" for p, t, f, v in events(short)]
+    return "".join(["INFO  jepsen.core - Worker 0 starting\n", *lines])
+
+
+# -- EDN
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ("nil true false 7 -7 7N 1.5 1e3 2.5M", [None, True, False, 7, -7, 7, 1.5, 1000.0, 2.5]),
+        (':a :a/b sym 1/2 \\] ##Inf "x\\"; ]\\n"', ["a", "a/b", "sym", "1/2", "\\]", "##Inf", 'x"; ]\n']),
+        ('[#"a\\d]" 1]', [['#"a\\d]"', 1]]),
+        ("(1, [2 #{3}]) {:a {1 2}}", [[1, [2, [3]]], {"a": {"<1>": 2}}]),
+        ('#inst "2020" #a.B{:c 1} ; [\n[1 #_ [2 3] #_ #_ 4 5 6]', ["2020", {"c": 1}, [1, 6]]),
+    ],
+)
+def test_edn_becomes_json_values(text: str, values: list[Any]) -> None:
+    assert [value for _, value in edn.values(text)] == values
+
+
+@pytest.mark.parametrize("text", ["[1", "[1)", "]", "{:a}", '"a', '"\\q"', "[" * 101 + "]" * 101, "1" * 5000])
+def test_a_text_that_is_no_edn_is_refused(text: str) -> None:
+    with pytest.raises(edn.EdnError):
+        list(edn.values(text))
+
+
+# -- verdicts
+
+ONE = "0 invoke write 1; 0 ok write 1; "
+TWO = ONE + "0 invoke write 2; 0 ok write 2; "
+ADDED = "0 invoke add 1; 0 ok add 1; 0 invoke add 2; 0 info add 2; 1 invoke read nil; "
+KEYED = (
+    "0 invoke write [7 1]; 0 ok write [7 1]; 0 invoke write [8 2]; 0 ok write [8 2]; 0 invoke read [7 nil]; "
+)
+SKEW = (
+    "0 invoke txn [[:r :x nil] [:append 2 1]]; 1 invoke txn [[:r 2 nil] [:append :x 1]]; "
+    "0 ok txn [[:r :x nil] [:append 2 1]]; 1 {} txn [[:r 2 []] [:append :x 1]]; "
+    "2 invoke txn [[:r :x nil]]; 2 ok txn [[:r :x {}]]"
+)
+"""Write skew if process 1 commits: it and process 0 each append to the list that the other one found empty."""
+
+
+@pytest.mark.parametrize("form", [as_edn, as_vector, as_log])
+@pytest.mark.parametrize(
+    ("model", "short", "code", "words"),
+    [
+        ("register", TWO + "1 invoke read nil; 1 ok read 2", 0, "ok: 3 operations, linearizable register"),
+        ("register", TWO + "1 invoke read nil; 1 ok read 1", 1, "process 1 that gave 1 (index 4 to 5)"),
+        ("register", TWO + ONE + "1 invoke read nil; 1 ok read 1", 0, "ok"),
+        ("register", TWO + ONE + "1 invoke read nil; 1 ok read 2", 1, "lost write"),
+        ("register", ONE + "1 invoke read nil; 1 ok read nil", 1, "found nothing"),
+        ("register", ONE + "1 invoke read nil; 0 invoke write 2; 0 ok write 2; 1 ok read 1", 0, "ok"),
+        (
+            "register",
+            ONE + "0 invoke write 2; 0 info write :timed-out; 1 invoke read nil; 1 ok read 2",
+            0,
+            "ok",
+        ),
+        ("register", ONE + "0 invoke write 2; 0 info write 2; 1 invoke read nil; 1 ok read 1", 0, "ok"),
+        ("register", ONE + "0 invoke write 2; 1 invoke read nil; 1 ok read 2", 0, "ok"),
+        ("register", ONE + "0 invoke write 2; 0 fail write 2; 1 invoke read nil; 1 ok read 2", 1, "refused"),
+        ("register", ONE + "1 invoke read nil; 1 fail read :timed-out", 2, "nothing to judge"),
+        ("register", KEYED + "0 ok read [7 1]", 0, "1 more keys have nothing to judge"),
+        ("register", KEYED + "0 ok read [7 2]", 1, "key 7: a value that no client wrote"),
+        ("cas", ONE + "0 invoke cas [1 2]; 0 ok cas [1 2]; 1 invoke read nil; 1 ok read 2", 0, "ok"),
+        ("cas", ONE + "0 invoke cas [1 2]; 0 fail cas [1 2]; 1 invoke read nil; 1 ok read 1", 0, "ok"),
+        ("cas", ONE + "0 invoke cas [3 2]; 0 ok cas [3 2]", 1, "illegal"),
+        (
+            "cas",
+            TWO + ":nemesis info start nil; 0 invoke cas [1 3]; 0 ok cas [1 3]",
+            1,
+            "it: :start (index 4)",
+        ),
+        ("cas", ":nemesis info start nil", 2, "no operations to judge"),
+        ("set", ADDED + "1 ok read #{1}", 0, "ok"),
+        ("set", ADDED + "1 ok read [2 1]", 0, "ok"),
+        ("set", ADDED + "1 ok read #{2}", 1, "lost write"),
+        ("set", ADDED + "1 ok read nil", 1, "lacks element 1"),
+        ("append", SKEW.format("ok", "[1]"), 1, "illegal: 3 operations, serializable transactions\nG2"),
+        ("append", SKEW.format("fail", "[1]"), 1, "G1a"),
+        (
+            "append",
+            SKEW.format("fail", "nil") + "; 2 invoke txn [[:r 2 nil]]; 2 ok txn [[:r 2 [1]]]",
+            0,
+            "ok",
+        ),
+        ("append", SKEW.format("info", "[1]"), 0, "ok"),
+    ],
+)
+def test_a_history_of_jepsen_gets_its_verdict(
+    judge: Judge, form: Callable[[str], str], model: str, short: str, code: int, words: str
+) -> None:
+    found, text = judge(form(short), model)
+    assert (found, words in text) == (code, True), text
+
+
+def in_turn(short: str) -> str:
+    """From `add 1; read [1]`: the history of one process whose operations all succeed."""
+    steps = [step.split(maxsplit=1) for step in short.split(";")]
+    return as_edn(";".join(f"0 invoke {f} {'nil' if f == 'read' else v}; 0 ok {f} {v}" for f, v in steps))
+
+
+@pytest.mark.parametrize(
+    ("short", "code"),
+    [
+        ("add 1; remove 1; read []; remove 1; read []", 0),
+        ("add 1; remove 1; read [1]; remove 1; read []", 1),
+        ("remove 1; add 1; read [1]", 0),
+        ("remove 1; add 1; read []", 1),
+    ],
+)
+def test_an_element_may_be_removed_twice_and_before_it_is_added(judge: Judge, short: str, code: int) -> None:
+    assert judge(in_turn(short), "set")[0] == code
+
+
+@pytest.mark.parametrize(("old", "code"), [(0, 0), (5, 1)])
+def test_swaps_show_the_keys_of_a_history_without_reads(judge: Judge, old: int, code: int) -> None:
+    assert judge(in_turn(f"write [7 0]; write [8 0]; cas [7 [0 3]]; cas [8 [{old} 4]]"), "cas")[0] == code
+
+
+def test_sets_are_equal_in_any_order(judge: Judge) -> None:
+    assert judge(in_turn("write #{1 2}; read #{2 1}"), "register")[0] == 0
+
+
+def test_fields_that_only_comment_are_accepted(judge: Judge) -> None:
+    short = (
+        ONE
+        + ':nemesis info kill nil :targets #{1}; 1 invoke read nil :node "n1" :time 5; 1 ok read 1 :final? true'
+    )
+    assert judge(as_edn(short), "register")[0] == 0
+
+
+def test_invocations_without_a_completion_are_counted(judge: Judge) -> None:
+    code, text = judge(in_turn("write 1; read 1") + as_edn("1 invoke write 2"), "register")
+    assert (code, text.splitlines()[-1]) == (
+        0,
+        "operations without a completion, whose outcome is unknown: 1",
+    )
+
+
+@pytest.mark.parametrize("kept", ["nil", "[0]"], ids=["nothing", "the first element"])
+def test_a_store_that_forgets_its_appends_does_not_pass(judge: Judge, kept: str) -> None:
+    steps = "0 invoke txn [[:append :x {0}]]; 0 ok txn [[:append :x {0}]]; "
+    steps += "0 invoke txn [[:r :x nil]]; 0 ok txn [[:r :x {1}]]"
+    history = as_edn(";".join(steps.format(n, kept) for n in range(50)))
+    code, text = judge(history, "append")
+    assert (code, "so the store may have lost the rest" in text) == (2, True), text
+    assert judge(history, "append", "--isolation", "strict-serializable")[0] == 1
+
+
+def test_all_transactions_are_counted_beside_several_anomalies(judge: Judge) -> None:
+    text = as_edn(SKEW.format("ok", "[1]") + "; 3 invoke txn [[:r 9 nil]]; 3 ok txn [[:r 9 [5]]]")
+    assert judge(text, "append")[1].startswith("illegal: 4 operations")
+
+
+def test_transactions_are_judged_at_the_level_that_is_given_or_recorded(judge: Judge) -> None:
+    without_function = as_edn(SKEW.format("ok", "[1]")).replace(":f :txn,", "")
+    assert judge(without_function, "append", "--isolation", "snapshot-isolation")[0] == 0
+    recorded = ours("transactions-right-write-skew-under-snapshot-isolation")
+    assert [judge(recorded, "append", *words)[0] for words in ((), ("--isolation", "serializable"))] == [0, 1]
+
+
+def test_a_register_may_begin_with_a_value(judge: Judge) -> None:
+    text = as_edn("0 invoke cas [0 1]; 0 ok cas [0 1]; 0 invoke read nil; 0 ok read 1")
+    assert [judge(text, "cas", *words)[0] for words in ((), ("--initial", "0"), ("--initial", "5"))] == [
+        1,
+        0,
+        1,
+    ]
+
+
+def test_a_search_that_is_given_up_is_unknown_also_beside_a_right_key(judge: Judge) -> None:
+    chance = seeded(5)
+    swaps = [f"cas [9 {chance.sample(range(6), 2)}]" for _ in range(40)]
+    hard = [f"{n} {kind} {swap}" for kind in ("invoke", "ok") for n, swap in enumerate(swaps)]
+    short = KEYED + "; ".join(["0 ok read [7 1]", "0 invoke write [9 0]", "0 ok write [9 0]", *hard])
+    code, text = judge(as_edn(short), "cas", "--search", "0.05")
+    assert (code, "key 9: the search was given up after 0.05 s" in text) == (2, True), text
+
+
+def test_the_indexes_of_the_file_name_the_operations(judge: Judge) -> None:
+    lines = as_edn(ONE + "1 invoke read nil; 1 ok read 5").splitlines()
+    text = "\n".join(line.replace("{", f"{{:index {10 * n}, ") for n, line in enumerate(lines))
+    assert "(index 20 to 30)" in judge(text, "register")[1]
+    (found,) = json.loads(judge(text, "register", "--json")[1])["judgements"]
+    assert [(row["start"], row["end"]) for row in found["why"]["rows"]] == [(20, 30)]
+
+
+@pytest.mark.parametrize(
+    ("name", "model", "code"),
+    [
+        ("register-right-one-after-another", "register", 0),
+        ("register-unknown-one-value-written-twice", "register", 0),
+        ("register-stale-read", "register", 1),
+        ("register-stale-read", "cas", 1),
+        ("register-unknown-nothing-was-read-later", "register", 2),
+        ("cas-right-one-winner", "cas", 0),
+        ("cas-two-winners", "cas", 1),
+        ("registrations-right", "set", 0),
+        ("set-element-is-lost", "set", 1),
+    ],
+)
+def test_a_history_of_laila_gets_its_verdict(judge: Judge, name: str, model: str, code: int) -> None:
+    assert judge(ours(name), model)[0] == code
+
+
+def ours(*names: str) -> str:
+    return "".join((HISTORIES / f"{name}.jsonl").read_text(encoding="utf-8") for name in names)
+
+
+def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
+    text = ours("register-stale-read", "set-right-everything-is-there")
+    assert [judge(text, model)[0] for model in ("register", "set", "cas")] == [1, 0, 2]
+
+
+# -- bad input
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "said"),
+    [
+        ("", ("cas",), "has no operations: give JSON lines"),
+        ("some text\n", ("cas",), "has no operations"),
+        ('{"process": 1, "type": "ok"}\n', ("cas",), "has no operations"),
+        (as_edn(ONE + "1 invoke read nil")[:-9], ("cas",), "line 3: the text ends before the }"),
+        (as_edn(ONE + "1 ok read 1"), ("cas",), "line 3: process 1 completes an operation that it did not"),
+        (as_edn("0 invoke write 1; 0 ok read 1"), ("cas",), "line 2: process 0 completes an operation"),
+        (as_edn("0 invoke write 1; 0 invoke write 2"), ("cas",), "line 2: process 0 invokes before"),
+        (as_edn("0 invoke write 1; 0 done write 1"), ("cas",), "line 2: a :type is"),
+        (
+            as_log(ONE + "0 invoke cas [1 2]"),
+            ("register",),
+            "line 4: this model has :read, :write, and no :cas",
+        ),
+        (as_log(ONE + "0 invoke cas [1"), ("cas",), "line 4: the text ends"),
+        (as_edn("0 invoke cas 1"), ("cas",), "a swap has [old, new]"),
+        (as_edn("0 invoke read nil; 0 ok read 1"), ("set",), "values is a list"),
+        (as_edn(KEYED + "0 ok read 1"), ("cas",), "every value must be [key value]"),
+        (as_edn('0 invoke write 1 :key "a"'), ("register",), "field :key is not understood; write each"),
+        (as_edn("0 invoke write 1; 0 ok write 1 :applied? false"), ("cas",), "line 2: the field :applied?"),
+        (as_edn("0 invoke write 1 :value 2"), ("cas",), "a map has a key twice"),
+        (as_edn("0 invoke write 1 :index 5; 0 ok write 1 :index 2"), ("cas",), ":index 2 follows 5"),
+        (as_edn("0 invoke cas [1 2]; 0 ok cas false"), ("cas",), ":ok must repeat the value"),
+        (as_edn("0 invoke add nil; 0 ok add 1"), ("set",), ":ok must repeat the value"),
+        (as_edn(ONE + "0 invoke read :x; 0 ok read 1"), ("cas",), "a :read is invoked with nil or"),
+        (as_edn(KEYED + "0 ok read [8 2]"), ("cas",), "on the key 7 completes with the key 8"),
+        (as_edn(KEYED + '1 invoke write ["7" 3]'), ("cas",), "the keys 7 and '7' have the same name"),
+        (as_edn(SKEW.format("ok", "#{1}")), ("append",), "reads lists, whose order counts"),
+        (
+            as_log(ONE + "0 invoke write x 2"),
+            ("cas",),
+            "line 4: an event of type :invoke has one value, not 2",
+        ),
+        (as_log(ONE + "0 invoke read nil") + "0 :ok :read", ("cas",), "has one value, not 0"),
+        (as_log(ONE + "0 invoke write 2; 0 okay write 2"), ("cas",), "line 5: a :type is"),
+        ("{:a 1}", ("cas",), "an event is a map with :type and :process"),
+        (ours("cas-two-winners"), ("register",), "has cas, which this model has not"),
+        (ours("damaged-last-line-is-half-a-line"), ("register",), "it is no JSON"),
+        (as_edn("0 invoke txn [[:w 1 1]]"), ("append",), "line 1: a transaction is a list of"),
+        (as_edn(SKEW.format("ok", "[1]")), ("append", "--isolation", "some"), "there are read-committed"),
+        ("", ("cas", "--isolation", "serializable"), "--isolation goes with --as append"),
+        ("", ("queue",), "--as takes register, cas, set"),
+        ("", ("set", "--initial", "0"), "--initial is for registers"),
+        ("", ("cas", "--initial", "[1"), "--initial takes one value"),
+        ("", ("cas", "--search", "nan"), "--search takes seconds above 0"),
+    ],
+    ids=lambda value: value[-30:] if isinstance(value, str) else "",
+)
+def test_bad_input_gets_one_sentence(judge: Judge, text: str, words: tuple[str, ...], said: str) -> None:
+    code, printed = judge(text, *words)
+    assert (code, said in printed, printed.count("\n")) == (2, True, 1), printed
+
+
+def test_a_folder_is_sent_to_recheck(tmp_path: Path) -> None:
+    with pytest.raises(BadConfig, match="`laila lab recheck` takes the folder of a run"):
+        judge_file(tmp_path, "cas")
+
+
+def test_no_damage_gives_a_traceback(tmp_path: Path) -> None:
+    chance, file = seeded(11), tmp_path / "history"
+    texts = [
+        form(short)
+        for form in (as_edn, as_vector, as_log)
+        for short in (
+            SKEW.format("ok", "[1]"),
+            ADDED + "1 ok read #{1}",
+            KEYED + "0 ok read [7 1]",
+            TWO + "0 invoke cas [1 3]; 0 ok cas 1",
+        )
+    ]
+    judged = 0
+    for _ in range(600):
+        data = bytearray(chance.choice(texts).encode())
+        data[chance.randrange(len(data))] = chance.choice(b'[]{}()#_:"\\ 019nil\n\xff')
+        file.write_bytes(data)
+        for model in MODELS:
+            try:
+                judged += bool(judge_file(file, model).text)
+            except BadConfig:
+                continue
+    assert judged > 100
+
+
+# -- the comparison with other checkers
+
+
+@pytest.mark.real
+def test_the_comparison_reports_each_file_whose_verdict_differs(tmp_path: Path) -> None:
+    """Checkouts in the form of Porcupine's and Knossos', with histories of this file."""
+    right, wrong = (TWO + f"1 invoke read nil; 1 ok read {value}" for value in (2, 1))
+    files = {
+        "p/porcupine_test.go": "checkJepsen(t, 0, true)\ncheckJepsen(t, 1, false)\n",
+        "p/test_data/jepsen/etcd_000.log": as_log(right),
+        "p/test_data/jepsen/etcd_001.log": as_log(wrong),
+        "k/data/cas-register/good/right.edn": as_vector(right),
+        "k/data/cas-register/good/idle.edn": as_vector("0 invoke write 1; 0 fail write 1"),
+        "k/data/cas-register/bad/right.edn": as_vector(right),
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+
+    def compare(*checkouts: str) -> tuple[int, str]:
+        words = [sys.executable, ROOT / "tools" / "known-verdicts", *checkouts]
+        done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+        return done.returncode, done.stdout + done.stderr
+
+    code, text = compare("p")
+    assert (code, "p: 2 histories: 1 ok, 1 illegal" in text) == (0, True), text
+    code, text = compare("k")
+    assert (code, "bad/right.edn: DIFFERS: known as illegal, judged ok" in text) == (1, True), text
+    assert "good/idle.edn: nothing to judge" in text

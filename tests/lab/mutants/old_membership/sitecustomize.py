@@ -1,8 +1,0 @@
-"""A replica that serves programs with an outdated membership."""
-
-import broken
-
-
-@broken.when_imported("laila.stores.replicated.stored_records")
-def takes_any_number(module):
-    module.StoredRecords._require_member = lambda self, number: self._require()

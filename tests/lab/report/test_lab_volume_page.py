@@ -1,0 +1,114 @@
+"""What the report says about a shared volume: its verdict, who held locks, and what nodes said to bad files."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.lab.checkers.operations import Op
+from laila.lab.history.record import History, Told
+from laila.lab.report import evidence_page
+from laila.lab.report import render as report
+from laila.lab.report.result import RunResult, RunVerdict, StepResult
+from laila.lab.report.run_folder import SavedRun
+
+VERDICT = {
+    "name": "shared",
+    "answer": "SAFE",
+    "reason": "they took turns",
+    "one_kernel": True,
+    "mount": {"fstype": "ext4"},
+    "evidence": [{"check": "flock", "outcome": "ok", "text": "refused <while> held", "numbers": {}}],
+}
+CASE = {
+    "what": "a bit of the header is flipped (byte 12)",
+    "proof": "sha256 of other bytes",
+    "said": {
+        "a": [{"how": "load", "said": "ArtifactCorrupt", "good": True}],
+        "b": [{"how": "load", "said": "served: other content", "good": False}],
+    },
+    "served": 1,
+}
+FACTS: dict[str, Any] = {
+    "volume": VERDICT,
+    "damage": {"cases": [{**CASE, "served": 0}], "wrong": 0},
+}
+
+
+def test_the_holds_of_locks_are_drawn_between_their_operations(tmp_path: Path) -> None:
+    with History(tmp_path / "history.jsonl") as history:
+        history.invoke("lock", Op("a/lock/0", "a", "acquire", "one", None, 7, 1.0, 1.5))
+        history.invoke("lock", Op("a/lock/0", "a", "release", "one", None, None, 2.0, 2.1))
+        drawn = evidence_page.operations(history)
+    assert drawn["tables"]["op"] == ["acquire", "hold", "release"]
+    assert drawn["length"] == [500_000, 500_000, 100_000]
+    assert drawn["texts"] == ["", "7"]
+
+
+@pytest.mark.parametrize(
+    ("facts", "number", "bad"),
+    [
+        ({"volume": VERDICT}, "SAFE", False),
+        ({"volume": {**VERDICT, "answer": "UNSAFE"}}, "UNSAFE", True),
+        ({"damage": {"cases": [{**CASE, "served": 0}], "wrong": 0}}, "1", False),
+        ({"damage": {"cases": [CASE], "wrong": 1}}, "1 / 1", True),
+        ({"damage": {"cases": [{**CASE, "served": 0}], "wrong": 2}}, "2", True),
+    ],
+)
+def test_bad_numbers_are_marked(facts: dict[str, Any], number: str, bad: bool) -> None:
+    tile, _operations = evidence_page.tiles(result(**facts), ())
+    assert (tile["number"], tile.get("bad", False)) == (number, bad)
+
+
+def test_a_topology_without_a_shared_volume_says_nothing_of_one(tmp_path: Path) -> None:
+    data = evidence_page.page_data(SavedRun(tmp_path, result(), Told(), {}))
+    assert (data["volume"], data["damage"]) == (None, [])
+    assert [tile["text"] for tile in data["tiles"]] == ["operations of clients"]
+
+
+def result(**facts: Any) -> RunResult:
+    steps = (
+        StepResult("volume", "locks on the volume exclude", "ok", "SAFE", 0.0, 1.0),
+        StepResult("full", "a full volume loses nothing", "skipped", "no root", 1.0, 0.0, excused=True),
+    )
+    return RunResult("r", "shared-volume", "process", "t", ("a", "b"), 7, "repeat", 0.0, 3.0, steps, facts)
+
+
+def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:
+    judged = {"check": "set", "verdict": "ok", "name": "", "operations": 1, "faults": 0, "reason": ""}
+    made = result(volume=VERDICT, judgements=[judged])
+    assert made.verdict is RunVerdict.OK
+    assert made.sentence.startswith("2 nodes peer with each other and share one volume")
+    assert made.sentence.endswith("Not shown here: a full volume loses nothing.")
+
+
+@pytest.mark.real
+@pytest.mark.skipif(
+    shutil.which("chromium") is None and not os.environ.get("CI"), reason="no chromium here; CI must have one"
+)
+def test_a_browser_draws_it(tmp_path: Path) -> None:
+    with History(tmp_path / "history.jsonl") as history:
+        facts = {**FACTS, "damage": {"cases": [CASE], "wrong": 1}}
+        page = report.render(SavedRun(tmp_path, result(**facts), history, {}))
+    path = tmp_path / "report.html"
+    path.write_text(page, encoding="utf-8")
+    assert not re.search(r'(src|href)="', page)
+    flags = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
+    flags += ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
+    drawn = subprocess.run(
+        ["chromium", *flags, f"--user-data-dir={tmp_path / 'profile'}", "--dump-dom", path.as_uri()],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    ).stdout
+    drawn = re.sub(r"<script.*?</script>", "", drawn, flags=re.DOTALL)  # what it drew, not what it draws with
+    assert '<span class="chip SAFE">SAFE</span>' in drawn
+    assert "refused &lt;while&gt; held" in drawn
+    assert '<div class="bad"><small>load</small><b>served: other content</b></div>' in drawn

@@ -1,0 +1,191 @@
+"""`laila lab check` of a project in which a node exits when another one is killed.
+
+Both nodes serve one register: `store` keeps it in a file, and `web` passes everything on to it. The checks run side by
+side, because they wait more than they work.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from laila.testing import ClientResult, Invocation, Lab, ok
+from tests.support.compose_projects import need_engine, write
+from tests.support.labs import command
+
+pytestmark = pytest.mark.container
+IMAGE = "laila-base:3.13"
+STORE = """
+import asyncio, json, os, pathlib
+file = pathlib.Path("/data/register")
+data = json.loads(file.read_text()) if file.exists() else {}
+
+async def serve(reader, writer):
+    asked = json.loads(await reader.readline())
+    if asked["op"] == "write":
+        data[asked["key"]] = asked["value"]
+        with open("/data/new", "w") as new:
+            json.dump(data, new)
+            new.flush()
+            os.fsync(new.fileno())
+        os.replace("/data/new", file)
+    writer.write(json.dumps({"value": data.get(asked["key"])}).encode() + b"\\n")
+    writer.close()
+
+async def main():
+    await (await asyncio.start_server(serve, "", 9000)).serve_forever()
+
+asyncio.run(main())
+"""
+WEB = """
+import asyncio, os
+
+async def serve(reader, writer):
+    try:
+        store_reader, store_writer = await asyncio.open_connection("store", 9000)
+    except OSError as error:
+        print("out of reach:", error, flush=True)
+        os._exit(3)
+    store_writer.write(await reader.readline())
+    writer.write(await store_reader.readline())
+    writer.close()
+    store_writer.close()
+
+async def main():
+    await (await asyncio.start_server(serve, "", 9000)).serve_forever()
+
+asyncio.run(main())
+"""
+CLIENT = """
+import json, socket, sys
+
+for asked in map(json.loads, sys.stdin):
+    answer, executed = {"id": asked["id"], "ok": False}, "no"
+    try:
+        with socket.create_connection(sys.argv[1].rsplit(":", 1), asked["timeout"]) as server:
+            executed = "maybe"
+            server.sendall(json.dumps(asked).encode() + b"\\n")
+            answer |= {"ok": True, "result": json.loads(server.makefile().readline())}
+    except (OSError, ValueError) as error:
+        answer["error"] = {"code": type(error).__name__, "message": str(error), "executed": executed}
+    print(json.dumps(answer), flush=True)
+"""
+COMPOSE = """
+services:
+  store:
+    image: IMAGE
+    command: [python3, /app/store.py]
+    volumes: [".:/app:ro", "data:/data"]
+  web:
+    image: IMAGE
+    command: [python3, /app/web.py]
+    volumes: [".:/app:ro"]
+    restart: POLICY
+volumes: {data: {}}
+"""
+TOPOLOGY = """
+compose = "compose.yaml"
+[client]
+argv = ["python3", "client.py", "{address}"]
+where = "here"
+port = 9000
+workloads = ["register"]
+"""
+
+
+def check(folder: Path, policy: str) -> tuple[int, str]:
+    """The exit code of a check, and its verdict in words."""
+    folder.mkdir()
+    compose = COMPOSE.replace("IMAGE", IMAGE).replace("POLICY", f'"{policy}"')
+    files = {"store.py": STORE, "web.py": WEB, "client.py": CLIENT, "compose.yaml": compose}
+    for name, text in {**files, "app.toml": TOPOLOGY}.items():
+        (folder / name).write_text(text)
+    done = subprocess.run(
+        command("check", "app.toml", "--faults", "kill@store", "--json", "--seed", "7", "--out", "runs"),
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+    )
+    return done.returncode, json.loads(done.stdout.splitlines()[-1])["sentence"]
+
+
+@pytest.fixture(scope="module")
+def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[tuple[int, str]]]:
+    need_engine(IMAGE)
+    home = tmp_path_factory.mktemp("dead")
+    with ThreadPoolExecutor(2) as pool:
+        return {policy: pool.submit(check, home / policy, policy) for policy in ("always", "no")}
+
+
+def test_a_node_that_exits_is_restarted_by_its_policy_and_named(
+    checks: dict[str, Future[tuple[int, str]]],
+) -> None:
+    code, said = checks["always"].result()
+    assert code == 0, said
+    assert "web exited by itself with code 3 (out of reach" in said
+    assert "restarted by its policy" in said
+
+
+def test_a_node_that_exits_and_stays_down_is_no_pass(checks: dict[str, Future[tuple[int, str]]]) -> None:
+    code, said = checks["no"].result()
+    assert code == 1, said
+    assert "web exited by itself with code 3 (out of reach" in said
+    assert "nothing restarts it" in said
+
+
+RECOVERS_BADLY = """
+import os, socket, sys, threading, time
+
+def heartbeats():
+    lost = False
+    while True:
+        try:
+            socket.create_connection((sys.argv[1], 9001), 1).close()
+        except TimeoutError:
+            lost = True
+        except OSError:
+            pass
+        else:
+            if lost:
+                time.sleep(3)
+                print("recovery failed", flush=True)
+                os._exit(3)
+        time.sleep(0.1)
+
+server = socket.create_server(("", 9001))
+threading.Thread(target=heartbeats).start()
+while True:
+    server.accept()[0].close()
+"""
+
+
+class Register:
+    """A store in this process, which goes on working whatever becomes of the nodes."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, object] = {}
+
+    def invoke(self, op: Invocation) -> ClientResult:
+        if op.op == "write":
+            self.values[op.key] = op.value
+        return ok(self.values.get(op.key) if op.op == "read" else None)
+
+
+@pytest.mark.thorough
+def test_nodes_that_die_of_their_recovery_seconds_after_a_partition_are_no_pass(tmp_path: Path) -> None:
+    need_engine(IMAGE)
+    services = {
+        name: {"image": IMAGE, "init": True, "command": ["python3", "-c", RECOVERS_BADLY, peer]}
+        for name, peer in (("east", "west"), ("west", "east"))
+    }
+    store = Register()
+    with Lab.start(str(write(tmp_path, json.dumps({"services": services}))), out=tmp_path) as lab:
+        ran = lab.run("register", client=lambda node: store, faults="partition:for=3", settle=15)
+    assert not ran.ok
+    assert "exited by itself with code 3 (recovery failed)" in ran.trouble

@@ -1,0 +1,199 @@
+"""Clients that die while things break: a fault excuses what it can explain, and nothing else."""
+
+from __future__ import annotations
+
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.errors import LabError
+from laila.lab import workloads
+from laila.lab.checkers.operations import UNKNOWN, Op
+from laila.lab.checkers.verdict import Verdict
+from laila.lab.faults.base import FaultContext, FaultRecord
+from laila.lab.faults.schedule import schedule
+from laila.lab.history.record import History
+from laila.lab.run import trial
+from laila.lab.run.client import Client, ClientResult, ok, unknown
+from laila.lab.run.trial import Plan, Trial, Unrecovered
+from laila.lab.workloads.base import Invocation
+from tests.support.labs import no_exits
+
+LASTS = 0.15
+NOW = {"faults": 0, "broken": False}
+"""How many faults have struck, and whether one lasts."""
+
+
+@dataclass
+class Program(Client):
+    """The program of a client of a store in this process. `dies(answered)`: whether it ends instead of answering, when
+    it has answered so often.
+    """
+
+    data: dict[str, Any]
+    lock: threading.Lock
+    dies: Callable[[int], bool]
+    refused: Callable[[str], bool] = lambda op: False
+    """Whether the system refuses this operation, while the program lives."""
+    answered: int = 0
+    dead: bool = field(default=False)
+
+    def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
+        if self.dies(self.answered):
+            self.dead = True
+            return ClientResult(UNKNOWN, error="ClientGone", died="out of cheese")
+        if self.refused(invocation.op):
+            return unknown("QuorumLost: 1 of 3")
+        self.answered += 1
+        with self.lock:
+            if invocation.op == "write":
+                self.data[invocation.key] = invocation.value
+            result = self.data.get(invocation.key) if invocation.op == "read" else None
+        return ok(result)
+
+    @property
+    def gone(self) -> bool:
+        return self.dead
+
+    def close(self) -> None: ...
+
+
+def strikes(made: Trial, specs: Sequence[Any], hold: float) -> None:
+    """Breaks nothing, and says that it did: no driver is needed."""
+    began = time.monotonic()
+    NOW.update(faults=NOW["faults"] + 1, broken=True)
+    time.sleep(LASTS)
+    NOW["broken"] = False
+    healed = time.monotonic()
+    made.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed))
+    made._enough("after pause", healed)
+
+
+@pytest.fixture
+def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial]:
+    """A trial with a dense schedule, whose client beside west dies, or is refused, when it is told to."""
+    monkeypatch.setattr(Trial, "_turn", strikes)
+    monkeypatch.setattr(trial, "_REFUSALS", 1.0)
+    monkeypatch.setattr(trial, "_BRIEFLY", 0.5)
+    NOW.update(faults=0, broken=False)
+
+    def played(
+        dies: Callable[[int], bool] = lambda answered: False,
+        refused: Callable[[str], bool] = lambda op: False,
+        everywhere: bool = False,
+        patience: float = 2.0,
+    ) -> Trial:
+        data: dict[str, Any] = {}
+        lock = threading.Lock()
+        plan = Plan(
+            (workloads.make("register"),),
+            schedule("pause,pause,pause"),
+            seed=3,
+            clients=1,
+            calm=0.2,
+            settle=0.2,
+            patience=patience,
+        )
+        context = FaultContext(None, ("east", "west"), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
+        with History(tmp_path / "history.jsonl") as history:
+            made = Trial(
+                plan,
+                context,
+                history,
+                lambda workload, who: (
+                    Program(data, lock, dies, refused)
+                    if who.node == "west"
+                    else Program(data, lock, lambda _: False, refused if everywhere else lambda op: False)
+                ),
+                no_exits(),
+            )
+            made.run()
+        return made
+
+    return played
+
+
+def test_who_dies_while_things_are_broken_and_works_afterwards_is_excused(play: Any) -> None:
+    made = play(lambda answered: bool(NOW["broken"]), patience=60.0)
+    assert {one.verdict for one in made.judgements} == {Verdict.OK}
+    assert len(made.troubles) >= 3
+
+
+def test_who_dies_right_after_a_fault_before_it_answered_anything_is_excused(play: Any) -> None:
+    """A node may take a moment until a program can work beside it."""
+    since: dict[Any, float] = {}
+
+    def dies(answered: int) -> bool:
+        first = since.setdefault(NOW["faults"], time.monotonic())
+        return bool(NOW["faults"] and (NOW["broken"] or time.monotonic() - first < LASTS + 0.15))
+
+    made = play(dies, patience=60.0)
+    assert {one.verdict for one in made.judgements} == {Verdict.OK}
+
+
+def test_who_never_answers_again_after_a_fault_has_shown_nothing(play: Any) -> None:
+    with pytest.raises(
+        LabError, match=r"^after pause: west/register/0 completed no operation in 2 s .*cheese"
+    ):
+        play(lambda answered: NOW["faults"] > 0)
+
+
+def test_whose_programs_work_for_a_while_and_die_has_shown_nothing(play: Any) -> None:
+    """However dense the faults are: a program that was started after one, and has worked, has no excuse."""
+    with pytest.raises(LabError, match=r"times a client did not work, with nothing broken: .*out of cheese"):
+        play(lambda answered: NOW["faults"] > 0 and answered % 9 == 8)
+
+
+def test_who_dies_before_any_fault_has_no_excuse(play: Any) -> None:
+    with pytest.raises(LabError, match=r"with nothing broken: west/register/0: out of cheese"):
+        play(lambda answered: NOW["faults"] == 0 and answered == 5)
+
+
+def test_a_system_that_refuses_for_ever_after_a_fault_has_failed_at_that_fault(play: Any) -> None:
+    """The next fault does not come: it would hide which one the system did not recover from."""
+    with pytest.raises(
+        Unrecovered, match=r"1 s after everything was healed 1 clients .* west/register/0 with QuorumLost"
+    ):
+        play(refused=lambda op: NOW["faults"] > 0)
+    assert NOW["faults"] == 1
+
+
+def test_a_system_that_only_reads_after_a_fault_has_not_recovered(play: Any) -> None:
+    with pytest.raises(Unrecovered, match=r"for 1 s no client could write, .* was refused with QuorumLost"):
+        play(refused=lambda op: op == "write" and NOW["faults"] > 0, everywhere=True)
+
+
+def test_a_store_whose_transactions_can_only_read_has_not_recovered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trial, "_REFUSALS", 0.0)
+    workload = workloads.make("transactions")
+    context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
+    with History(tmp_path / "history.jsonl") as history:
+        made = Trial(Plan((workload,), (), seed=3), context, history, None, no_exits())  # type: ignore[arg-type]  # no clients
+        for at, (what, outcome) in enumerate([("append", "ok"), ("append", "fail"), ("r", "ok")]):
+            made._sink(workload, Op("east/0", "east", "txn", "", [[what, "x", None]], None, at, at, outcome))
+        with pytest.raises(Unrecovered, match="no client could append, which worked before"):
+            made._every_kind_served(history.began + 0.5)
+
+
+def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(
+    play: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trial, "_REFUSALS", 20.0)  # a busy machine makes a second of a moment
+    healed: dict[Any, float] = {}
+
+    def refused(op: str) -> bool:
+        if NOW["broken"]:
+            healed[NOW["faults"]] = time.monotonic() + LASTS + 0.4
+        return time.monotonic() < healed.get(NOW["faults"], 0.0)
+
+    made = play(refused=refused, patience=60.0)
+    assert {one.verdict for one in made.judgements} == {Verdict.OK}
+    assert NOW["faults"] == 3

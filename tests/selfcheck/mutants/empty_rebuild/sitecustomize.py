@@ -1,0 +1,9 @@
+"""A rebuild that copies nothing, and marks the replica as complete."""
+
+import broken
+
+
+@broken.when_imported("laila.stores.replicated.repair.repair")
+def skips_every_name(module):
+    honest = module._Pass._mend
+    module._Pass._mend = lambda self, difference: self._rebuilding or honest(self, difference)

@@ -1,0 +1,185 @@
+"""The client programs of laila's own parts, each through its own lines."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+import laila
+from laila.errors import BadConfig, DeadlineExceeded
+from laila.lab.history.record import History
+from laila.lab.run.client_programs import Programs
+from laila.lab.run.steps import CheckContext
+from laila.lab.topology import shared_volume
+from laila.lab.workloads import WORKLOADS, make
+from laila.lab.workloads.base import Who
+from laila.selfcheck import clients
+from laila.selfcheck.clients.base import named, run, valued
+
+TEXTS = ("element-node1/set/0#1.7", "under_score", "ünïcode ☃", "x", "", "UPPER lower")
+
+
+def ask(subject: Any, op: str, **words: Any) -> dict[str, Any]:
+    return subject.answer({"id": 1, "op": op, **words})
+
+
+def made(name: str, options: Mapping[str, str]) -> Any:
+    return clients.kind(name)(options)
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_any_text_is_a_name_and_back(text: str) -> None:
+    assert valued(named(text)) == text
+    assert set(named(text)) <= set("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789._-")
+
+
+def test_every_operation_of_the_workloads_for_laila_has_a_subject() -> None:
+    offered = {op for name in clients.MODULES for op in clients.kind(name).ops}
+    others = {name for name, workload in WORKLOADS.items() if not set(workload.ops) <= offered}
+    assert others == {"transactions", "queue", "bank"}
+
+
+def test_an_unknown_subject_is_answered_with_those_that_exist() -> None:
+    with pytest.raises(BadConfig, match="there are memory, replicas, shared, locks, agents"):
+        clients.kind("nothing")
+
+
+def test_artifacts_are_a_register_with_compare_and_set(tmp_path: Path) -> None:
+    store = made("shared", {"directory": str(tmp_path / "store")})
+    assert ask(store, "read", key="a")["result"] == {"value": None}
+    assert ask(store, "cas", key="a", old="1", new="2")["result"] == {"swapped": False}
+    assert ask(store, "cas", key="a", old=None, new="1")["result"] == {"swapped": True}
+    assert ask(store, "cas", key="a", old="1", new="2")["result"] == {"swapped": True}
+    assert ask(store, "cas", key="a", old="1", new="3")["result"] == {"swapped": False}
+    assert ask(store, "write", key="a", value=4)["ok"]
+    for _ in range(2):  # past the cache, and through it
+        assert ask(store, "read", key="a")["result"] == {"value": 4}
+    store.close()
+
+
+def test_locks_exclude_and_say_for_certain_when_they_were_not_had(tmp_path: Path) -> None:
+    one, other = (made("locks", {"service": str(tmp_path)}) for _ in range(2))
+    token = ask(one, "acquire", key="a", wait=1)["result"]["token"]
+    refused = ask(other, "acquire", key="a", wait=0.05)
+    assert (refused["ok"], refused["error"]["executed"]) == (False, "no")
+    assert ask(one, "release", key="a")["ok"]
+    assert ask(other, "acquire", key="a", wait=1)["result"]["token"] > token
+    assert ask(one, "release", key="a")["error"]["executed"] == "no"
+    for subject in (one, other):
+        subject.close()
+
+
+def test_locks_have_plain_values_that_only_they_protect(tmp_path: Path) -> None:
+    options = {"service": str(tmp_path), "values": str(tmp_path / "values")}
+    one, other = (made("locks", options) for _ in range(2))
+    assert ask(one, "hello")["result"]["ops"] == ["acquire", "release", "read", "write"]
+    assert ask(one, "read", key="a")["result"] == {"value": None}
+    for value in ("1:a long mark", "2:a"):
+        assert ask(one, "write", key="a", value=value)["ok"]
+        assert ask(other, "read", key="a")["result"] == {"value": value}
+    (file,) = (tmp_path / "values").iterdir()
+    file.write_text('"half a va')
+    assert ask(other, "read", key="a")["result"] == {"value": '"half a va'}
+    assert ask(made("locks", {"service": str(tmp_path)}), "hello")["result"]["ops"] == ["acquire", "release"]
+    for subject in (one, other):
+        subject.close()
+
+
+def test_a_damaged_artifact_is_a_wrong_value_and_no_refusal(tmp_path: Path) -> None:
+    store = made("shared", {"directory": str(tmp_path)})
+    assert ask(store, "write", key="a", value=4)["ok"]
+    (tmp_path / "a.maif").write_bytes((tmp_path / "a.maif").read_bytes()[:-9])
+    for _ in range(2):
+        assert "Corrupt: " in str(ask(store, "read", key="a")["result"]["value"])
+    store.close()
+
+
+def test_agents_are_a_set(tmp_path: Path) -> None:
+    agents = made("agents", {"directory": str(tmp_path)})
+    assert ask(agents, "list", key="all")["result"] == {"values": []}
+    for text in TEXTS[:3]:
+        assert ask(agents, "add", key="all", value=text)["ok"]
+    assert sorted(ask(agents, "list", key="all")["result"]["values"]) == sorted(TEXTS[:3])
+
+
+@pytest.fixture
+def _of_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "secret").write_text(laila.new_secret())
+    monkeypatch.setenv("LAILA_SECRET_FILE", str(tmp_path / "secret"))
+    monkeypatch.setenv("LAILA_STATE_DIR", str(tmp_path / "state"))
+
+
+@pytest.mark.usefixtures("_of_a_node")
+def test_a_replicated_store_gets_a_damaged_file_back(tmp_path: Path) -> None:
+    """Here on directories: the same operations as on what nodes serve."""
+    places = [str(tmp_path / name) for name in "abc"]
+    options = {"nodes": "", "links": "0", "replicas": ",".join(places), "directory": places[0]}
+    store, files = made("replicas", options), made("files", {"directory": str(tmp_path)})
+    assert ask(store, "read", key="x")["result"] == {"value": None}
+    for value in ("old", "new"):
+        assert ask(store, "write", key="x", value=value)["ok"]
+        assert ask(store, "read", key="x")["result"] == {"value": value}
+    assert ask(store, "repair")["ok"]  # a save returns when a majority has it
+    good = ask(store, "digest")["result"]["digests"]["x"]
+    assert ask(files, "flip", path="a/x.maif", at=-200)["ok"]
+    assert ask(store, "digest")["result"]["digests"]["x"] != good
+    assert ask(store, "read", key="x")["result"] == {"value": "new"}
+    assert ask(store, "repair")["ok"]
+    assert ask(store, "digest")["result"]["digests"] == {"x": good}
+    (kept,) = ask(files, "names", path="a/.laila/quarantine")["result"]["names"]
+    assert kept.startswith("x.")
+    store.close()
+    files.close()
+
+
+@pytest.mark.usefixtures("_of_a_node")
+def test_a_node_that_is_not_there_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("laila.selfcheck.clients.replicas.JOIN", 0.5)
+    options = {"nodes": "node9=127.0.0.1:1", "replicas": "laila://node9/store", "directory": "."}
+    with pytest.raises(DeadlineExceeded, match="no link to node9"):
+        made("replicas", options)
+
+
+def test_the_program_answers_lines_and_rubbish(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = [
+        '{"id": 1, "op": "hello"}',
+        "no json",
+        '{"id": 2, "op": "dance"}',
+        '{"id": 3, "op": "read", "key": 7}',
+    ]
+    monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(lines)))
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        code = run(clients.kind("shared"), {"directory": str(tmp_path)})
+    answers = {one["id"]: one for one in map(json.loads, out.getvalue().splitlines())}
+    assert code == 0
+    assert answers[1]["result"]["ops"] == ["read", "write", "cas"]
+    assert "a request is an object" in answers[None]["error"]["message"]
+    assert not answers[2]["ok"]
+    assert "`key` must be a text" in answers[3]["error"]["message"]
+
+
+def test_a_subject_that_cannot_be_opened_ends_with_two(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(clients.kind("shared"), {}) == 2
+    assert "say --set directory=" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("kind", "seconds"), [("docker", 30), ("glusterfs", 60)])
+def test_programs_get_more_time_to_start_where_nodes_do(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, seconds: int
+) -> None:
+    limits: list[float] = []
+    monkeypatch.setattr(Programs, "_opened", lambda _, place, within: limits.append(within))
+    driver: Any = SimpleNamespace(topology=shared_volume(kind=kind))
+    with History(tmp_path / "history.jsonl") as history:
+        programs = CheckContext(driver, history, Mock(), seed=1).programs
+        for name, subject in {"register": "shared", "lock": "locks"}.items():
+            programs.start({name: subject}, make(name), Who("a", "node1", 0, 1, ("node1",)))
+    assert limits == [seconds, seconds]

@@ -1,0 +1,96 @@
+"""Steps of the standard check find faults that the trial misses, or finds only by luck. Each mutant has its finding."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from laila.lab.drivers.linux import clock_shift
+from laila.lab.report.result import RunResult, RunVerdict
+from laila.lab.run.plan import CheckPlan
+from laila.lab.run.steps import Unsupported
+from laila.lab.topology import Topology, replicated, shared_volume
+from laila.selfcheck.steps import agents
+from tests.support.labs import MUTANTS, QUICK, break_nodes, evidence, run_check, states
+
+pytestmark = pytest.mark.real
+
+FINDINGS = {
+    "never_sent": ("crash", "and not answered ended with executed='no'"),
+    "always_sent": ("crash", "was seen ended with executed='maybe'"),
+    "exists_unsettled": ("reads", "exists found the new version"),
+    "exists_anywhere": ("missed", "exists found forgotten-"),
+    "names_in_common": ("missed", "names did not find saved-"),
+    "unrepaired_forget": ("missed", r"has forgotten-\S+ after a repair"),
+    "no_catch_up": ("members", "of the two next members had saved-"),
+    "old_quorum": ("members", "gave ok instead of QuorumLost"),
+    "old_membership": ("members", "gave ok instead of QuorumLost"),
+    "blank_counts": ("disk", "counted again while it lacked"),
+    "empty_rebuild": ("disk", "counted again while it lacked"),
+    "cached_names": ("removed", r"names by \S+ found it after"),
+    "wall_clock": ("alive", r"old reader on \S+ does not list before-"),
+    "file_times": ("alive", r"new reader on \S+ does not list before-"),
+    "no_expiry": ("alive", "lists silent-"),
+}
+"""The step that must fail with each mutant, and what it must say."""
+TOGETHER = (
+    "never_sent+exists_anywhere+unrepaired_forget+no_catch_up+old_quorum+blank_counts",
+    "cached_names+wall_clock",
+)
+"""The usual suite starts nodes twice, for mutants that do not hide each other."""
+
+
+def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -> RunResult:
+    """Run these steps of the standard check."""
+    if "alive" in keys and (why := clock_shift.missing()):
+        pytest.skip(why)
+    steps = [step for step in CheckPlan.of(topology).steps if step.key in ("start", "links", *keys)]
+    thresholds = replace(QUICK, load_for=0.0, **changes)
+    return run_check(replace(topology, clocks="alive" in keys), "process", out, steps, thresholds=thresholds)[
+        0
+    ]
+
+
+@pytest.mark.long
+@pytest.mark.thorough(but=["+"])
+@pytest.mark.parametrize("names", [*TOGETHER, *FINDINGS])
+def test_a_step_finds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, names: str) -> None:
+    mutants = names.split("+")
+    sources = ((MUTANTS / mutant / "sitecustomize.py").read_text() for mutant in mutants)
+    (tmp_path / "sitecustomize.py").write_text("\n".join(sources))
+    break_nodes(monkeypatch, str(tmp_path))
+    keys = {FINDINGS[mutant][0] for mutant in mutants}
+    topology = shared_volume(2) if keys & {"removed", "alive"} else replicated()
+    result = run_steps(
+        topology, keys, tmp_path / "runs", **({"heal_within": 3.0} if "no_expiry" in mutants else {})
+    )
+    assert result.verdict is RunVerdict.FAILED, result
+    for key, finding in map(FINDINGS.__getitem__, mutants):
+        assert states(result)[key] == "failed", evidence(result, key)
+        assert re.search(finding, evidence(result, key)), evidence(result, key)
+
+
+def test_correct_stores_and_agents_on_a_volume_pass(tmp_path: Path) -> None:
+    result = run_steps(shared_volume(2), {"removed", "alive"}, tmp_path)
+    assert states(result)["removed"] == states(result)["alive"] == "ok", result
+
+
+def test_without_clocks_that_can_be_shifted_the_step_is_skipped() -> None:
+    context = SimpleNamespace(
+        need_safe=lambda: None, driver=SimpleNamespace(lever=lambda lever: "no compiler")
+    )
+    with pytest.raises(Unsupported, match="no compiler"):
+        agents.clocks_do_not_count(context)  # type: ignore[arg-type]  # all that it asks for
+
+
+@pytest.mark.long
+@pytest.mark.thorough
+@pytest.mark.parametrize("nodes", [4, 5])
+def test_correct_stores_with_more_members_pass(tmp_path: Path, nodes: int) -> None:
+    """test_lab_replicas.py has three."""
+    result = run_steps(replicated(nodes), {"missed", "members", "disk"}, tmp_path)
+    assert result.verdict is RunVerdict.OK, result

@@ -1,0 +1,127 @@
+"""Nodes that are broken on purpose are caught by the steps of the standard check; whole ones raise no alarm.
+
+A mutant is one thing broken in every program of the nodes (tests/selfcheck/mutants). Those that break a shared
+volume are in test_lab_shared_volume.py.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from laila.lab.drivers import Choice
+from laila.lab.drivers.linux import disks
+from laila.lab.faults import KINDS
+from laila.lab.faults.process_faults import PodFault
+from laila.lab.report.result import RunResult, RunVerdict
+from laila.lab.run import trial_steps as trials
+from laila.lab.run.client_programs import offered
+from laila.lab.run.plan import CheckPlan, with_requirements
+from laila.lab.run.progress import ProgressDisplay
+from laila.lab.run.runner import CheckOptions, check
+from laila.lab.run.steps import Thresholds
+from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.topology import replicated, shared_volume
+from tests.support.labs import break_nodes, evidence, states
+
+pytestmark = pytest.mark.real
+
+MUTANTS = Path(__file__).parent / "mutants"
+CASES = {
+    "oneeyed": ("links", "lists"),  # one-way peering
+    "halved": ("trial", "judge-register"),  # half a quorum
+    "selfish": ("reads",),  # reads without write-back
+    "stampede": ("trial", "judge-registrations"),  # registration without a lock
+}
+"""Which steps may find it, whichever comes first."""
+BRIEF = replace(Thresholds(), ready_within=10.0)
+"""For links that never come up; the others may need longer on a busy machine."""
+
+
+def checked(plan: CheckPlan, out: Path, thresholds: Thresholds | None = None) -> RunResult:
+    """A check, by default with the thresholds that people have."""
+    order = CheckOptions(
+        plan, Choice("process", "a test"), 1, "a test", str(out), fail_fast=True, thresholds=thresholds
+    )
+    return check(order, ProgressDisplay())[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mutant", CASES)
+def test_a_broken_node_is_caught_by_the_standard_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str
+) -> None:
+    break_nodes(monkeypatch, mutant)
+    topology = shared_volume() if mutant == "stampede" else replicated()
+    # On a busy machine few operations come while one node is isolated, so it is isolated several times.
+    trial = {
+        "halved": TrialOptions(("register",), "isolate," * 4 + "kill", clients=2),
+        "stampede": TrialOptions(("registrations",), "none"),
+    }.get(mutant)
+    steps = tuple(
+        step for step in CheckPlan.of(topology, trial).steps if step.key in ("start", "links", *CASES[mutant])
+    )
+    result = checked(
+        CheckPlan(with_requirements(topology), steps), tmp_path, BRIEF if mutant == "oneeyed" else None
+    )
+    assert result.verdict is RunVerdict.FAILED, result
+    assert {key for key, state in states(result).items() if state == "failed"} & set(CASES[mutant])
+
+
+@pytest.mark.long
+@pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance())
+def test_nodes_that_acknowledge_before_they_fsync_are_caught_by_a_power_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Which is among the faults of the standard check."""
+    break_nodes(monkeypatch, "hasty")
+    result = checked(CheckPlan.of(replicated(), TrialOptions(("register",), "power-loss")), tmp_path)
+    assert result.verdict is RunVerdict.FAILED, result
+    failed = {key for key, state in states(result).items() if state == "failed"}
+    assert failed & {"trial", "judge-register"}
+
+
+def test_the_page_names_the_mutants() -> None:
+    page = (Path(__file__).parents[2] / "docs/lab/guide.md").read_text()
+    assert {path.parent.name for path in MUTANTS.glob("*/sitecustomize.py")} <= set(
+        re.findall(r"`(\w+)`", page)
+    )
+
+
+RUNS = (
+    ("replicated", "peering", "bandwidth,clock,disk-full"),
+    ("replicated", "register", "flip+isolate,kill,restart,rollback,slow-fsync"),
+    ("shared-volume", "lock", "kill-holder,latency,nofile"),
+    ("shared-volume", "cas", "kill-client,one-way+oom,partition"),
+    ("replicated", "set,convergence", "pause,pids,power-loss"),
+    ("shared-volume", "registrations", "read-only+refuse,reset"),
+    ("replicated", "register,sessions", "truncate+volume-gone"),
+)
+"""Topology, workloads, faults. More of them together, with other seeds, are tried by tools/soak."""
+
+
+def test_every_fault_and_workload_is_among_the_runs() -> None:
+    """But for what only packets or pods can have."""
+    here = {kind for kind, fault in KINDS.items() if not issubclass(fault, PodFault)} - {"loss"}
+    assert set(re.split("[,+]", ",".join(faults for _, _, faults in RUNS))) == here
+    ours = {*offered(replicated()), *offered(shared_volume())}
+    assert set(",".join(names for _, names, _ in RUNS).split(",")) == ours
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("paced")
+@pytest.mark.parametrize(("topology", "names", "faults"), RUNS)
+def test_whole_nodes_raise_no_alarm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, names: str, faults: str
+) -> None:
+    monkeypatch.delenv("CI", raising=False)  # what this machine cannot do is not the question here
+    made_for = trials.made_for  # with few agents, as on a network volume: each list reads all of them
+    monkeypatch.setattr(trials, "made_for", lambda _, *more: made_for(shared_volume(kind="sshfs"), *more))
+    shape = replicated() if topology == "replicated" else shared_volume()
+    result = checked(CheckPlan.of(shape, TrialOptions(tuple(names.split(",")), faults)), tmp_path)
+    assert result.verdict is RunVerdict.OK, "\n".join(evidence(result, key) for key in states(result))
+    assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}

@@ -1,0 +1,205 @@
+"""Acknowledged data survives the power failure of all nodes at once, in every durable place; and a node that
+acknowledges before it fsyncs is found out.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+import pytest
+
+from laila.lab import drivers, faults, run_registry
+from laila.lab.client_connection import RemoteClient
+from laila.lab.drivers.base import Driver
+from laila.lab.drivers.linux import disks
+from laila.lab.faults import fault_journal
+from laila.lab.faults.base import FaultContext
+from laila.lab.faults.schedule import FaultSpec
+from laila.lab.process_id import ProcessId
+from laila.lab.run.client_programs import argv
+from laila.lab.topology import Topology, replicated, shared_volume
+from tests.support.fault_holder import is_ready
+from tests.support.labs import break_nodes, until
+
+POOLS = ("durable", "files")
+EACH = 6
+
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(bool(disks.hindrance()) and not os.environ.get("CI"), reason=disks.hindrance()),
+]
+
+
+@contextmanager
+def three_nodes(shape: Topology | None = None) -> Iterator[FaultContext]:
+    """Three nodes of their own disks, which see each other, and what they wrote to come so far is on disk."""
+    shape = replace(shape or replicated(3), state_mib=32)
+    run = run_registry.Run(
+        run_registry.new_run_id(), "process", shape.to_dict(), "check", ProcessId.of(os.getpid())
+    )
+    run.save()
+    with drivers.make(run, shape) as driver:
+        driver.prepare()
+        chance = random.Random(3)  # noqa: S311  repeatable on purpose
+        context = FaultContext(driver, shape.names, chance, ready=lambda node: healthy(driver, node))
+        for name in shape.names:
+            driver.start(name)
+        for name in shape.names:
+            context.ready(name)
+            subprocess.run(["sync", "-f", driver.state_path(name)], check=True)
+        yield context
+        assert driver.remove() == []
+
+
+def healthy(driver: Driver, node: str) -> None:
+    until(lambda: is_ready(driver, node), f"{node} to be healthy", 90)
+
+
+@dataclass
+class Acknowledged:
+    """By node and pool the ids and fingerprints of entries, and the values of names in the replicated store."""
+
+    entries: dict[tuple[str, str], tuple[list[str], list[str]]] = field(default_factory=dict)
+    names: dict[str, str] = field(default_factory=dict)
+
+
+def write(driver: Driver) -> Acknowledged:
+    """Everywhere something that is acknowledged."""
+    found = Acknowledged()
+    client = connected(driver)
+    for name in driver.topology.names:
+        for pool in POOLS:
+            entries = [
+                {"nickname": f"{pool}-{n}", "value": {"kind": "small", "seed": n}} for n in range(EACH)
+            ]
+            said = client.must("memorize", **at(name), pool=pool, entries=entries, timeout=30)
+            found.entries[name, pool] = (said["ids"], said["prints"])
+    client.close()
+    worker = opened(driver)
+    for number in range(EACH):
+        name, value = f"name-{number}", f"value-{number}-100"
+        worker.must("write", key=name, value=value, timeout=60)
+        found.names[name] = value
+    worker.close()
+    return found
+
+
+def connected(driver: Driver) -> RemoteClient:
+    """A client beside node1, which sees both others."""
+    client = driver.client("node1")
+    peers = {name for name in driver.topology.names if name != "node1"}
+
+    def seen() -> set[str]:
+        listed = client.must("peers", timeout=30)["peers"]
+        return {item["peer_name"] for item in listed if item["state"] == "up"}
+
+    until(lambda: peers <= seen(), "node1 to see the others")
+    return client
+
+
+def at(name: str) -> dict[str, str]:
+    return {} if name == "node1" else {"at": name}
+
+
+def opened(driver: Driver) -> RemoteClient:
+    """A program beside node1 with the replicated store open."""
+    return driver.client("node1", argv=argv(driver, "node1", "replicas", part="3", patience=10))
+
+
+def lost(driver: Driver, acknowledged: Acknowledged) -> list[str]:
+    """Where something that was acknowledged is not there as it was."""
+    missing = []
+    client = connected(driver)
+    for (name, pool), (ids, prints) in acknowledged.entries.items():
+        said = client.call("remember", **at(name), pool=pool, ids=ids, timeout=30)
+        if said.result.get("prints") != prints:
+            missing.append(f"{name} {pool}: {said}")
+    client.close()
+    worker = opened(driver)
+    for name, value in acknowledged.names.items():
+        said = worker.call("read", key=name, timeout=60)
+        if said.result.get("value") != value:
+            missing.append(f"replicas {name}: {said} {said.result}")
+    worker.close()
+    return missing
+
+
+def lose_power(context: FaultContext) -> str:
+    fault = faults.make(context, FaultSpec.parse("power-loss"))
+    entry = fault_journal.inject(fault)
+    proof = fault.prove()
+    fault_journal.heal(fault, entry)
+    fault.prove_healed()
+    return proof
+
+
+def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
+    with three_nodes() as context:
+        acknowledged = write(context.driver)
+        assert "on 3 disks (node1, node2, node3)" in lose_power(context)
+        assert lost(context.driver, acknowledged) == []
+
+
+def test_versions_that_are_only_in_the_log_survive_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = "import laila.stores.replicated.storage.logged_replica as it; it.BUSY = 0; it.QUIET = 3600"
+    (tmp_path / "sitecustomize.py").write_text(f"import sys\nif 'node' in sys.orig_argv:\n    {settings}\n")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with three_nodes() as context:
+        acknowledged = write(context.driver)
+        states = [Path(context.driver.state_path(name)) for name in context.driver.topology.names]
+        assert sum(any(state.glob("replica/.laila/log/*")) for state in states) >= 2
+        lose_power(context)
+        assert lost(context.driver, acknowledged) == []
+
+
+def test_nodes_that_acknowledge_before_they_fsync_lose_what_they_acknowledged(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The kernel may write data back at any moment, and then it survives. So the test has three attempts."""
+    break_nodes(monkeypatch, "hasty")
+    missing: list[str] = []
+    for _ in range(3):
+        with three_nodes() as context:
+            acknowledged = write(context.driver)
+            lose_power(context)
+            missing += lost(context.driver, acknowledged)
+        intact = [place for place in (*POOLS, "replicas") if not any(place in one for one in missing)]
+        if not intact:
+            break
+    assert intact == [], f"they lost nothing: {missing}"
+
+
+def test_a_shared_volume_loses_power_with_all_who_mount_it() -> None:
+    """A version that one node published and another read is there afterwards: no node sees it rolled back."""
+    with three_nodes(shared_volume(3)) as context:
+        driver, words = context.driver, {"store": "store", "name": "doc", "timeout": 30}
+        writer, reader = (beside(driver, name) for name in ("node1", "node2"))
+        for number in range(EACH):
+            made = writer.must("create", seed=number, **words)
+            read = reader.must("load", how="load_cached", **words)
+            assert read["print"] == made["print"]
+        writer.close()
+        reader.close()
+        alone = [one.why for one in driver.storage(["node1"])]
+        assert alone == ["", "is also mounted by node2, node3, whose power stays on"]
+        assert "on 4 disks (node1, node2, node3, volume.shared)" in lose_power(context)
+        for name in driver.topology.names:
+            client = beside(driver, name)
+            for how in ("load", "load_cached"):
+                read = client.must("load", how=how, **words)
+                assert (read["print"], read["sequence"]) == (made["print"], EACH)
+            client.close()
+
+
+def beside(driver: Driver, name: str) -> RemoteClient:
+    """A worker beside a node, on the shared volume."""
+    volume = driver.volume_path(name, "shared")
+    return driver.client(name, argv=["laila", "lab", "worker", "--volume", volume])

@@ -1,0 +1,319 @@
+"""The worker: replicas come to agree by themselves, and it says how far they are."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pytest
+
+from laila.artifacts import Signer, TrustSet
+from laila.errors import StorageError, Unreachable
+from laila.peering.transport.identity import Identity
+from laila.stores.replicated.model.quorum_call import ReplicaGroup
+from laila.stores.replicated.model.replica import ReplicaIdentity
+from laila.stores.replicated.register.quorum_register import QuorumRegister
+from laila.stores.replicated.repair.anti_entropy import AntiEntropyWorker
+from laila.stores.replicated.repair.hinted_handoff import EVERYTHING, Hints
+from laila.stores.replicated.repair.repair import Repair
+from tests.stores.replicated.cluster import STORE, Cluster, cluster
+
+A, B, C = (f"{number:032x}" for number in range(3))
+NEVER = 10_000.0
+
+
+class House:
+    """A cluster, and the workers of its nodes."""
+
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
+        self.cluster = cluster
+        self.folder = folder
+        self.crowds: list[ReplicaGroup] = []
+        self.workers: list[AntiEntropyWorker] = []
+        self.hints = Hints(folder / "hints")
+
+    def repair(self, rebuilt: Callable[[], None]) -> Repair:
+        crowd = ReplicaGroup(self.cluster.replicas)
+        self.crowds.append(crowd)
+        return Repair(QuorumRegister(self.cluster.members(crowd)), rebuilt=rebuilt)
+
+    def worker(self, rebuilt: Callable[[], None] = lambda: None, **options: Any) -> AntiEntropyWorker:
+        settings: dict[str, Any] = {"interval": NEVER, "scrub_every": 1e12}
+        repair = self.repair(rebuilt)
+        worker = AntiEntropyWorker(repair, options.pop("hints", self.hints), **(settings | options))
+        self.workers.append(worker)
+        return worker
+
+    def plant(self, name: str, sequence: int, *ids: str) -> None:
+        self.cluster.plant(name, sequence, *ids)
+
+    def sequence(self, id: str, name: str) -> int:
+        found = self.cluster.replicas[id].replica.stat([name], 1)[0]
+        return getattr(found, "sequence", 0)
+
+    def same(self) -> bool:
+        replicas = self.cluster.replicas.values()
+        return len({replica.replica.branches([""])[0].digest for replica in replicas}) == 1
+
+    def where(self, id: str) -> str:
+        return self.cluster.replicas[id].where
+
+
+@pytest.fixture
+def house(tmp_path: Path) -> Iterator[House]:
+    signer = Signer(Identity.ephemeral())
+    with cluster(tmp_path, signer, TrustSet([signer])) as made:
+        house = House(made, tmp_path)
+        try:
+            yield house
+        finally:
+            for replica in made.replicas.values():
+                replica.release()
+            for worker in house.workers:
+                worker.close()
+                assert not worker._thread.is_alive()
+            for crowd in house.crowds:
+                crowd.close()
+
+
+def eventually(condition: Callable[[], object], what: str = "it did not come about") -> None:
+    end = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < end, what
+        time.sleep(0.01)
+
+
+def compared(worker: AntiEntropyWorker, times: int = 1) -> bool:
+    return bool(worker.status()["comparisons"] >= times)
+
+
+def of(worker: AntiEntropyWorker, id: str) -> dict[str, Any]:
+    found: dict[str, Any] = next(one for one in worker.status()["replicas"] if one["id"] == id)
+    return found
+
+
+def test_replicas_come_to_agree_by_themselves(house: House) -> None:
+    house.plant("plan", 2, A, B)
+    house.plant("list", 1, C)
+    worker = house.worker()
+    eventually(lambda: compared(worker))
+    assert house.same()
+    status = worker.status()
+    assert (status["repairs"], status["failures"], status["trouble"]) == (3, 0, None)
+    assert json.loads(json.dumps(status)) == status
+
+
+def test_it_goes_on_comparing(house: House) -> None:
+    worker = house.worker(interval=0.05)
+    eventually(lambda: compared(worker, 2))
+    house.plant("plan", 1, B)
+    eventually(house.same)
+
+
+def test_it_pays_what_is_owed_as_soon_as_the_replica_answers(house: House) -> None:
+    """Without comparing: nobody calls it, and the interval is long."""
+    worker = house.worker()
+    eventually(lambda: compared(worker))
+    house.plant("plan", 1, A, B)
+    worker.record_hint(C, "plan")
+    eventually(lambda: not house.hints.pending())
+    assert house.sequence(C, "plan") == 1
+    assert worker.status()["comparisons"] == 1
+
+
+def test_it_converges_after_a_replica_returns(house: House) -> None:
+    worker = house.worker(interval=1.0)
+    house.cluster.replicas[C].down(Unreachable("it is not there"))
+    worker.wake()
+    eventually(lambda: "it is not there" in str(worker.status()["trouble"]))
+    for number in range(20):
+        house.plant(f"name-{number}", 1, A, B)
+        worker.record_hint(C, f"name-{number}")
+    assert of(worker, C)["owed"] == 20
+    house.cluster.replicas[C].up()
+    eventually(lambda: not house.hints.pending())
+    assert house.same()
+    eventually(lambda: worker.status()["trouble"] is None)
+
+
+def test_it_tries_at_once_when_it_is_told_that_a_replica_is_back(house: House) -> None:
+    worker = house.worker()
+    eventually(lambda: compared(worker))
+    replica = house.cluster.replicas[C]
+    replica.down(Unreachable("it is not there"))
+    house.plant("plan", 1, A, B)
+    worker.record_hint(C, "plan")
+    eventually(lambda: C in worker._tries and worker._tries[C][0] >= 2, "it did not wait longer and longer")
+    with worker._mutex:
+        worker._tries[C] = (NEVER, time.monotonic() + NEVER)
+    replica.up()
+    assert house.hints.pending()
+    worker.wake(C)
+    eventually(lambda: not house.hints.pending())
+    assert house.sequence(C, "plan") == 1
+    eventually(lambda: compared(worker, 2), "who was away may have missed more than what was owed here")
+
+
+def test_debts_of_a_process_that_died_are_paid(house: House) -> None:
+    house.plant("plan", 1, A, B)
+    house.hints.record_hint(C, "plan")
+    house.hints.take(C)  # and then it was killed
+    house.worker(mine={A})  # so that only what is owed brings it to C
+    eventually(lambda: not house.hints.pending())
+    assert house.sequence(C, "plan") == 1
+
+
+def test_everything_owed_is_a_comparison(house: House) -> None:
+    house.hints = Hints(house.folder / "hints", most=0)  # so that each hint is one for all names
+    house.plant("plan", 1, A, B)
+    house.hints.record_hint(C, "another")
+    worker = house.worker(mine={A})
+    eventually(lambda: not house.hints.pending())
+    assert house.sequence(C, "plan") == 1
+    house.cluster.replicas[C].down(Unreachable("it is not there"))
+    house.hints.record_hint(C, "another")
+    worker.wake()
+    eventually(lambda: C in worker._tries)
+    assert house.hints.pending() == {C: [EVERYTHING]}
+    assert of(worker, C)["owed"] == "everything"
+
+
+def test_what_could_not_be_paid_is_still_owed(house: House) -> None:
+    """It answers, and takes nothing: a full disk."""
+    house.plant("plan", 1, A, B)
+    house.cluster.replicas[C].faults["put"] = StorageError("no space left")
+    worker = house.worker(mine={A})
+    worker.record_hint(C, "plan")
+    eventually(lambda: worker.status()["failures"])
+    worker.wake(C)
+    eventually(lambda: worker.status()["failures"] >= 2)
+    assert house.hints.pending() == {C: ["plan"]}
+    house.cluster.replicas[C].up()
+    worker.wake(C)
+    eventually(lambda: not house.hints.pending())
+    assert house.sequence(C, "plan") == 1
+
+
+def test_debts_to_who_is_no_member_are_dropped(house: House) -> None:
+    house.hints.record_hint("f" * 32, "plan")
+    house.worker()
+    eventually(lambda: not house.hints.pending())
+
+
+def test_each_node_pulls_for_its_own_replica(house: House) -> None:
+    """So three nodes do not all put the same to the same one."""
+    house.plant("plan", 1, A)
+    worker = house.worker(mine={B})
+    eventually(lambda: compared(worker))
+    assert [house.sequence(id, "plan") for id in (A, B)] == [1, 1]
+
+
+def test_a_neighbour_without_a_keeper_is_seen_to_now_and_then(house: House) -> None:
+    house.plant("old", 1, A, B)
+    worker = house.worker(mine={A}, interval=0.05)
+    eventually(lambda: compared(worker, 5))
+    assert house.same()
+
+
+def test_nodes_that_keep_the_same_store_at_the_same_time(house: House) -> None:
+    for number in range(30):
+        house.plant(f"name-{number}", 1, (A, B, C)[number % 3])
+    for id in (A, B, C):
+        house.worker(mine={id}, interval=0.2, hints=Hints(house.folder / f"hints-{id}"))
+    eventually(house.same)
+    assert all(house.sequence(id, f"name-{number}") == 1 for id in (A, B, C) for number in range(30))
+
+
+def test_a_replica_that_lost_everything_is_rebuilt(house: House) -> None:
+    house.plant("plan", 1, A, B)
+    house.cluster.replicas[C].mark(ReplicaIdentity(STORE, C, rebuilding=True))
+    house.cluster.rebuilding.add(C)
+    told: list[int] = []
+    worker = house.worker(lambda: told.append(1), mine={C})
+    eventually(lambda: not house.cluster.replicas[C].stamp().rebuilding)
+    assert house.sequence(C, "plan") == 1
+    eventually(lambda: told)
+    eventually(lambda: worker.status()["comparisons"])  # and it goes on
+
+
+def test_it_reads_the_bytes_at_rest_and_mends_what_is_damaged(house: House, tmp_path: Path) -> None:
+    for number in range(10):
+        house.plant(f"name-{number}", 1, A, B, C)
+    file = house.cluster.file(B, "name-3")
+    raw = bytearray(file.read_bytes())
+    raw[700] ^= 1
+    status = file.stat()
+    file.write_bytes(raw)
+    os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+    worker = house.worker(scrub_every=1.0, state=tmp_path / "state")
+    eventually(lambda: worker.status()["scrubs"])
+    assert house.sequence(B, "name-3") == 1
+    assert house.cluster.replicas[B].replica.check("name-3", 1).valid
+    worker.close()
+    # Another one knows when that was, and does not begin anew.
+    later = house.worker(scrub_every=NEVER, state=tmp_path / "state")
+    eventually(lambda: compared(later))
+    assert later._due["scrub"] - time.monotonic() > NEVER / 2
+
+
+def test_only_its_own_replica_is_scrubbed(house: House) -> None:
+    for number in range(5):
+        house.plant(f"name-{number}", 1, A, B, C)
+    worker = house.worker(mine={B}, scrub_every=1.0)
+    eventually(lambda: worker.status()["scrubs"])
+    calls = [house.cluster.replicas[id].calls.get("scrub", 0) for id in (A, B, C)]
+    assert calls[0] == calls[2] == 0
+    assert calls[1] >= 1
+
+
+def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureFixture) -> None:
+    worker = house.worker(interval=0.05)
+    eventually(lambda: compared(worker))
+
+    def broken(*values: Any, **named: Any) -> NoReturn:
+        raise RuntimeError("nobody expected this")
+
+    repair = worker.repair
+    run = repair.run
+    with caplog.at_level(logging.WARNING, "laila.stores.replicated"):
+        repair.run = broken  # type: ignore[method-assign]
+        worker.wake()
+        eventually(lambda: "nobody expected this" in str(worker._troubles))
+        eventually(  # it is logged after it is noted
+            lambda: any("nobody expected this" in str(getattr(one, "reason", "")) for one in caplog.records)
+        )
+        assert worker._thread.is_alive()
+    repair.run = run  # type: ignore[method-assign]
+    house.plant("plan", 1, A)
+    worker.wake()
+    eventually(lambda: house.same() and worker.status()["trouble"] is None)
+
+
+def test_it_ends_within_seconds_also_when_a_replica_hangs(house: House) -> None:
+    house.plant("plan", 1, A, B)
+    worker = house.worker()
+    eventually(lambda: compared(worker))
+    house.cluster.replicas[C].hold()
+    asked = house.cluster.replicas[C].calls["stamp"]
+    worker.wake()
+    eventually(lambda: house.cluster.replicas[C].calls["stamp"] > asked)
+    started = time.monotonic()
+    worker.close()
+    assert time.monotonic() - started < 60
+    assert not worker._thread.is_alive()
+    worker.close()
+    names = [thread.name for thread in threading.enumerate()]
+    assert "laila-anti-entropy" not in names
+    assert not any(name.startswith("laila-repair") for name in names)
+
+
+def test_quorums_that_others_lost_are_counted(house: House) -> None:
+    worker = house.worker()
+    worker.note_quorum_lost()
+    assert worker.status()["quorum_failures"] == 1

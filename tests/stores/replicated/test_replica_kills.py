@@ -1,0 +1,128 @@
+"""Writers and replicas killed (-9) at random instants: what is promised of what was acknowledged."""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+from collections import defaultdict
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.artifacts import load_maif
+from laila.lab.checkers.atomic import judge_all
+from laila.lab.checkers.operations import OK, UNKNOWN, Op
+from laila.lab.checkers.verdict import Verdict
+from tests.stores.replicated.fleet import NODES, trust_of
+from tests.support.effort import amount
+
+pytestmark = pytest.mark.real
+
+KILLS = amount(40, 80)
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@dataclass
+class Told:
+    """What the clients noted."""
+
+    writes: list[Op] = field(default_factory=list)
+    reads: list[Op] = field(default_factory=list)
+    forgotten: set[str] = field(default_factory=set)
+    failures: list[str] = field(default_factory=list)
+
+    def read(self, path: Path) -> None:
+        begun: dict[str, dict[str, Any]] = {}
+        for line in path.read_text().splitlines():
+            words = json.loads(line)
+            if "id" in words:
+                begun[words["id"]] = words
+            elif "did" in words:
+                self._ended(path.stem, begun.pop(words["did"]), words)
+            elif "failed" in words:
+                self.failures.append(words["error"])
+        for words in begun.values():
+            if words["do"] == "save":
+                self._wrote(path.stem, words, None)
+
+    def _ended(self, client: str, begun: dict[str, Any], ended: dict[str, Any]) -> None:
+        end = float(ended["at"])
+        if begun["do"] == "save":
+            self._wrote(client, begun, end)
+        elif begun["do"] == "load":
+            self.reads.append(got(client, begun["name"], ended["value"], begun["at"], end))
+        else:
+            self.forgotten.add(begun["name"])
+
+    def _wrote(self, client: str, begun: dict[str, Any], end: float | None) -> None:
+        what = (client, client, "write", begun["name"], begun["value"], None, begun["at"])
+        self.writes.append(Op(*what, math.inf if end is None else end, UNKNOWN if end is None else OK))
+
+
+def got(client: str, name: str, value: str | None, began: float, ended: float) -> Op:
+    return Op(client, client, "read", name, None, value, began, ended)
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any], Told]:
+    root = tmp_path_factory.mktemp("fleet")
+    argv = [sys.executable, "-m", "tests.stores.replicated.fleet", str(root), str(KILLS), "4"]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=400, cwd=ROOT)
+    assert done.returncode == 0, done.stderr[-4000:]
+    told = Told()
+    for path in sorted((root / "logs").iterdir()):
+        told.read(path)
+    result: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    assert sum(result["killed"].values()) >= KILLS
+    assert min(result["killed"].values()) >= KILLS // 8
+    acknowledged = [write for write in told.writes if write.ok]
+    assert len(acknowledged) > KILLS // 8, "a busy machine does less between two kills, but not nothing"
+    assert len(told.reads) > KILLS // 8
+    assert len(told.forgotten) > 0
+    return root, result, told
+
+
+def test_histories_are_linearizable(run: tuple[Path, dict[str, Any], Told]) -> None:
+    """What was read and written while processes died, and what is there at the end."""
+    _, result, told = run
+    last = result["ended"]
+    final = [
+        got("the end", name, result["final"].get(name), last, last) for name in {w.key for w in told.writes}
+    ]
+    for judgement in judge_all([*told.writes, *told.reads, *final]):
+        nothing = judgement.verdict is Verdict.UNKNOWN and "no write was acknowledged" in judgement.reason
+        assert judgement.verdict is Verdict.OK or nothing, str(judgement)
+
+
+def test_no_forgotten_name_is_back(run: tuple[Path, dict[str, Any], Told]) -> None:
+    _, result, told = run
+    assert not told.forgotten & set(result["final"])
+
+
+def test_replicas_agree_after_one_repair(run: tuple[Path, dict[str, Any], Told]) -> None:
+    _, result, _ = run
+    assert result["repair"]["ok"], result["repair"]
+    for name, replicas in result["agree"].items():
+        assert len(replicas) == NODES
+        assert len({row["digest"] for row in replicas.values()}) == 1, name
+        assert all(row["valid"] and not row["error"] for row in replicas.values()), (name, replicas)
+
+
+def test_no_file_is_torn_and_one_version_is_one_file(run: tuple[Path, dict[str, Any], Told]) -> None:
+    root, _, _ = run
+    trust = trust_of(root)
+    bytes_of: dict[tuple[str, int, str, str], set[bytes]] = defaultdict(set)
+    count = 0
+    for number in range(NODES):
+        for path in (root / f"replica{number}").rglob("*.maif"):
+            artifact = load_maif(path, trust=trust)
+            tag = (artifact.name or "", artifact.sequence, artifact.signer or "", artifact.digest)
+            bytes_of[tag].add(path.read_bytes())
+            count += 1
+            assert "quarantine" not in path.parts
+    assert count >= NODES * 4
+    assert all(len(found) == 1 for found in bytes_of.values())

@@ -1,0 +1,126 @@
+"""Threads share rounds: each gets its own answer, from a round that began after its question."""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from laila.stores.replicated.model.configuration import Configuration, Member
+from laila.stores.replicated.model.quorum_call import Responses
+from laila.stores.replicated.model.time_limit import TimeLimit
+from laila.stores.replicated.register import shared_rounds
+from laila.stores.replicated.register.shared_rounds import SharedRounds
+from tests.peering.support import until
+
+VIEW = Configuration("5" * 32, 1, (Member("a", "/a"),))
+
+
+class Asking:
+    """Rounds that run until `go` is set. The replica answers each question in capitals."""
+
+    def __init__(self, pool: ThreadPoolExecutor) -> None:
+        self.pool = pool
+        self.rounds = SharedRounds(self.run)
+        self.begun: queue.Queue[tuple[int, list[str]]] = queue.Queue()
+        self.go = threading.Event()
+
+    def run(self, view: Configuration, questions: Sequence[str], limit: TimeLimit) -> Responses[list[str]]:
+        go = self.go
+        self.begun.put((view.number, list(questions)))
+        assert go.wait(60)
+        if "fail" in questions:
+            raise KeyboardInterrupt
+        return Responses({"a": [question.upper() for question in questions]})
+
+    def ask(self, question: str, view: Configuration = VIEW, seconds: float = 600) -> Future[Any]:
+        return self.pool.submit(self.rounds.ask, view, question, TimeLimit(seconds))
+
+    def wait(self, question: str, view: Configuration = VIEW) -> Future[Any]:
+        """Ask, and return when the question waits for its round."""
+        future = self.ask(question, view)
+        until(lambda: question in getattr(self.rounds._next, "questions", ()), 60)
+        return future
+
+
+@pytest.fixture
+def asking(monkeypatch: pytest.MonkeyPatch) -> Iterator[Asking]:
+    """A first round runs."""
+    monkeypatch.setattr(shared_rounds, "LINGER", 600.0)
+    with ThreadPoolExecutor(8) as pool:
+        made = Asking(pool)
+        first = made.ask("first")
+        assert made.begun.get(timeout=60) == (1, ["first"])
+        yield made
+        made.go.set()
+    assert first.result() == (Responses({"a": "FIRST"}), True)
+
+
+def test_questions_that_come_during_a_round_share_the_next_one(asking: Asking) -> None:
+    futures = [asking.wait(question) for question in "xyz"]
+    asking.go.set()
+    assert [future.result(60) for future in futures] == [(Responses({"a": one}), False) for one in "XYZ"]
+    assert asking.begun.get(timeout=60) == (1, ["x", "y", "z"])
+    assert asking.begun.empty()
+
+
+def test_a_round_that_runs_takes_no_question(asking: Asking) -> None:
+    first, asking.go = asking.go, threading.Event()
+    asking.wait("x")
+    first.set()
+    assert asking.begun.get(timeout=60) == (1, ["x"])
+    later = asking.wait("y")
+    asking.go.set()
+    assert later.exception(60) is None
+    assert asking.begun.get(timeout=1) == (1, ["y"])
+
+
+def test_a_slow_round_is_not_waited_for(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_rounds, "LINGER", 0.0)
+    asking.ask("x")
+    assert asking.begun.get(timeout=30) == (1, ["x"])
+
+
+def test_questions_that_waited_in_vain_are_not_asked_together(asking: Asking) -> None:
+    rounds = asking.rounds
+    round = rounds._open(VIEW, TimeLimit(0.0), time.monotonic())
+    round.questions += ["x", "y"]
+    rounds._lead(round)
+    assert (round.answers, asking.begun.empty()) == (Responses(), True)
+
+
+def test_a_round_without_a_leading_thread_stops_no_later_question(asking: Asking) -> None:
+    """As after Ctrl-C between two lines, or in a forked child."""
+    now = time.monotonic()
+    asking.rounds._open(VIEW, TimeLimit(600.0), now - 601)
+    asking.go.set()
+    assert asking.ask("x").result(60) == (Responses({"a": "X"}), True)
+
+
+def test_a_round_has_one_membership_and_a_limit(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_rounds, "TOGETHER", 2)
+    for question in "xyz":
+        asking.wait(question)
+    assert asking.begun.get(timeout=60) == (1, ["x", "y"])
+    asking.wait("newer", replace(VIEW, number=2))
+    asking.go.set()
+    assert sorted(asking.begun.get(timeout=60) for _ in range(2)) == [(1, ["z"]), (2, ["newer"])]
+
+
+def test_the_others_ask_again_when_the_leading_thread_is_interrupted(asking: Asking) -> None:
+    leader, other = asking.wait("fail"), asking.wait("x")
+    asking.go.set()
+    assert isinstance(leader.exception(60), KeyboardInterrupt)
+    assert other.result(60) == (Responses(silent={"a"}), False)
+    assert asking.ask("y").result(60) == (Responses({"a": "Y"}), True)
+
+
+def test_a_question_ends_at_its_own_deadline(asking: Asking) -> None:
+    asking.wait("x")
+    assert asking.ask("y", seconds=0.01).result(60) == (Responses(silent={"a"}), False)

@@ -1,0 +1,281 @@
+"""Disks that are away, exchanged, copied or restored: nothing begins in an empty mount point, no copy is a member."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from laila import ReplicatedStore
+from laila.artifacts import Artifact
+from laila.cli.main import main
+from laila.errors import MixedReplicas
+from laila.maif import create_maif
+from laila.pools import SqlitePool
+from laila.stores.shared import SharedArtifactStore
+from tests.stores.shared.child import run
+from tests.stores.shared.mounts import mounted
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture(autouse=True)
+def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LAILA_STATE_DIR", str(tmp_path / "state"))
+
+
+def artifact(text: str) -> Artifact:
+    made = create_maif("doc")
+    made.add_text(text)
+    return made
+
+
+def text(loaded: Artifact) -> str:
+    return str(loaded.get_content_list()[0]["text"])
+
+
+def test_one_command_makes_a_restored_backup_current_for_running_programs(tmp_path: Path) -> None:
+    places = [str(tmp_path / name) for name in "abc"]
+    with ReplicatedStore(places) as writer, ReplicatedStore(places) as reader:
+        writer.save("doc", artifact("one"))
+        assert writer.repair().ok
+        backups = [shutil.copytree(place, f"{place}-backup") for place in places]
+        writer.save("doc", artifact("two"))
+        assert writer.repair().ok
+        assert text(reader.load("doc")) == "two"
+        for place, backup in zip(places, backups, strict=True):
+            shutil.copy(f"{backup}/doc.maif", place)
+        assert main(["replicas", "restored", "--replica", ",".join(places)]) == 0
+        assert text(reader.load("doc")) == text(writer.load("doc")) == "one"
+
+
+BACKUP = """
+import os, shutil, subprocess, sys
+from laila import ReplicatedStore
+from laila.errors import MixedReplicas
+from laila.maif import create_maif
+ground = sys.argv[1]
+disk, backup = f"{ground}/disk", f"{ground}/backup"
+os.mkdir(disk), os.mkdir(f"{disk}-real")
+subprocess.run(["mount", "--bind", f"{disk}-real", disk], check=True)
+places = [f"{disk}/a", f"{ground}/b", f"{ground}/c"]
+with ReplicatedStore(places) as store:
+    store.save("doc", create_maif("doc"))
+    assert store.repair().ok
+    shutil.copytree(places[0], backup)
+subprocess.run(["umount", disk], check=True)
+for listed in ([backup], [backup, *places[1:]]):
+    try:
+        print("opened", ReplicatedStore(listed))
+    except MixedReplicas as error:
+        print(error)
+"""
+
+
+def test_a_copy_is_refused_while_the_disk_of_the_original_is_not_mounted(tmp_path: Path) -> None:
+    said = run(BACKUP, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
+    assert len(said) == 2
+    assert all("backup is a copy of" in line and "is not mounted" in line for line in said), said
+
+
+def test_a_copied_pool_is_no_replica(tmp_path: Path) -> None:
+    paths = [tmp_path / f"{number}.db" for number in range(3)]
+    pools = [SqlitePool(path) for path in paths]
+    with ReplicatedStore(pools, background=False) as store:
+        store.save("doc", artifact("one"))
+        assert store.repair().ok
+    pools[0].close()
+    shutil.copy(paths[0], tmp_path / "copy.db")
+    with SqlitePool(tmp_path / "copy.db") as copy, pytest.raises(MixedReplicas, match="is a copy of"):
+        ReplicatedStore([copy, *pools[1:]], background=False)
+    for pool in pools[1:]:
+        pool.close()
+
+
+POOLS = """
+import os, subprocess, sys
+from laila.errors import LailaError
+from laila.locks import connect
+from laila.pools import FilesystemPool, SqlitePool
+ground = sys.argv[1]
+disk = f"{ground}/disk"
+os.mkdir(disk), os.mkdir(f"{disk}-real")
+subprocess.run(["mount", "--bind", f"{disk}-real", disk], check=True)
+ways = (
+    lambda: FilesystemPool(f"{disk}/files"), lambda: SqlitePool(f"{disk}/pool.db"), lambda: connect(f"{disk}/locks")
+)
+for way in ways:
+    way().close()
+subprocess.run(["umount", disk], check=True)
+for way in ways:
+    try:
+        print("opened", way())
+    except LailaError as error:
+        print(error)
+assert os.listdir(disk) == []
+"""
+
+
+def test_no_pool_and_no_lock_directory_begins_where_a_disk_is_not_mounted(tmp_path: Path) -> None:
+    said = run(POOLS, tmp_path / "ours", before=mounted(tmp_path / "ours")).splitlines()
+    assert len(said) == 3
+    assert all("mount it" in line for line in said), said
+
+
+GONE = """
+import os, subprocess, sys
+from laila.errors import LockUnavailable
+from laila.locks import connect
+ground = sys.argv[1]
+disk = f"{ground}/disk"
+os.mkdir(disk), os.mkdir(f"{disk}-real")
+subprocess.run(["mount", "--bind", f"{disk}-real", disk], check=True)
+with connect(disk) as service:
+    subprocess.run(["umount", "-l", disk], check=True)
+    try:
+        print("locked where no other node sees it", service.lock("x").acquire(1))
+    except LockUnavailable as error:
+        print(error)
+"""
+
+
+def test_a_volume_of_locks_that_is_unmounted_in_the_middle(tmp_path: Path) -> None:
+    assert "is not mounted at" in run(GONE, tmp_path / "ours", before=mounted(tmp_path / "ours"))
+
+
+EXCHANGED = """
+import os, subprocess, sys, time
+from laila import ReplicatedStore
+from laila.maif import create_maif
+from laila.pools import FilesystemPool, SqlitePool
+ground = sys.argv[1]
+disks = [f"{ground}/disk{number}" for number in range(3)]
+for disk in disks:
+    os.mkdir(disk)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", disk], check=True)
+kinds = {"directory": lambda d: f"{d}/store", "files": lambda d: FilesystemPool(f"{d}/pool"),
+         "sqlite": lambda d: SqlitePool(f"{d}/pool.db")}
+with ReplicatedStore([kinds[sys.argv[2]](disk) for disk in disks]) as store:
+    store.save("doc", create_maif("doc"))
+    assert store.repair().ok
+    subprocess.run(["umount", "-l", disks[0]], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=5m", "none", disks[0]], check=True)
+    end = time.monotonic() + 40
+    while [row["state"] for row in store.status()["replicas"]] != ["ok"] * 3:
+        assert time.monotonic() < end, store.status()
+        time.sleep(0.1)
+"""
+
+
+@pytest.mark.parametrize("kind", ["directory", "files", "sqlite"])
+def test_a_disk_that_is_exchanged_below_a_replica_is_rebuilt(tmp_path: Path, kind: str) -> None:
+    run(EXCHANGED, tmp_path / "ours", kind, before=mounted(tmp_path / "ours"))
+
+
+LOGGED = """
+import os, subprocess, sys, threading
+from laila.pools import SqlitePool
+here, there = [f"{sys.argv[1]}/{name}" for name in ("here", "there")]
+subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+for disk in (here, there):
+    os.mkdir(disk)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", disk], check=True)
+pid = os.fork()
+if not pid:
+    SqlitePool(f"{there}/pool.db")["kept"] = 1
+    os._exit(0)  # as after a power cut, the entry is in the log only
+os.waitpid(pid, 0)
+pool = SqlitePool(f"{here}/pool.db")
+pool["old"] = 1
+reading, go = threading.Event(), threading.Event()
+thread = threading.Thread(target=pool._database.read, args=(lambda _: (reading.set(), go.wait()),))
+thread.start()
+reading.wait()
+subprocess.run(["umount", "-l", here], check=True)
+subprocess.run(["mount", "--move", there, here], check=True)
+print(sorted(pool))
+go.set()
+thread.join()
+pool["new"] = 1
+print(sorted(pool))
+with SqlitePool(f"{here}/pool.db") as other:
+    print(sorted(other))
+"""
+
+
+def test_an_exchanged_disk_keeps_the_log_of_its_sqlite_pool(tmp_path: Path) -> None:
+    """Connections to the old disk do not delete it, and no write goes to the old disk."""
+    told = run(LOGGED, tmp_path / "ours", before=mounted(tmp_path / "ours"))
+    assert told.splitlines() == ["['kept']", "['kept', 'new']", "['kept', 'new']"]
+
+
+HOMELESS = """
+import os, sys
+from laila import ReplicatedStore
+from laila.artifacts import TrustSet, default_identity
+from laila.maif import create_maif
+places = [f"{sys.argv[1]}/{name}" for name in "abc"]
+with ReplicatedStore(places) as store:
+    store.save("doc", create_maif("doc"))
+    assert store.repair().ok
+    store.load("doc")
+me = default_identity()
+del os.environ["LAILA_STATE_DIR"]
+os.environ |= {"HOME": "/nonexistent", "XDG_CACHE_HOME": ""}
+os.setegid(65534)
+os.seteuid(65534)
+with ReplicatedStore(places, identity=me, trust=TrustSet([me])) as store:
+    assert store.load("doc").sequence == 1
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become somebody else")
+def test_a_user_without_a_home_may_read_replicas(tmp_path: Path) -> None:
+    with tempfile.TemporaryDirectory() as ground:
+        Path(ground).chmod(0o755)
+        done = subprocess.run(
+            [sys.executable, "-c", HOMELESS, ground], capture_output=True, text=True, timeout=120, check=False
+        )
+    assert done.returncode == 0, done.stderr
+
+
+def test_a_restored_backup_is_accepted_whatever_the_readers_clock_says(tmp_path: Path) -> None:
+    shared = tmp_path / "shared"
+    with SharedArtifactStore(shared) as store, SharedArtifactStore(shared, tmp_path / "ahead") as reader:
+        store.create("doc", "one")
+        older = (shared / "doc.maif").read_bytes()
+        store.create("doc", "two")
+        assert reader.load("doc").sequence == 2
+        for mark in (tmp_path / "ahead").rglob("seen/doc/*"):  # as a clock two hours ahead writes it
+            later = mark.stat().st_mtime + 7200
+            os.utime(mark, (later, later))
+        (shared / "doc.maif").write_bytes(older)
+        assert main(["volume", "restored", str(shared)]) == 0
+        assert reader.load("doc").sequence == 1
+
+
+def test_a_newer_version_put_back_in_a_locked_block_is_on_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared = tmp_path / "shared"
+    with SharedArtifactStore(shared) as store:
+        store.create("doc", "one")
+        older = (shared / "doc.maif").read_bytes()
+        store.add("doc", "two")
+        newer = (shared / "doc.maif").read_bytes()
+        (shared / "doc.maif").write_bytes(older)
+        store.forget_seen("doc")
+        assert store.load("doc").sequence == 1
+        synced: list[str] = []
+        fsync = os.fsync
+        monkeypatch.setattr(
+            os, "fsync", lambda fd: (synced.append(str(Path(f"/proc/self/fd/{fd}").readlink())), fsync(fd))[1]
+        )
+        with store.locked_artifact("doc", "w") as path:
+            Path(path).write_bytes(newer)
+        assert {str(shared / "doc.maif"), str(shared)} <= set(synced)

@@ -1,0 +1,102 @@
+"""A headless Chromium, driven over the WebDriver protocol by plain HTTP: nothing to install but chromedriver."""
+
+from __future__ import annotations
+
+import base64
+import json
+import shutil
+import subprocess
+import urllib.error
+import urllib.request
+from pathlib import Path
+from typing import Any
+
+from tests.support.ports import free_port
+from tests.support.running_nodes import environment, until
+
+_FLAGS = (
+    "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
+    "--disable-background-networking", "--disable-component-update", "--disable-sync",
+    "--window-size=1180,860",
+)  # fmt: skip
+
+
+def missing() -> str | None:
+    """Why there is no browser here, or None."""
+    absent = [name for name in ("chromium", "chromedriver") if shutil.which(name) is None]
+    return f"{' and '.join(absent)} not found; install Debian's chromium-driver" if absent else None
+
+
+class Browser:
+    """One window. `close` ends browser and driver."""
+
+    def __init__(self, folder: Path) -> None:
+        self._root = f"http://127.0.0.1:{free_port()}"
+        port = self._root.rpartition(":")[2]
+        self._driver = subprocess.Popen(
+            ["chromedriver", f"--port={port}"],
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            env=environment(),
+        )
+        self._session = ""
+        until(self._is_up, "chromedriver")
+        options = {"args": [*_FLAGS, f"--user-data-dir={folder / 'profile'}"]}
+        wanted = {"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}}
+        self._session = f"/session/{self._ask('POST', '/session', wanted)['sessionId']}"
+
+    def _is_up(self) -> bool:
+        try:
+            return bool(self._ask("GET", "/status")["ready"])
+        except OSError:
+            return False
+
+    def _ask(self, method: str, path: str, body: Any = None) -> Any:
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(self._root + path, data, method=method)  # noqa: S310  # our own driver
+        try:
+            with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
+                return json.load(answer)["value"]
+        except urllib.error.HTTPError as error:
+            with error:
+                raise OSError(f"chromedriver refused {path}: {error.read()[:500]!r}") from None
+
+    def open(self, url: str) -> None:
+        """Go to the page and wait until it is loaded.
+
+        On a busy machine chromedriver 150 answered too early in 50 of 664 visits to the page that was open already.
+        """
+        self._ask("POST", f"{self._session}/url", {"url": url})
+        until(lambda: self.run("return document.readyState") == "complete", f"{url} to be loaded")
+
+    def run(self, script: str) -> Any:
+        """What a script returns."""
+        return self._ask("POST", f"{self._session}/execute/sync", {"script": script, "args": []})
+
+    def text(self, selector: str) -> str:
+        """The visible text of the first element that matches."""
+        found: str = self.run(f"return document.querySelector({json.dumps(selector)}).innerText")
+        return found
+
+    def dark(self, on: bool) -> None:
+        """Make the page believe that its reader likes it dark, or light."""
+        feature = {"name": "prefers-color-scheme", "value": "dark" if on else "light"}
+        command = {"cmd": "Emulation.setEmulatedMedia", "params": {"features": [feature]}}
+        self._ask("POST", f"{self._session}/goog/cdp/execute", command)
+
+    def errors(self) -> list[str]:
+        """What the page complained about in its console."""
+        found = self._ask("POST", f"{self._session}/se/log", {"type": "browser"})
+        return [entry["message"] for entry in found if entry["level"] == "SEVERE"]
+
+    def screenshot(self, path: Path) -> Path:
+        path.write_bytes(base64.b64decode(self._ask("GET", f"{self._session}/screenshot")))
+        return path
+
+    def close(self) -> None:
+        try:
+            if self._session:
+                self._ask("DELETE", self._session)
+        finally:
+            self._driver.terminate()
+            self._driver.wait(60)

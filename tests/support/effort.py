@@ -1,0 +1,27 @@
+"""How much the tests try. `./tools/test --thorough` repeats more often, and with larger inputs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+THOROUGH = bool(os.environ.get("LAILA_TEST_THOROUGH"))
+
+
+def amount(usual: T, thorough: T) -> T:
+    return thorough if THOROUGH else usual
+
+
+def slow_clients(patch: Callable[[str, Any], object]) -> None:
+    """Let the clients of trials pause 0.07 s longer before each operation, also before a kill. At their usual speed
+    they take both processors for the whole trial. `patch` is the `setattr` of a MonkeyPatch.
+    """
+    from laila.lab.run.client import ClientProcess
+
+    pause = ClientProcess._pause
+    patch(
+        "laila.lab.run.client.ClientProcess._pause",
+        lambda client, seconds, refused: pause(client, seconds + 0.07, True),
+    )

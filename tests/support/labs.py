@@ -1,0 +1,178 @@
+"""What the lab's tests need more than once: small efforts, registered runs, a channel whose other end is the test."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import queue
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from laila.cli.main import main
+from laila.common.line_channel import LineChannel
+from laila.errors import LabError
+from laila.lab.drivers import Choice
+from laila.lab.remote import supervisor
+from laila.lab.report.result import RunResult
+from laila.lab.run.exits import ExitWatch
+from laila.lab.run.plan import INSIDE, PEERING, READY, CheckPlan, with_requirements
+from laila.lab.run.progress import ProgressDisplay
+from laila.lab.run.runner import CheckOptions, check
+from laila.lab.run.steps import Step, Thresholds
+from laila.lab.topology import PoolSpec, Topology, replicated
+
+MUTANTS = Path(__file__).parents[1] / "selfcheck" / "mutants"
+MAIN_JOB = (*READY, *PEERING, *INSIDE)
+QUICK = Thresholds(
+    small=3,
+    array_bytes=1 << 20,
+    load_for=0.8,
+    least_writes=20,
+    least_after=10,
+    ready_within=120.0,
+    stranger_stays=0.3,
+)
+FORGETFUL = (PoolSpec("scratch", "memory"), PoolSpec("durable", "memory"))
+"""A node that calls a pool durable and keeps it in memory."""
+
+
+def collects(test: Callable[..., None]) -> Callable[..., None]:
+    """For tests that call `laila lab gc`, and those whose labs it would take: it looks at the whole engine, so they go
+    one by one. The first word of their group lets them wait for the engine (tests/conftest.py).
+    """
+    return pytest.mark.xdist_group("container laila lab gc")(pytest.mark.usefixtures("only_collector")(test))
+
+
+def break_nodes(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
+    """Every program of the nodes runs with this mutant in it."""
+    paths = [str(MUTANTS / mutant), str(MUTANTS), os.environ.get("PYTHONPATH", "")]
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
+
+
+def run_check(
+    topology: Topology, driver: str, out: Path, steps: Sequence[Step] = (), **changes: object
+) -> tuple[RunResult, Path]:
+    """A small check in this process; without `steps` the standard check."""
+    plan = CheckPlan(with_requirements(topology), tuple(steps)) if steps else CheckPlan.of(topology)
+    order = CheckOptions(
+        plan, Choice(driver, "a test"), seed=7, command="a test", out=str(out), thresholds=QUICK
+    )
+    return check(replace(order, **changes), ProgressDisplay())  # type: ignore[arg-type]  # fields of CheckOptions
+
+
+def no_exits() -> ExitWatch:
+    """A watch without nodes, for a trial that has no driver."""
+    return ExitWatch(SimpleNamespace(topology=SimpleNamespace(names=())))  # type: ignore[arg-type]  # all that it asks for
+
+
+def only(*keys: str) -> tuple[Step, ...]:
+    """Nodes that see each other, and then these steps of the main job."""
+    return tuple(step for step in MAIN_JOB if step.key in ("start", "links", *keys))
+
+
+def states(result: RunResult) -> dict[str, str]:
+    return {step.key: step.state for step in result.steps}
+
+
+def evidence(result: RunResult, key: str) -> str:
+    """What a step said, all of it."""
+    return next("\n".join((step.detail, *step.evidence)) for step in result.steps if step.key == key)
+
+
+def with_pools(topology: Topology, pools: tuple[PoolSpec, ...]) -> Topology:
+    return replace(topology, nodes=tuple(replace(node, pools=pools) for node in topology.nodes))
+
+
+def with_node(topology: Topology, name: str, **changes: object) -> Topology:
+    """The topology with one node changed."""
+    nodes = tuple(replace(n, **changes) if n.name == name else n for n in topology.nodes)  # type: ignore[arg-type]  # fields of NodeSpec
+    return replace(topology, nodes=nodes)
+
+
+def forgetful() -> Topology:
+    return with_pools(replicated(), FORGETFUL)
+
+
+def command(*words: str) -> list[str]:
+    return [sys.executable, "-m", "laila.cli.main", "lab", *words]
+
+
+def typed(*words: str, timeout: float = 600) -> subprocess.CompletedProcess[str]:
+    """Run `laila lab …` as a person does, in a process of its own."""
+    return subprocess.run(command(*words), capture_output=True, text=True, timeout=timeout, check=False)
+
+
+def lab(*words: str) -> subprocess.CompletedProcess[str]:
+    """Run `laila lab …` in this process, which saves the half second that every start of a program costs."""
+    out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
+    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+        try:
+            code = main(["lab", *words])
+        except SystemExit as end:  # --help
+            code = int(end.code or 0)
+    said = [stream.buffer.getvalue().decode() for stream in (out, err)]  # type: ignore[attr-defined]  # of BytesIO
+    return subprocess.CompletedProcess(words, code, *said)
+
+
+def interrupted(words: Sequence[str], when: Callable[[str], bool], number: signal.Signals) -> tuple[int, str]:
+    """Start `laila lab …`, send a signal as soon as a line of its output says so; exit code and output."""
+    with subprocess.Popen(
+        command(*words), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as process:
+        assert process.stdout is not None
+        lines = []
+        for line in process.stdout:
+            lines.append(line)
+            if when(line):
+                process.send_signal(number)
+                break
+        rest, _ = process.communicate(timeout=90)
+        return process.returncode, "".join(lines) + rest
+
+
+def processes_of(run_id: str) -> list[int]:
+    return supervisor.marked((supervisor.RUN, run_id))
+
+
+def until(done: Callable[[], object], what: str, timeout: float = 60.0) -> None:
+    deadline = time.monotonic() + timeout
+    while not done():
+        assert time.monotonic() < deadline, f"waited {timeout:g} s for {what}"
+        time.sleep(0.02)
+
+
+class TestedEnd(LineChannel):
+    """A channel: what is sent to it lies in `sent`, what it says is put into `says` (None ends it)."""
+
+    __test__ = False  # not a test class, though its name begins like one
+
+    def __init__(self) -> None:
+        self.sent: queue.Queue[bytes] = queue.Queue()
+        self.says: queue.Queue[bytes | None] = queue.Queue()
+        self.closed = False
+
+    def send(self, line: bytes) -> None:
+        if self.closed:
+            raise LabError("the program beside the node is gone")
+        self.sent.put(line)
+
+    def lines(self) -> Iterator[bytes]:
+        while (line := self.says.get()) is not None:
+            yield line
+
+    def stderr(self) -> str:
+        return "first\nlast words\n"
+
+    def close(self, timeout: float = 5.0) -> int | None:
+        self.closed = True
+        self.says.put(None)
+        return 0

@@ -1,0 +1,73 @@
+"""What is said about an unsafe volume: the likely culprit and what to use instead."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from laila.common.system.mounts import Mount, mount_of
+from laila.volumecheck.check import culprit, dead_machine, instead
+from laila.volumecheck.verdict import BAD, Evidence, VolumeVerdict
+
+LOCAL = Mount("ext4", "/dev/vda", (), "254:0")
+LOCKS = [
+    ("nfs", ("nolock", "vers=3"), "mounted with nolock, which keeps locks on each machine"),
+    ("nfs4", ("local_lock=flock", "vers=4.2"), "mounted with local_lock=flock, which"),
+    ("cifs", ("cache=strict", "nobrl"), "mounted with nobrl, which"),
+    ("lustre", ("localflock",), "mounted with localflock, which"),
+    ("fuse.s3fs", (), "s3fs keeps files in an object store, which has no locks"),
+    ("fuse.sshfs", (), "sshfs keeps locks on each machine"),
+    ("fuse.bindfs", (), "--enable-lock-forwarding"),
+    ("gpfs", (), "GPFS keeps flock on each machine"),
+    ("nfs4", ("local_lock=none", "vers=4.2"), ""),
+    ("ext4", (), ""),
+]
+CACHES = [
+    ("nfs4", (), "noac,lookupcache=none"),
+    ("nfs", ("nocto",), "mounted with nocto, which serves stale bytes"),
+    ("9p", ("cache=loose",), "mounted with cache=loose, which"),
+    ("cifs", ("cache=strict",), "cache=none,actimeo=0"),
+    ("fuse.glusterfs", (), "attribute-timeout=0"),
+    ("fuse.sshfs", (), "dir_cache=no"),
+    ("fuse.mergerfs", (), "cache.files=off"),
+    ("overlay", (), "nothing is mounted there"),
+    ("ext4", (), ""),
+]
+
+
+@pytest.mark.parametrize(("fstype", "options", "words"), LOCKS)
+def test_what_may_keep_locks_from_others(fstype: str, options: tuple[str, ...], words: str) -> None:
+    """Of several mounts the one with a known fault is named."""
+    found = culprit([LOCAL, Mount(fstype, "x", options, "0:1")], locks=True)
+    assert words in found
+    assert bool(found) == bool(words)
+
+
+@pytest.mark.parametrize(("fstype", "options", "words"), CACHES)
+def test_what_may_serve_stale_bytes(fstype: str, options: tuple[str, ...], words: str) -> None:
+    found = culprit([LOCAL, Mount(fstype, "x", options, "0:1")], locks=False)
+    assert words in found
+    assert bool(found) == bool(words)
+
+
+def test_a_lock_service_is_no_help_against_stale_reads() -> None:
+    """It is named where it helps, and where it does not, that is said."""
+    assert "use locks of redis, etcd or postgresql" in instead(stale=False)
+    assert "no lock service helps" in instead(stale=True)
+
+
+def test_what_no_check_can_try_is_said() -> None:
+    """How long the locks of a machine that died are kept."""
+    assert "SESSION_SUSTAIN_TIME = 60" in dead_machine([LOCAL, Mount("fuse.mfs", "x", (), "0:1")])
+    assert dead_machine([LOCAL]) == ""
+
+
+def test_lost_counts_under_locks_that_exclude_are_stale_reads(tmp_path: Path) -> None:
+    def stale(*checks: str) -> bool:
+        evidence = tuple(Evidence(check, BAD, "seen") for check in checks)
+        return VolumeVerdict("UNSAFE", "", evidence, mount_of(tmp_path)).stale
+
+    assert stale("flock counter")
+    assert not stale("flock", "flock counter")
+    assert stale("flock", "flock counter", "fcntl counter")
