@@ -15,7 +15,8 @@ import pytest
 from laila.common.ids import nickname_id
 from laila.common.secret import check_secret
 from tests.support.ports import free_port
-from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila, until
+from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -26,7 +27,7 @@ def node(nodes: Nodes) -> Iterator[Running]:
     first = nodes.node("n1", "--pools", f"kept=sqlite:{nodes.folder / 'n1.sqlite'}").start().ready()
     flags = ("--pools", f"kept=sqlite:{nodes.folder / 'n2.sqlite'}", "--access", "deny * write alpha")
     second = nodes.node("n2", "--peers", first.address, *flags).start().ready()
-    until(lambda: "n2" in first.links(), "n2 as peer of n1")
+    wait_until(lambda: "n2" in first.links(), "n2 as peer of n1")
     yield first
     second.stop()
     first.stop()

@@ -13,7 +13,8 @@ from laila.artifacts import TrustSet, create_maif
 from laila.common.secret import new_secret
 from laila.peering.transport.identity import Identity
 from laila.stores.agents import DistributedAgent
-from tests.support.running_nodes import laila, until
+from tests.support.running_nodes import laila
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -79,7 +80,7 @@ def rows(text: str) -> list[list[str]]:
 
 def test_agents_for_people(shop: Shop) -> None:
     """A row for each agent; what is wrong with one is said below."""
-    until(lambda: "expired" in shop.run("agents"), "expiry")
+    wait_until(lambda: "expired" in shop.run("agents"), "expiry")
     text = shop.run("agents")
     head, *agents = rows(text)
     assert head == ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED", "BY", "REGISTERED"]

@@ -17,7 +17,8 @@ from laila.common.secret import new_secret
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.store import ReplicatedStore
-from tests.support.running_nodes import Nodes, laila, until
+from tests.support.running_nodes import Nodes, laila
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -342,7 +343,7 @@ def test_replicas_on_nodes(nodes: Nodes, tmp_path: Path) -> None:
         store.save("plan", create_maif("again"))
 
         served[1].start().ready()
-        until(lambda: run("repair").returncode == 0, "a repair of all replicas")
+        wait_until(lambda: run("repair").returncode == 0, "a repair of all replicas")
         done = run("verify", "plan", "--json")
         assert done.returncode == 0, done
         assert {one["version"] for one in json.loads(done.stdout)["names"]["plan"].values()} == {2}

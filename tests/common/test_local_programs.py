@@ -15,7 +15,7 @@ from laila.common import line_channel
 from laila.common.line_channel import JsonLineClient, LineChannel, LocalProgram
 from laila.errors import LabError, PeerLost
 from laila.lab.client_connection import RemoteClient
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -61,7 +61,7 @@ def test_who_is_ended_has_no_child_left(opened: Open) -> None:
     began = time.monotonic()
     channel.close(0.1)
     assert time.monotonic() - began < 45
-    until(lambda: not _lives(child), "the end of the child")
+    wait_until(lambda: not _lives(child), "the end of the child")
 
 
 def test_a_program_that_does_not_read_is_given_up(opened: Open, monkeypatch: pytest.MonkeyPatch) -> None:

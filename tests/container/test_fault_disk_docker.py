@@ -27,7 +27,8 @@ from laila.lab.process_id import ProcessId
 from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
 from tests.support.fault_conformance import FaultConformance
 from tests.support.fault_holder import is_ready
-from tests.support.labs import collects, lab, until
+from tests.support.labs import collects, lab
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.container,
@@ -125,12 +126,12 @@ def test_without_disks_state_is_in_memory_that_outlives_a_killed_node(engine: An
             driver.prepare()
             assert "File exists" in driver.lever(FaultCapability.DISK)
             driver.start("node1")
-            until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
+            wait_until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
             driver.write("node1", "kept", b"here")
             driver.kill("node1")
             driver.start("node1")
             assert driver.read("node1", "kept") == b"here"
-            until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
+            wait_until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
             with broken(driver, "disk-full@node1") as proof:
                 assert "ENOSPC" in proof
             with context_of(driver) as context, pytest.raises(LabError, match="File exists"):
@@ -166,7 +167,7 @@ def test_gc_removes_the_disks_of_a_killed_run(engine: Any) -> None:
     collected = lab("gc")
     assert run_id in collected.stdout + collected.stderr
     # A mount namespace that another test made meanwhile has a copy of the mount until it ends.
-    until(lambda: run_id not in loops(), "the devices to go", 120)
+    wait_until(lambda: run_id not in loops(), "the devices to go", 120)
     assert run_id not in Path("/proc/self/mounts").read_text()
     assert run_registry.runs() == []
 

@@ -19,7 +19,7 @@ from laila.lab.run import persistent_labs
 from tests.support import fault_holder
 from tests.support.effort import amount
 from tests.support.fault_conformance import FaultConformance, made
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
@@ -86,7 +86,7 @@ class TestNetworkFaultsOfContainers(FaultConformance):
             assert "timed out" in str(again.wires.dial(("node1", "node3"), 0.8))
             assert healing.heal_all(driver) == []
             again.prove_healed()
-        until(lambda: self.agents(driver) == [], "the agents to see that nothing is left")
+        wait_until(lambda: self.agents(driver) == [], "the agents to see that nothing is left")
 
     def test_removal_ends_agents_that_were_detached(self) -> None:
         with self.make() as second:

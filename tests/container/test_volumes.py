@@ -17,7 +17,7 @@ import laila
 from laila.lab.drivers.base import NodeState
 from laila.lab.topology import NETWORK_KINDS, shared_volume
 from laila.volumecheck.verdict import BAD, SAFE, UNSAFE, VolumeVerdict
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("volumes_image")]
 IMAGE = shared_volume().volumes_image
@@ -133,7 +133,7 @@ def test_what_daemons_leave_is_reaped(nodes: Cluster) -> None:
 
     orphan = str(int(nodes.shell("node2", "sleep 0.1 & echo $!").stdout))
     assert any(line[2] == "tini" for line in listed())
-    until(
+    wait_until(
         lambda: not any(pid == orphan or state.startswith("Z") for pid, state, *_ in listed()),
         "the orphan and all zombies to be reaped",
     )

@@ -21,7 +21,7 @@ from laila.volumecheck import check
 from laila.volumecheck.nodes import PROBE, NodeLink, failure
 from laila.volumecheck.verdict import VolumeVerdict
 from tests.support.fault_holder import is_ready
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 VOLUME = "shared"
 START = 90.0
@@ -82,7 +82,7 @@ class Cluster:
         for name in names:
             self.driver.start(name)
         for name in names:
-            until(lambda name=name: self._healthy(name), f"{name} to be healthy", START)
+            wait_until(lambda name=name: self._healthy(name), f"{name} to be healthy", START)
 
     def _healthy(self, name: str) -> bool:
         state = self.driver.state(name)

@@ -11,7 +11,8 @@ import pytest
 from laila.errors import LabError
 from laila.lab import client_connection
 from laila.lab.client_connection import Outcome, RemoteClient
-from tests.support.labs import TestedEnd, until
+from tests.support.labs import TestedEnd
+from tests.support.waiting import wait_until
 
 
 def client() -> tuple[RemoteClient, TestedEnd]:
@@ -75,7 +76,7 @@ def test_silence_is_a_hang_after_the_bound_and_the_margin(monkeypatch: pytest.Mo
 def test_the_end_of_the_program_ends_calls_under_way_and_later_ones() -> None:
     made, end = client()
     threads, found = calls(made, "one", "two")
-    until(lambda: end.sent.qsize() == 2, "two requests")
+    wait_until(lambda: end.sent.qsize() == 2, "two requests")
     end.says.put(None)
     for thread in threads:
         thread.join(60)

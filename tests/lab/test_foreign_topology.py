@@ -27,7 +27,7 @@ from laila.lab.topology_file import load
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation
 from tests.support.compose_projects import FOREIGN, ROOT, need_engine, new_run, redis_image
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("lab")]
 REDIS = "redis"
@@ -140,7 +140,7 @@ def test_what_was_acknowledged_outlives_a_kill(driver: Driver, client: RemoteCli
     """The client dies with its node, wherever it runs; another one finds what was written."""
     assert told("write", ask(client, "write", "kept", 7)) == ("ok", None)
     driver.kill(REDIS)
-    until(lambda: client.gone, "the client to end")
+    wait_until(lambda: client.gone, "the client to end")
     outcome = ask(client, "read", "kept")
     assert (outcome.error, told("read", outcome)[0]) == ("ClientGone", "unknown")
     with pytest.raises(LabError, match="cannot start a client of redis: it is exited, not running"):

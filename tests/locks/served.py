@@ -26,6 +26,7 @@ from laila.errors import BadConfig, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
 from tests.locks.locker import Locker
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 TTL = 2.0
 """Seconds of a lease that a test waits for. It is lost when its holder gets no processor for 1.2 s."""
@@ -120,7 +121,7 @@ class ServedLock(LockConformance):
         with service.lock("a").acquire(0):
             for count, thread in enumerate(threads, 1):
                 thread.start()
-                _until(lambda count=count: self.waiters(server, service) == count)
+                wait_until(lambda count=count: self.waiters(server, service) == count)
         for thread in threads:
             thread.join(SOON)
         assert order == [0, 1, 2, 3, 4]
@@ -130,10 +131,10 @@ class ServedLock(LockConformance):
         reader = service.lock("a").acquire(0, shared=True)
         with ThreadPoolExecutor(3) as pool:
             writing = pool.submit(another.lock("a").acquire, SOON)
-            _until(lambda: self.waiters(server, service) == 1)
+            wait_until(lambda: self.waiters(server, service) == 1)
             assert service.lock("b").try_acquire(shared=True) is not None
             reading = [pool.submit(service.lock("a").acquire, SOON, shared=True) for _ in range(2)]
-            _until(lambda: self.waiters(server, service) == 3)
+            wait_until(lambda: self.waiters(server, service) == 3)
             assert not any(each.done() for each in [writing, *reading])
             reader.release()
             writer = writing.result(SOON)
@@ -211,7 +212,7 @@ class ServedLock(LockConformance):
             waiting = pool.submit(another.lock("a").acquire)
             time.sleep(0.3)
             own.stop()
-            _until(lambda: hold.lost)
+            wait_until(lambda: hold.lost)
             with pytest.raises(LockUnavailable, match=f"127.0.0.1:{own.port}"):
                 waiting.result(SOON)
             with pytest.raises(LockUnavailable, match=f"127.0.0.1:{own.port}"):
@@ -228,7 +229,7 @@ class ServedLock(LockConformance):
             with self.patient(service):
                 hold = service.lock("a").acquire(0)
             own.signal(signal.SIGSTOP)
-            _until(lambda: hold.lost)
+            wait_until(lambda: hold.lost)
             before = time.monotonic()
             with pytest.raises(LockUnavailable, match=f"127.0.0.1:{own.port}"):
                 another.lock("a").acquire(SOON * 3)
@@ -350,10 +351,3 @@ class LeasedLock(ServedLock):
             assert "lease" in mortal("loss", "a")
             mortal("release", "a")
             assert not hold.lost
-
-
-def _until(true: Callable[[], object]) -> None:
-    until = time.monotonic() + SOON
-    while not true():
-        assert time.monotonic() < until
-        time.sleep(0.02)

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from served import LeasedLock, _until, short_leases
+from served import LeasedLock, short_leases
 from servers import PASSWORD, EtcdServer, running, started
 
 from laila.errors import BadConfig, LockUnavailable
@@ -17,6 +17,7 @@ from laila.locks import connect
 from laila.locks.etcd_gateway import EtcdAddress, plain64, text64
 from laila.locks.etcd_lock import EtcdService
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -86,7 +87,7 @@ class TestEtcdLock(LeasedLock):
                 return False  # the next renewal will notice
             return True
 
-        _until(works)
+        wait_until(works)
 
     def test_a_place_that_was_deleted_is_taken_anew(self, server, url, service, another):
         """A waiter whose key an administrator deletes goes to the end of the queue and gets nothing before."""
@@ -94,14 +95,14 @@ class TestEtcdLock(LeasedLock):
         with connect(url) as last, ThreadPoolExecutor(2) as pool:
             hold = service.lock("a").acquire(0)
             first = pool.submit(another.lock("a").acquire, 20)
-            _until(lambda: len(self.keys(server, prefix)) == 2)
+            wait_until(lambda: len(self.keys(server, prefix)) == 2)
             [key] = [key for key in self.keys(server, prefix) if key != hold.key]
             second = pool.submit(last.lock("a").acquire, 20)
-            _until(lambda: len(self.keys(server, prefix)) == 3)
+            wait_until(lambda: len(self.keys(server, prefix)) == 3)
             server.post("kv/deleterange", {"key": text64(key)})
             hold.release()
             got = second.result(20)
-            _until(lambda: len(self.keys(server, prefix)) == 2)
+            wait_until(lambda: len(self.keys(server, prefix)) == 2)
             time.sleep(0.3)
             assert not first.done()
             got.release()

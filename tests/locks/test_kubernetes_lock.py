@@ -22,7 +22,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kube_servers import NOBODY, ApiServer, Cluster, LeaseApi, server_class
 from lock_conformance import SOON
-from served import TTL, LeasedLock, _until
+from served import TTL, LeasedLock
 from servers import PASSWORD, running, started
 
 from laila.errors import BadConfig, LockLost, LockUnavailable
@@ -32,6 +32,7 @@ from laila.locks.kubernetes_queue import QueueEntry, QueueState, object_name, st
 from laila.locks.lease_cache import LeaseCache
 from laila.selfcheck.clients.base import RequestRefused
 from tests.locks.locker import Locker
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -173,7 +174,7 @@ class TestKubernetesLock(LeasedLock):
         with connect(own.at(ttl=1)) as service:
             hold = service.lock("a").acquire(0)
             own.ask("DELETE", f"{own.path}/{self.lease(own, 'a', service)['metadata']['name']}")
-            _until(lambda: bool(hold.term.loss))
+            wait_until(lambda: bool(hold.term.loss))
             assert "deleted" in hold.loss
             assert own.leases() == []
 
@@ -187,7 +188,9 @@ class TestKubernetesLock(LeasedLock):
             hold = service.lock("a").acquire(0)
             waiting = pool.submit(another.lock("a").acquire, SOON)
             name = self.lease(own, "a", service)["metadata"]["name"]
-            _until(lambda: len(state_of(own.ask("GET", f"{own.path}/{name}"), "laila/locks/a").queue) == 2)
+            wait_until(
+                lambda: len(state_of(own.ask("GET", f"{own.path}/{name}"), "laila/locks/a").queue) == 2
+            )
             own.ask("DELETE", f"{own.path}/{name}")
             with waiting.result(SOON) as later:
                 assert later.token > hold.token
@@ -207,11 +210,11 @@ class TestKubernetesLock(LeasedLock):
             def queue() -> tuple[QueueEntry, ...]:
                 return state_of(own.ask("GET", f"{own.path}/{name}"), "laila/locks/a").queue
 
-            _until(lambda: len(queue()) == 2)
+            wait_until(lambda: len(queue()) == 2)
             lease = own.ask("GET", f"{own.path}/{name}")
             state = state_of(lease, "laila/locks/a")
             own.ask("PUT", f"{own.path}/{name}", written(lease, state, state.without({queue()[1].who}), 0.0))
-            _until(lambda: len(queue()) == 2)
+            wait_until(lambda: len(queue()) == 2)
             assert not waiting.done()
             hold.release()
             waiting.result(SOON).release()
@@ -274,7 +277,7 @@ class TestKubernetesLock(LeasedLock):
                 subject = {"kind": "User", "name": "nobody", "apiGroup": "rbac.authorization.k8s.io"}
                 own.ask("POST", f"{rules}/roles", yaml.safe_load((ROLES / "role.yaml").read_text()))
                 own.ask("POST", f"{rules}/rolebindings", {**binding, "subjects": [subject]})
-                _until(lambda: _allowed(lambda: service.lock("a").acquire(SOON).release()))
+                wait_until(lambda: _allowed(lambda: service.lock("a").acquire(SOON).release()))
             with connect(own.at(), node="there") as another, ThreadPoolExecutor(1) as pool:
                 hold = another.lock("a").acquire(0)
                 waiting = pool.submit(service.lock("a").acquire, SOON)
@@ -342,7 +345,7 @@ class TestKubernetesLock(LeasedLock):
             hold = service.lock("a").acquire(0)
             with ThreadPoolExecutor(8) as pool:
                 waiting = [pool.submit(another.lock("a").acquire, SOON) for _ in range(8)]
-                _until(lambda: len(state_of(api.leases()[0], "laila/locks/a").queue) == 9)
+                wait_until(lambda: len(state_of(api.leases()[0], "laila/locks/a").queue) == 9)
                 time.sleep(0.2)
                 api.mind(asked={})
                 time.sleep(2)
@@ -362,7 +365,7 @@ class TestKubernetesLock(LeasedLock):
                 with pytest.raises(TimeoutError):
                     another.lock("a").acquire(0.3, shared=each)
             assert any(each.name.startswith("laila-watch") for each in threading.enumerate())
-        _until(lambda: threading.active_count() <= before)
+        wait_until(lambda: threading.active_count() <= before)
 
     def test_the_lab_takes_such_locks(self, own):
         """Its program for locks (`laila lab subject locks --set service=URL`) takes this address as any other."""

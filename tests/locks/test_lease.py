@@ -9,6 +9,7 @@ import pytest
 
 from laila.locks import served
 from laila.locks.served import SAFE, Lease, LeaseRenewer
+from tests.support.waiting import wait_until
 
 SOON = 60.0
 
@@ -73,7 +74,7 @@ class TestKeeper:
             enough.clear()
             keeper.wake()
             assert enough.wait(SOON)
-            _until(lambda: keeper._thread is None)
+            wait_until(lambda: keeper._thread is None)
             assert beats[0] == 3 * turn
 
     def test_it_can_be_called_sooner(self):
@@ -101,10 +102,3 @@ class TestKeeper:
         assert set(threading.enumerate()) <= before
         keeper.wake()
         assert set(threading.enumerate()) <= before
-
-
-def _until(true) -> None:
-    until = time.monotonic() + SOON
-    while not true():
-        assert time.monotonic() < until
-        time.sleep(0.005)

@@ -10,13 +10,14 @@ from typing import Any
 import psycopg
 import pytest
 from lock_conformance import SOON
-from served import ServedLock, _until
+from served import ServedLock
 from servers import PASSWORD, PostgresServer, running, started
 
 from laila.common.servers.postgres_session import PostgresSession, PostgresSessions
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect, postgres_lock
 from laila.locks.postgres_lock import PostgresService
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -95,7 +96,7 @@ class TestPostgresLock(ServedLock):
         lock = service.lock("a")
         for ask in (lambda: lock.acquire(0).release(), lock.holder):
             lock.acquire(0).release()
-            _until(lambda: self.backends(raw) == 1)  # one that was ended is listed for a while yet
+            wait_until(lambda: self.backends(raw) == 1)  # one that was ended is listed for a while yet
             raw.execute(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'laila'"
             )
@@ -106,22 +107,22 @@ class TestPostgresLock(ServedLock):
         queued = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
         with service.lock("a").acquire(0) as hold, ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(another.lock("a").acquire, SOON)
-            _until(lambda: raw.execute(queued).fetchone())
+            wait_until(lambda: raw.execute(queued).fetchone())
             (first,) = raw.execute(queued).fetchone()
             raw.execute("SELECT pg_terminate_backend(%s)", [first])
-            _until(lambda: raw.execute(queued).fetchone() not in (None, (first,)))
+            wait_until(lambda: raw.execute(queued).fetchone() not in (None, (first,)))
             hold.release()
             waiting.result(SOON).release()
 
     def test_few_connections_stay_open_and_none_after_closing(self, service, raw):
         """As many as there are holds; a handful stays for the next ones."""
         holds = [service.lock(f"a{each}").acquire(0) for each in range(8)]
-        _until(lambda: self.backends(raw) == 8)  # those of the test before may still be listed
+        wait_until(lambda: self.backends(raw) == 8)  # those of the test before may still be listed
         for hold in holds:
             hold.release()
-        _until(lambda: self.backends(raw) == 4)
+        wait_until(lambda: self.backends(raw) == 4)
         service.close()
-        _until(lambda: self.backends(raw) == 0)
+        wait_until(lambda: self.backends(raw) == 0)
 
     def test_a_wait_that_was_given_up_ends_at_the_server(self, server, raw):
         """Closing a service takes its statement out of the server's queue, which does not look itself here."""
@@ -130,9 +131,9 @@ class TestPostgresLock(ServedLock):
             theirs = connect(url)
             waiting = pool.submit(theirs.lock("a").acquire)
             queued = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
-            _until(lambda: raw.execute(queued).fetchone() == (1,))
+            wait_until(lambda: raw.execute(queued).fetchone() == (1,))
             theirs.close()
-            _until(lambda: raw.execute(queued).fetchone() == (0,))
+            wait_until(lambda: raw.execute(queued).fetchone() == (0,))
             assert isinstance(waiting.exception(SOON), LockUnavailable)
 
     def test_names_with_the_same_hash_exclude_each_other_and_nothing_worse(self, server, monkeypatch):

@@ -17,7 +17,8 @@ from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.replicated.store import ReplicatedStore
 from tests.peering.slow_line import slow_line
 from tests.support.ports import free_port
-from tests.support.running_nodes import Nodes, Running, laila, until
+from tests.support.running_nodes import Nodes, Running, laila
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -58,7 +59,7 @@ def cluster(nodes: Nodes) -> Cluster:
 
 
 def listening(node: Running) -> None:
-    until(lambda: status_of(node).get("listen"), f"{node.name} listens")
+    wait_until(lambda: status_of(node).get("listen"), f"{node.name} listens")
 
 
 def status_of(node: Running) -> dict[str, Any]:
@@ -136,7 +137,7 @@ def test_status_tells_when_nodes_cannot_reach_each_other_and_an_update_ends_that
         assert cluster.command("status")[0] == 0
         assert json.loads(cluster.command("members", "update", "--json")[1])["number"] == 2
         for node in cluster.all:
-            until(lambda node=node: node.status()["replicas"][0]["quorum"], f"{node.name} has a quorum")
+            wait_until(lambda node=node: node.status()["replicas"][0]["quorum"], f"{node.name} has a quorum")
         save(running, "report")
         assert [member.where for member in running.members] == cluster.places
 
@@ -191,7 +192,7 @@ def test_a_blank_node_does_not_become_the_member_whose_address_leads_to_it(clust
                 return "advertises the address of another member" in str(error)
             raise AssertionError("it was taken for the first member")
 
-        until(is_refused, "the address is refused")
+        wait_until(is_refused, "the address is refused")
 
 
 @pytest.mark.thorough
@@ -209,7 +210,7 @@ def test_the_original_of_a_moved_node_does_not_count_at_its_old_address(cluster:
         listening(cluster.all[0].start())
         code, said = cluster.command("members", "update")
         assert code == 0, said
-        until(lambda: running.status()["fit"] == 3, "the program has followed")
+        wait_until(lambda: running.status()["fit"] == 3, "the program has followed")
         cluster.all[0].kill()
         listening(original.start())
         for _ in range(3):  # the first call would find it, and the next ones would use it

@@ -22,7 +22,8 @@ from laila.common.secret import new_secret
 from laila.errors import LailaError
 from laila.lab.drivers.linux import clock_shift
 from laila.macros.defaults import DefaultPolicy
-from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila, until
+from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -187,7 +188,7 @@ def test_metrics_count_what_happened(nodes: Nodes) -> None:
             peer.remember(nickname="missing").wait(60)
         with pytest.raises(LailaError):
             client.communication.add_tcpip_peer("127.0.0.1", node.port, new_secret(), timeout=60)
-        until(  # the client knows it before the node does
+        wait_until(  # the client knows it before the node does
             lambda: any(
                 v for (name, _), v in samples(node).items() if name == "laila_refused_handshakes_total"
             ),
@@ -234,19 +235,19 @@ def test_nodes_peer_in_either_order_and_heal(nodes: Nodes, order: tuple[int, int
     pair[order[0]].start().ready()
     time.sleep(0.5)
     pair[order[1]].start().ready()
-    until(lambda: "listener" in dialer.links(), "the dialer's link")
-    until(lambda: "dialer" in listener.links(), "the listener's link")
+    wait_until(lambda: "listener" in dialer.links(), "the dialer's link")
+    wait_until(lambda: "dialer" in listener.links(), "the listener's link")
     assert dialer.links()["listener"]["direction"] == "dialed"
     assert listener.links()["dialer"]["direction"] == "accepted"
     assert dialer.status()["dialers"][0]["state"] == "up"
     before = dialer.links()["listener"]["peer_id"]
     listener.kill()
-    until(lambda: "listener" in dialer.links("lost"), "the loss")
+    wait_until(lambda: "listener" in dialer.links("lost"), "the loss")
     listener.start().ready()
-    until(lambda: "listener" in dialer.links(), "the link again")
+    wait_until(lambda: "listener" in dialer.links(), "the link again")
     assert dialer.links()["listener"]["peer_id"] == before
     told = ["link up", "link lost", "link up"]
-    until(
+    wait_until(
         lambda: [e["event"] for e in dialer.events() if e["event"].startswith("link ")] == told,
         "all of it logged",
     )
@@ -258,9 +259,9 @@ def test_nodes_find_each_other_behind_one_name(nodes: Nodes) -> None:
     everybody = f"dns:localhost:{first.port},dns:localhost:{second.port}"
     for node in (first, second):
         node.start("--peers", everybody, "--resolve-every", "0.2").ready()
-    until(lambda: "n2" in first.links(), "n1's link")
-    until(lambda: "n1" in second.links(), "n2's link")
-    until(lambda: all(d["state"] == "up" for d in first.status()["dialers"]), "only dialers of others")
+    wait_until(lambda: "n2" in first.links(), "n1's link")
+    wait_until(lambda: "n1" in second.links(), "n2's link")
+    wait_until(lambda: all(d["state"] == "up" for d in first.status()["dialers"]), "only dialers of others")
     assert set(first.links()) == {"n2"}
 
 
@@ -269,16 +270,18 @@ def test_name_that_does_not_resolve_yet_is_no_reason_to_stop(nodes: Nodes) -> No
     node = (
         nodes.node("n1", "--peers", "dns:no-such-host.invalid:7400,no-such-host.invalid:7400").start().ready()
     )
-    until(lambda: len(node.status()["dialers"]) == 2, "both peers shown")
-    until(lambda: all(d["last_error"] for d in node.status()["dialers"]), "both reasons")
+    wait_until(lambda: len(node.status()["dialers"]) == 2, "both peers shown")
+    wait_until(lambda: all(d["last_error"] for d in node.status()["dialers"]), "both reasons")
     assert {d["state"] for d in node.status()["dialers"]} <= {"unresolved", "waiting", "connecting"}
 
 
 def test_a_node_that_awaits_names_is_not_ready_before_they_were_found(nodes: Nodes) -> None:
     """It says so in one line of its log, and on /readyz."""
     waits = nodes.node("n1", "--await-names", "yes", "--peers", "dns:no-such-host.invalid:7400").start()
-    until(lambda: "no-such-host.invalid cannot be looked up" in waits.log_text(), "a word about the name")
-    until(lambda: waits.get("/readyz").status == 503, "not ready")
+    wait_until(
+        lambda: "no-such-host.invalid cannot be looked up" in waits.log_text(), "a word about the name"
+    )
+    wait_until(lambda: waits.get("/readyz").status == 503, "not ready")
     (reason,) = waits.get("/readyz").json()["reasons"]
     assert reason.startswith("no-such-host.invalid cannot be looked up: ")
     assert waits.get("/healthz").status == 200
@@ -299,7 +302,7 @@ def test_wrong_secret_is_named_and_harms_nobody(nodes: Nodes) -> None:
     )
     assert stranger.status()["dialers"][0]["last_error"] in reason
     assert node.status()["peers"] == []
-    until(lambda: any(event["event"] == "refused" for event in node.events()), "a refusal in the log")
+    wait_until(lambda: any(event["event"] == "refused" for event in node.events()), "a refusal in the log")
     assert node.is_ready(), "nobody else's secret is its fault"
     assert stranger.stop() == 0
     stranger.secret_file = nodes.secret_file
@@ -332,7 +335,7 @@ def refused(node: Running, env: Mapping[str, str] | None = None) -> list[str]:
             return []
         return [reason for reason in found if reason.startswith("no peer: ")]
 
-    found: list[str] = until(reasons, "a reason")
+    found: list[str] = wait_until(reasons, "a reason")
     assert not node.is_ready()
     told = [event for event in node.events() if event["event"] == "not ready"]
     assert [event["reasons"] for event in told] == [found]
@@ -346,7 +349,7 @@ def test_rotation_accepts_the_old_secret_for_a_while(nodes: Nodes) -> None:
     listener.secret_file = new
     listener.start().ready()
     dialer = nodes.node("old", "--peers", listener.address, "--also-accept", str(new)).start().ready()
-    until(lambda: "new" in dialer.links(), "the link between the secrets")
+    wait_until(lambda: "new" in dialer.links(), "the link between the secrets")
 
 
 def test_an_empty_file_of_a_further_secret_is_none(nodes: Nodes) -> None:
@@ -360,7 +363,7 @@ def test_an_empty_file_of_a_further_secret_is_none(nodes: Nodes) -> None:
     assert node.stop() == 0
     free.write_text(new.read_text())
     node.start("--also-accept", str(free)).ready()
-    until(lambda: "stranger" in node.links(), "the link, now that it is accepted")
+    wait_until(lambda: "stranger" in node.links(), "the link, now that it is accepted")
 
 
 def test_only_allowed_nodes_are_let_in(nodes: Nodes) -> None:
@@ -371,7 +374,7 @@ def test_only_allowed_nodes_are_let_in(nodes: Nodes) -> None:
     known.start("--peers", guarded.address).ready()
     (reason,) = refused(nodes.node("stranger", "--peers", guarded.address))
     assert "not on the list" in reason
-    until(lambda: "known" in guarded.links(), "the known node's link")
+    wait_until(lambda: "known" in guarded.links(), "the known node's link")
     assert set(guarded.links()) == {"known"}
 
 
@@ -383,8 +386,8 @@ def test_sigterm_lets_running_requests_finish(nodes: Nodes) -> None:
         peer = client.peers[client.communication.add_tcpip_peer("127.0.0.1", node.port, nodes.secret)]
         batches = [[constant(f"{batch}-{n}" * 20) for n in range(3000)] for batch in range(8)]
         futures = [peer.memorize(entries=entries, pool_nickname="kept") for entries in batches]
-        until(lambda: node.status()["peers"][0]["requests_in"] == len(batches), "all requests to arrive")
-        until(
+        wait_until(lambda: node.status()["peers"][0]["requests_in"] == len(batches), "all requests to arrive")
+        wait_until(
             lambda: samples(node).get(("laila_requests_total", ("in", "memorize", "ok")), 0) >= 1, "the first"
         )
         node.signal(signal.SIGTERM)
@@ -422,9 +425,9 @@ def test_second_signal_exits_at_once(nodes: Nodes) -> None:
     try:
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"asked\n"
-        until(lambda: node.status()["peers"][0]["requests_in"] == 2, "a request that is under way")
+        wait_until(lambda: node.status()["peers"][0]["requests_in"] == 2, "a request that is under way")
         node.signal(signal.SIGTERM)
-        until(lambda: node.get("/readyz").status == 503, "draining")
+        wait_until(lambda: node.get("/readyz").status == 503, "draining")
         assert node.get("/readyz").json() == {"ready": False, "reasons": ["the node is draining"]}
         assert node.get("/healthz").status == 200
         time.sleep(1)
@@ -455,7 +458,7 @@ def test_secret_is_nowhere_to_be_seen(nodes: Nodes) -> None:
     nodes.fresh = True
     node = nodes.node("n1", "--log-level", "debug", "--peers", "127.0.0.1:1").start().ready()
     other = nodes.node("n2", "--log-level", "debug", "--peers", node.address).start().ready()
-    until(lambda: "n2" in node.links(), "a link")
+    wait_until(lambda: "n2" in node.links(), "a link")
     seen = [page.body for page in map(node.get, ("/", "/status.json", "/metrics", "/readyz"))]
     for running in (node, other):
         assert running.process is not None
@@ -523,7 +526,7 @@ def test_idle_node_is_small(nodes: Nodes) -> None:
     nodes.fresh = True
     node = nodes.node("n1", "--pools", f"kept=sqlite:{nodes.folder / 'kept.sqlite'}").start().ready()
     other = nodes.node("n2", "--peers", node.address).start().ready()
-    until(lambda: "n1" in other.links(), "a link")
+    wait_until(lambda: "n1" in other.links(), "a link")
     for path in ("/", "/status.json", "/metrics"):
         assert node.get(path).status == 200
     assert node.process is not None

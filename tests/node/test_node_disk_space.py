@@ -14,7 +14,8 @@ from laila import ReplicatedStore
 from laila.maif import create_maif, load_maif
 from laila.node.status import lacking
 from tests.support import running_nodes as running
-from tests.support.running_nodes import Nodes, until
+from tests.support.running_nodes import Nodes
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -56,7 +57,7 @@ def test_room_and_no_room(small: Path, tmp_path: Path) -> None:
 def test_a_node_without_room_is_not_ready_and_says_so_once(nodes: Nodes, small: Path) -> None:
     node = nodes.node("n1", "--replicas", f"store={small}/replica").start().ready()
     file = fill(small)
-    answer = until(lambda: not node.is_ready() and node.get("/readyz"), "n1 not to be ready")
+    answer = wait_until(lambda: not node.is_ready() and node.get("/readyz"), "n1 not to be ready")
     (reason,) = answer.json()["reasons"]
     assert answer.status == 503
     assert reason.startswith(f"No space left on the disk of {small}/replica: 0 KiB of 4 MiB")

@@ -7,7 +7,7 @@ import resource
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
@@ -16,6 +16,7 @@ from laila.cli.status import get
 from laila.errors import BadConfig
 from laila.node.http import HttpLimits, HttpServer, Response, Route
 from laila.node.settings import ListenAddress
+from tests.support.waiting import wait_until
 
 LIMITS = HttpLimits(
     connections=8, request_bytes=1024, request_seconds=60.0, answer_seconds=60.0, slow_seconds=60.0
@@ -82,13 +83,6 @@ def exchange(server: HttpServer, request: bytes) -> bytes:
 def ask(server: HttpServer, path: str = "/healthz", timeout: float = 30.0) -> tuple[int, bytes]:
     answer = get(ListenAddress(*server.address), path, timeout=timeout)
     return answer.status, answer.body
-
-
-def until(true: Callable[[], bool], seconds: float = 30.0) -> None:
-    deadline = time.monotonic() + seconds
-    while not true():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.01)
 
 
 def test_get_gives_body_and_head_does_not(server: HttpServer) -> None:
@@ -185,7 +179,7 @@ def test_slow_page_holds_up_nobody_and_is_computed_once(server: HttpServer, slow
     askers = [threading.Thread(target=lambda: answers.append(ask(server, "/slow"))) for _ in range(4)]
     for asker in askers:
         asker.start()
-    until(lambda: len([c for c in server._clients.values() if c.state == "waiting"]) == 4)
+    wait_until(lambda: len([c for c in server._clients.values() if c.state == "waiting"]) == 4)
     assert ask(server) == (200, b"ok")
     slow.gate.set()
     for asker in askers:
@@ -210,8 +204,8 @@ def test_client_that_does_not_read_is_dropped(server: HttpServer) -> None:
     with connect(server) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.sendall(b"GET /big HTTP/1.1\r\n\r\n")
-        until(lambda: any(c.state == "writing" for c in server._clients.values()))
-        until(lambda: not server._clients)
+        wait_until(lambda: any(c.state == "writing" for c in server._clients.values()))
+        wait_until(lambda: not server._clients)
     assert ask(server, "/big") == (200, BIG)
 
 
@@ -225,7 +219,7 @@ def test_close_frees_the_port_and_ends_the_threads(slow: Slow) -> None:
     """Nothing of a closed server is left."""
     server = HttpServer("127.0.0.1", 0, {"/healthz": Route(lambda: Response(b"ok"))})
     with connect(server):
-        until(lambda: bool(server._clients))
+        wait_until(lambda: bool(server._clients))
         server.close()
         server.close()
     assert not any(thread.name.startswith("laila-status") for thread in threading.enumerate())
@@ -259,7 +253,7 @@ def test_a_port_that_cannot_accept_says_so_once(server: HttpServer, caplog: pyte
         resource.setrlimit(resource.RLIMIT_NOFILE, (free, hard))
         try:
             sock.connect(server.address)
-            until(lambda: bool(caplog.records))
+            wait_until(lambda: bool(caplog.records))
             time.sleep(0.7)  # three tries more
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))

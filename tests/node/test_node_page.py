@@ -9,7 +9,8 @@ import pytest
 from laila import constant
 from laila.macros.defaults import DefaultPolicy
 from tests.support.browser import Browser
-from tests.support.running_nodes import Nodes, until
+from tests.support.running_nodes import Nodes
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -28,7 +29,7 @@ def test_page_shows_the_node_and_follows_it(nodes: Nodes, browser: Browser, tmp_
     )
     node.start().ready()
     browser.open(f"http://127.0.0.1:{node.status_port}/")
-    until(lambda: browser.text("#state") == "ready", "the state")
+    wait_until(lambda: browser.text("#state") == "ready", "the state")
     assert browser.text("h1") == "n1"
     assert browser.run("return document.title") == "n1 · laila"
     assert node.address in browser.text("#facts")
@@ -37,22 +38,22 @@ def test_page_shows_the_node_and_follows_it(nodes: Nodes, browser: Browser, tmp_
     good = colour(browser, "#dot")
 
     other.start().ready()
-    until(lambda: "n2" in browser.text("#links"), "the link, without a reload")
+    wait_until(lambda: "n2" in browser.text("#links"), "the link, without a reload")
     assert "→ dialed" in browser.text("#links")
-    until(
+    wait_until(
         lambda: browser.run("return document.getElementById('dialing').style.display") == "none", "no dialing"
     )
 
     with DefaultPolicy(name=evil) as client:
         peer = client.peers[client.communication.add_tcpip_peer("127.0.0.1", node.port, nodes.secret)]
         peer.memorize(entries=[constant(n) for n in range(1234)], pool_nickname="kept").wait(60)
-        until(lambda: evil in browser.text("#links"), "the client's own name, as text")
+        wait_until(lambda: evil in browser.text("#links"), "the client's own name, as text")
         assert "← accepted" in browser.text("#links")
-        until(lambda: "1,234" in browser.text("#pools"), "the entries")
+        wait_until(lambda: "1,234" in browser.text("#pools"), "the entries")
         assert browser.run("return document.querySelectorAll('#links b').length") == 0
         light, ground = browser.screenshot(tmp_path / "light.png"), colour(browser, "body")
         browser.dark(True)
-        until(lambda: colour(browser, "body") != ground, "the dark page")
+        wait_until(lambda: colour(browser, "body") != ground, "the dark page")
         dark = browser.screenshot(tmp_path / "dark.png")
         assert light.read_bytes() != dark.read_bytes()
         assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
@@ -60,12 +61,12 @@ def test_page_shows_the_node_and_follows_it(nodes: Nodes, browser: Browser, tmp_
     assert browser.errors() == []
 
     other.kill()
-    until(lambda: "lost" in browser.text("#links"), "the loss")
+    wait_until(lambda: "lost" in browser.text("#links"), "the loss")
     node.kill()
-    until(lambda: browser.text("#state") == "no answer", "the staleness")
+    wait_until(lambda: browser.text("#state") == "no answer", "the staleness")
     assert "This node does not answer; this page is " in browser.text("#stale")
     assert colour(browser, "#dot") != good
     browser.screenshot(tmp_path / "stale.png")
     node.start().ready()
-    until(lambda: browser.text("#state") == "ready", "the node again")
+    wait_until(lambda: browser.text("#state") == "ready", "the node again")
     assert browser.text("#stale") == ""

@@ -20,7 +20,8 @@ from laila.node.config import load
 from laila.node.pools import PoolConfig, open_pool, room
 from laila.selfcheck.steps.links import array_size
 from tests.locks.servers import PASSWORD, RedisServer, started
-from tests.support.running_nodes import Nodes, laila, until
+from tests.support.running_nodes import Nodes, laila
+from tests.support.waiting import wait_until
 
 BASE = {"LAILA_SECRET_FILE": "/run/secret"}
 
@@ -166,7 +167,7 @@ def test_a_node_with_a_pool_in_a_server_that_comes_and_goes(nodes: Nodes, server
         found: list[str] = json.loads(answer.body)["reasons"]
         return [reason for reason in found if "kept" in reason]
 
-    (reason,) = until(reasons, "the reason why it is not ready")
+    (reason,) = wait_until(reasons, "the reason why it is not ready")
     assert f"127.0.0.1:{server.port}" in reason
     server.start()
     node.ready()
@@ -181,7 +182,7 @@ def test_a_node_with_a_pool_in_a_server_that_comes_and_goes(nodes: Nodes, server
         ("kept", "redis", False, 1),
     ]
     server.stop()
-    until(reasons, "the reason why it is not ready any more")
+    wait_until(reasons, "the reason why it is not ready any more")
     pages += [json.dumps(node.status()), node.get("/metrics").body.decode()]
     checked = laila("node", "--check", *node.flags, "--secret-file", str(nodes.secret_file))
     assert checked.returncode == 0

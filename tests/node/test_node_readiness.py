@@ -11,7 +11,8 @@ from laila.errors import LailaError, QuorumLost
 from laila.maif import create_maif
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.store import ReplicatedStore
-from tests.support.running_nodes import Nodes, Running, laila, until
+from tests.support.running_nodes import Nodes, Running, laila
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -91,7 +92,7 @@ def wait_for_reason(node: Running, text: str) -> None:
         assert answer.status == 503, f"{node.name} is ready"
         return any(text in reason for reason in answer.json()["reasons"])
 
-    until(found, f"the reason {text!r} at {node.name}")
+    wait_until(found, f"the reason {text!r} at {node.name}")
 
 
 def test_a_new_cluster_is_ready_when_all_peers_answer_that_they_are_blank(nodes: Nodes) -> None:

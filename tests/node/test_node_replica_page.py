@@ -22,7 +22,8 @@ from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.store import ReplicatedStore
 from tests.support.browser import Browser
 from tests.support.clock import ManualClock
-from tests.support.running_nodes import Nodes, Running, until
+from tests.support.running_nodes import Nodes, Running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -85,42 +86,44 @@ def test_the_page_maps_the_replicas(trio: Trio, browser: Browser, tmp_path: Path
     trio.save("plan")
     trio.save("report")
     browser.open(f"http://127.0.0.1:{first.status_port}/")
-    until(lambda: "quorum: 3 of 3 answer" in browser.text("#replicas"), "the map", SLOW)
+    wait_until(lambda: "quorum: 3 of 3 answer" in browser.text("#replicas"), "the map", SLOW)
     text = browser.text("#replicas")
     assert all(where in text for where in trio.where)
     assert browser.run("return document.querySelectorAll('#replicas .way').length") == 1
-    until(lambda: "2 names" in browser.text("#replicas"), "the names")
+    wait_until(lambda: "2 names" in browser.text("#replicas"), "the names")
     dots = "return document.querySelectorAll('#replicas .map .dot.good').length"
-    until(lambda: browser.run(dots) == 3, "three replicas that are well")
+    wait_until(lambda: browser.run(dots) == 3, "three replicas that are well")
     good = colour(browser, "#replicas tbody tr:nth-child(2) .dot")
     browser.screenshot(tmp_path / "well.png")
 
     third.kill()
-    until(lambda: "quorum: 2 of 3 answer" in browser.text("#replicas"), "one that is missed", SLOW)
+    wait_until(lambda: "quorum: 2 of 3 answer" in browser.text("#replicas"), "one that is missed", SLOW)
     third_row = "#replicas tbody tr:nth-child(3)"
     # A question that the kill interrupted gives another reason, until the next question.
-    until(lambda: "not connected" in browser.text(third_row), "the reason", SLOW)
+    wait_until(lambda: "not connected" in browser.text(third_row), "the reason", SLOW)
     assert "does not answer" in browser.text(third_row)
     assert colour(browser, "#replicas tbody tr:nth-child(3) .dot") != good
     light, ground = browser.screenshot(tmp_path / "light.png"), colour(browser, "body")
     browser.dark(True)
-    until(lambda: colour(browser, "body") != ground, "the dark page")
+    wait_until(lambda: colour(browser, "body") != ground, "the dark page")
     assert light.read_bytes() != browser.screenshot(tmp_path / "dark.png").read_bytes()
     assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
 
     second.kill()
-    until(lambda: "quorum lost: saves and loads fail" in browser.text("#replicas"), "the lost quorum", SLOW)
+    wait_until(
+        lambda: "quorum lost: saves and loads fail" in browser.text("#replicas"), "the lost quorum", SLOW
+    )
     browser.screenshot(tmp_path / "lost.png")
     second.start()
     third.start()
-    until(lambda: "quorum: 3 of 3 answer" in browser.text("#replicas"), "all again", SLOW)
+    wait_until(lambda: "quorum: 3 of 3 answer" in browser.text("#replicas"), "all again", SLOW)
     assert browser.errors() == []
 
 
 def test_a_node_without_replicas_shows_none(nodes: Nodes, browser: Browser) -> None:
     node = nodes.node("n1").start().ready()
     browser.open(f"http://127.0.0.1:{node.status_port}/")
-    until(lambda: browser.text("#state") == "ready", "the state")
+    wait_until(lambda: browser.text("#state") == "ready", "the state")
     assert browser.run("return document.getElementById('replicated').style.display") == "none"
     assert node.status()["replicas"] == []
     assert metrics(node) == {}
@@ -130,7 +133,7 @@ def test_a_replica_that_no_store_used(nodes: Nodes, browser: Browser) -> None:
     """Is shown, and said to be unused."""
     node = nodes.node("n1", "--replicas", f"store={nodes.folder / 'replica'}").start().ready()
     browser.open(f"http://127.0.0.1:{node.status_port}/")
-    until(lambda: "no store has used it yet" in browser.text("#replicas"), "the card")
+    wait_until(lambda: "no store has used it yet" in browser.text("#replicas"), "the card")
     found = shown(node)
     assert (found["store"], found["state"], found["names"], found["members"]) == ("store", "blank", 0, [])
     assert metrics(node)['names{store="store"}'] == 0
@@ -140,7 +143,7 @@ def test_status_and_metrics_follow(trio: Trio) -> None:
     """Names, lag, what was repaired and what is in quarantine, as numbers."""
     first, _, third = trio.nodes
     trio.save("plan")
-    until(lambda: states(first) == ["ok", "ok", "ok"], "all to be ok", SLOW)
+    wait_until(lambda: states(first) == ["ok", "ok", "ok"], "all to be ok", SLOW)
     found = shown(first)
     assert [member["where"] for member in found["members"]] == trio.where
     assert [member["here"] for member in found["members"]] == [True, False, False]
@@ -155,12 +158,12 @@ def test_status_and_metrics_follow(trio: Trio) -> None:
     assert numbers['compared_timestamp_seconds{store="store"}'] > first.status()["started"]
 
     third.kill()
-    until(lambda: states(first)[2] == "unreachable", "the loss to be seen", SLOW)
+    wait_until(lambda: states(first)[2] == "unreachable", "the loss to be seen", SLOW)
     assert metrics(first)['members{state="unreachable",store="store"}'] == 1
     trio.save("missed")
     third.start().ready()
-    until(lambda: shown(third)["names"] == 2, "what was missed to be brought", SLOW)
-    until(
+    wait_until(lambda: shown(third)["names"] == 2, "what was missed to be brought", SLOW)
+    wait_until(
         lambda: sum(metrics(node)['repairs_total{store="store"}'] for node in trio.nodes) >= 1,
         "the repair",
         SLOW,
@@ -175,25 +178,25 @@ def test_status_and_metrics_follow(trio: Trio) -> None:
         trio.store.scrub()
         return metrics(third)['quarantined{store="store"}'] == 1
 
-    until(quarantined, "the quarantine", SLOW)
-    until(lambda: metrics(third)['suspect{store="store"}'] == 0, "the repair", SLOW)
+    wait_until(quarantined, "the quarantine", SLOW)
+    wait_until(lambda: metrics(third)['suspect{store="store"}'] == 0, "the repair", SLOW)
 
 
 def test_what_a_node_owes_survives_its_restart(trio: Trio) -> None:
     """It took a version that another member missed; that is on its disk, whoever saved, and paid later."""
     first, _, third = trio.nodes
     trio.save("plan")
-    until(lambda: states(first) == ["ok", "ok", "ok"], "all to be ok", SLOW)
+    wait_until(lambda: states(first) == ["ok", "ok", "ok"], "all to be ok", SLOW)
     third.kill()
-    until(lambda: states(first)[2] == "unreachable", "the loss to be seen", SLOW)
+    wait_until(lambda: states(first)[2] == "unreachable", "the loss to be seen", SLOW)
     trio.save("missed")
-    until(lambda: shown(first)["owed"] == 1, "the debt", SLOW)
+    wait_until(lambda: shown(first)["owed"] == 1, "the debt", SLOW)
     first.kill()
     first.start().ready()
-    until(lambda: shown(first)["owed"] == 1, "the debt after the restart", SLOW)
+    wait_until(lambda: shown(first)["owed"] == 1, "the debt after the restart", SLOW)
     third.start().ready()
-    until(lambda: shown(third)["names"] == 2, "what was missed to be brought", SLOW)
-    until(lambda: shown(first)["owed"] == 0, "the debt to be paid", SLOW)
+    wait_until(lambda: shown(third)["names"] == 2, "what was missed to be brought", SLOW)
+    wait_until(lambda: shown(first)["owed"] == 0, "the debt to be paid", SLOW)
 
 
 @pytest.mark.parametrize("case", ["stamp after the membership", "joins again", "another store"])
@@ -218,11 +221,11 @@ def test_a_node_maintains_its_replica_under_the_id_that_it_has_now(
         undo.callback(served.close)
         undo.callback(served.end)
         stamp = replica.stamp
-        until(lambda: stamp().replica, "the stamp")
+        wait_until(lambda: stamp().replica, "the stamp")
         if case == "stamp after the membership":
             monkeypatch.setattr(replica, "stamp", lambda: stamp() if ids else ReplicaIdentity())
         served.maintain(open_store)
-        until(lambda: ids and served.view()["members"], "the first comparison")
+        wait_until(lambda: ids and served.view()["members"], "the first comparison")
         if case == "joins again":
             store.remove_replica(own)
             shutil.rmtree(own / ".laila")
@@ -231,8 +234,8 @@ def test_a_node_maintains_its_replica_under_the_id_that_it_has_now(
             store.close()
             (own / ".laila").rename(tmp_path / "old")
             ReplicatedStore([own], identity=identity, background=False).close()
-        until(lambda: ids[-1] == stamp().replica != ids[0], "the store to be opened with the new id")
-        until(
+        wait_until(lambda: ids[-1] == stamp().replica != ids[0], "the store to be opened with the new id")
+        wait_until(
             lambda: [one["id"] for one in served.view()["members"] if one["here"]] == ids[-1:], "its own row"
         )
 

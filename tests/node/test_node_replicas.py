@@ -23,7 +23,8 @@ from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.remote.peer_replica import PeerReplica
 from laila.stores.replicated.storage.index import WORTH_SAVING
 from laila.stores.replicated.store import ReplicatedStore
-from tests.support.running_nodes import Nodes, Running, laila, until
+from tests.support.running_nodes import Nodes, Running, laila
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -201,7 +202,7 @@ def test_a_node_cares_for_its_replica_also_where_its_group_may_write_its_state(
             artifact = create_maif("client")
             artifact.add_text("kept")
             store.save("report", artifact)
-            until(lambda: any((node.state / "care").glob("replicas-*")), "its keeper to begin")
+            wait_until(lambda: any((node.state / "care").glob("replicas-*")), "its keeper to begin")
     assert node.stop() == 0
     assert "cannot care for it" not in node.log.read_text()
 

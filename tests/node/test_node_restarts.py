@@ -13,7 +13,8 @@ from laila.common.limits import Limits
 from laila.macros.defaults import DefaultPolicy
 from laila.stores.replicated.store import ReplicatedStore
 from tests.support.effort import amount
-from tests.support.running_nodes import Nodes, Running, until
+from tests.support.running_nodes import Nodes, Running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -58,7 +59,7 @@ def test_a_rolling_restart_fails_no_call(nodes: Nodes, program: DefaultPolicy) -
 
     def served() -> None:
         before = dict(done)
-        until(
+        wait_until(
             lambda: any(one.done() for one in writers) or all(done[name] > before[name] + 1 for name in done),
             "more saves",
         )
@@ -91,7 +92,7 @@ def test_opening_and_saving_wait_for_a_majority_that_is_starting(
             return sum(one.attempts for one in program.communication.dialers if one.address == second.address)
 
         before = attempts()
-        until(lambda: call.done() or attempts() > before + 5, "attempts to dial")
+        wait_until(lambda: call.done() or attempts() > before + 5, "attempts to dial")
 
     with ThreadPoolExecutor() as threads:
         call = threads.submit(

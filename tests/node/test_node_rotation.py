@@ -13,7 +13,8 @@ from laila.common.secret import new_secret
 from laila.errors import LailaError, UntrustedSigner
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.store import ReplicatedStore
-from tests.support.running_nodes import Nodes, Running, laila, until
+from tests.support.running_nodes import Nodes, Running, laila
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -67,12 +68,14 @@ def test_what_is_there_is_believed_under_the_new_secret_and_the_old_one_opens_no
             assert node.stop() == 0
             node.secret_file = files[own]
             node.start("--peers", peers, "--also-accept", str(files[other])).ready()
-            until(lambda node=node: len(node.links()) == 2, "both links")
+            wait_until(lambda node=node: len(node.links()) == 2, "both links")
             if number < 2:  # nodes of two rounds beside each other, and a program of the first one
                 save(cluster, secrets["old"], f"{node.name}-{number}")
         if number == 1:
             for replica in ("r1", "r2", "r3"):
-                until(lambda place=tmp_path / replica: believed(place, secrets["new"]), "it is believed", 60)
+                wait_until(
+                    lambda place=tmp_path / replica: believed(place, secrets["new"]), "it is believed", 60
+                )
     monkeypatch.delenv("LAILA_ALSO_ACCEPT")
 
     with store(cluster, secrets["new"]) as after:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -72,11 +71,3 @@ def child(
         if process.poll() is None:
             process.kill()
         process.communicate()
-
-
-def until(condition: Callable[[], object], seconds: float = 30.0, what: str = "") -> None:
-    """Wait for a condition; fails the test when it does not come."""
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, f"not within {seconds} s: {what or condition}"
-        time.sleep(0.01)

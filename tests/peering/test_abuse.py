@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 import pytest
-from support import FAST, IMPATIENT, SECRET, child, node, until
+from support import FAST, IMPATIENT, SECRET, child, node
 
 import laila
 from laila.common.limits import MIB, Limits
@@ -27,6 +27,7 @@ from laila.peering.transport.tls import make_context
 from laila.peering.wire.frames import HEADER, Flag, FrameKind, frame
 from laila.peering.wire.messages import Hello, Opcode, pack_call, pack_hello
 from tests.support.effort import amount
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -114,7 +115,7 @@ def watched(most: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Iterat
             yield process.pid, port
         finally:
             before = calls[0]
-            until(lambda: wrong or calls[0] > before + 3)
+            wait_until(lambda: wrong or calls[0] > before + 3)
             stop.set()
             thread.join(60)
         assert wrong == []
@@ -181,7 +182,7 @@ def test_half_a_handshake_is_held_only_so_long() -> None:
                 sock = socket.create_connection(("127.0.0.1", port), timeout=60)
                 sock.sendall(greeting)  # the node answers, and waits for what never comes
                 held.append(sock)
-            until(lambda: len(list(Path(f"/proc/{pid}/fd").iterdir())) < 200)
+            wait_until(lambda: len(list(Path(f"/proc/{pid}/fd").iterdir())) < 200)
         finally:
             for sock in held:
                 sock.close()
@@ -410,4 +411,4 @@ def test_large_answers_wait_for_room_and_large_batches_are_refused(tmp_path: Pat
         b.memorize(small, pool_nickname="kept").wait()
         with pytest.raises(LimitExceeded, match="ask for fewer entries in one call"):
             peer.remember(small, pool_nickname="kept").wait(60)
-        until(lambda: not budget._used, what="the memory to be free")
+        wait_until(lambda: not budget._used, what="the memory to be free")

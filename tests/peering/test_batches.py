@@ -29,10 +29,11 @@ from laila.peering.wire.messages import (
     unpack_call,
 )
 from laila.pools import MemoryPool, SqlitePool
-from tests.peering.support import SECRET, node, until
+from tests.peering.support import SECRET, node
 from tests.peering.test_calls import held_up
 from tests.peering.test_slow_links import QUIET, HandMovedPeer, hand_moved
 from tests.peering.wire.test_session import drained, opened
+from tests.support.waiting import wait_until
 
 Pair = tuple[DefaultPolicy, Peer]
 HEAD = laila.constant("value").record.head
@@ -56,7 +57,7 @@ def by_hand(**hello: Any) -> Iterator[tuple[HandMovedPeer, Peer]]:
     """A peer that the test moves, and its proxy. Request 1 has no answer, so that further calls are collected."""
     with node("hub", limits=QUIET) as (hub, port), hand_moved(port.port, **hello) as slow:
         peer = hub.peers[slow.node_id]
-        until(lambda: peer.connected and peer.link._reading.acquire(blocking=False))
+        wait_until(lambda: peer.connected and peer.link._reading.acquire(blocking=False))
         peer.link._reading.release()  # the I/O thread has finished with the hello
         first = peer.keys()
         slow.read_until(wire.Request)
@@ -121,7 +122,7 @@ def test_each_call_of_a_batch_has_its_own_deadline() -> None:
     with by_hand() as (slow, peer):
         early = peer.remember("a")
         between = time.monotonic()
-        until(lambda: time.monotonic() > between + 1e-6)
+        wait_until(lambda: time.monotonic() > between + 1e-6)
         late = peer.remember("b")
         peer.link.tick(between + QUIET.request_timeout)
         assert slow.read_until(wire.Batch).items == ["a", "b"]
@@ -172,7 +173,7 @@ def test_a_put_that_fails_in_a_batch_fails_alone_and_all_are_counted(pair: Pair)
     calls = [put(peer, key, key, "full") for key in "abcda"]
     assert list(map(outcome, calls)) == ["a", "b", "c", LimitExceeded, "a"]
     counted = {("memorize", "ok"): 4, ("memorize", "error"): 1}
-    until(lambda: hub.communication.stats.requests == counted)
+    wait_until(lambda: hub.communication.stats.requests == counted)
     [link] = hub.communication._links
     assert (link.requests_in, link.serving, peer.info().requests_out) == (5, 0, 5)
 
@@ -201,7 +202,7 @@ def test_a_peer_that_does_not_read_is_dropped_within_its_batch() -> None:
         hub.memorize(laila.constant("x" * 20_000, global_id="a")).wait()
         [link] = hub.communication._links
         slow.socket.sendall(frame(FrameKind.BATCH, 1, pack((REMEMBER, None, ["a"] * MAX_BATCH_ITEMS))))
-        until(lambda: link.closed)
+        wait_until(lambda: link.closed)
         assert (link.reason, link.requests_in < MAX_BATCH_ITEMS) == ("not-reading", True)
 
 

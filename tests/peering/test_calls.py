@@ -18,7 +18,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from support import FAST, IMPATIENT, SECRET, child, node, until
+from support import FAST, IMPATIENT, SECRET, child, node
 
 import laila
 from laila.codec import Buffer
@@ -42,6 +42,7 @@ from laila.peering.transport import multiplexer
 from laila.peering.transport.reactor import Reactor
 from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -95,7 +96,7 @@ def test_awaited_calls_are_answered_promptly(peer: Peer) -> None:
             took.append(time.monotonic() - started)
         return took
 
-    until(lambda: prompt(asyncio.run(main())), 120)
+    wait_until(lambda: prompt(asyncio.run(main())), timeout=120)
 
 
 @pytest.mark.parametrize("limits", [IMPATIENT], ids=["impatient"])
@@ -111,7 +112,7 @@ def test_unwaited_calls_do_not_starve_their_link(peer: Peer) -> None:
         calls.append(ask(peer))  # they go on, since the link of a caller who pauses is read anyway
         return all(call.done for call in early)
 
-    until(answered)
+    wait_until(answered)
     assert [call.data for call in calls] == ["value"] * len(calls)
     assert peer.connected
 
@@ -131,7 +132,7 @@ def test_threads_that_share_a_peer_wait_no_longer_than_they_must(peer: Peer) -> 
         with ThreadPoolExecutor(4) as pool:
             return list(itertools.chain(*pool.map(work, range(4))))
 
-    until(lambda: prompt(together()), 120)
+    wait_until(lambda: prompt(together()), timeout=120)
 
 
 LARGE = {"an array": np.zeros(1_000_000), "a text": "x" * 40_000, "many entries": ["x" * 500] * 100}
@@ -261,7 +262,7 @@ def test_a_fork_while_another_thread_orders_its_calls(peer: Peer) -> None:
             os._exit(0)
         del link.pending[0]
     try:
-        until(lambda: os.waitpid(pid, os.WNOHANG)[0])
+        wait_until(lambda: os.waitpid(pid, os.WNOHANG)[0])
     except AssertionError:
         os.kill(pid, signal.SIGKILL)
         raise
@@ -296,12 +297,12 @@ def test_interrupts_lose_nothing_for_ever(peer: Peer, monkeypatch: pytest.Monkey
                 interrupts += 1
             armed = False
             if isinstance(call.exception if call.done else None, PeerLost):
-                until(lambda: peer.connected)
+                wait_until(lambda: peer.connected)
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, before)
     assert interrupts > 5
-    until(lambda: peer.connected)
+    wait_until(lambda: peer.connected)
     for call in calls:
         try:
             assert call.wait(60).data == "value"
@@ -331,7 +332,7 @@ def test_a_callback_may_wait_for_an_answer_itself(peer: Peer) -> None:
             lambda _: seen.append(threading.current_thread().name[:5] == "laila" or ask(peer).wait(60).data)
         )
         assert call.wait(60).data == "value"
-    until(lambda: len(seen) == 20)  # the I/O thread wakes the caller before it runs a callback
+    wait_until(lambda: len(seen) == 20)  # the I/O thread wakes the caller before it runs a callback
 
 
 def test_a_callback_that_raises_harms_nobody_else(peer: Peer, capfd: pytest.CaptureFixture[str]) -> None:
@@ -403,7 +404,7 @@ def test_a_given_up_dial_leaves_no_peer() -> None:
                 )
         with held_up(b.communication.reactor), pytest.raises(DeadlineExceeded):
             a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET, timeout=1e-6)
-        until(lambda: not b.peers)
+        wait_until(lambda: not b.peers)
         time.sleep(0.3)
         assert (dict(a.peers), dict(b.peers), a.communication.dialers) == ({}, {}, [])
         for _ in range(3):
@@ -416,7 +417,7 @@ def test_a_given_up_dial_leaves_no_peer() -> None:
 
 def test_a_dial_that_succeeds_as_its_time_runs_out_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
     def too_late(future: Future, timeout: float | None) -> None:
-        until(lambda: future.done)
+        wait_until(lambda: future.done)
         raise DeadlineExceeded("for a test")
 
     with node("b") as (b, at_b), DefaultPolicy(name="a", limits=FAST) as a, monkeypatch.context() as patch:
@@ -511,7 +512,7 @@ def test_more_requests_than_allowed_are_refused() -> None:
         assert peer.link.peer is not None
         peer.link.peer = peer.link.peer._replace(max_requests=1000)
         calls = [peer.remember(str(number), pool_nickname="slow") for number in range(50)]
-        until(lambda: sum(call.done for call in calls) >= 40)
+        wait_until(lambda: sum(call.done for call in calls) >= 40)
         gate.set()
         refused = sum(isinstance(call.exception, Busy) for call in calls)
         assert refused >= 40

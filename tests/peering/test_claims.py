@@ -24,8 +24,9 @@ from laila.peering.transport.link import Link
 from laila.peering.transport.reactor import Patrol, Reactor, Spinner
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import pack
-from tests.peering.support import SECRET, node, until
+from tests.peering.support import SECRET, node
 from tests.peering.test_slow_links import QUIET, HandMovedPeer, hand_moved
+from tests.support.waiting import wait_until
 
 Pair = tuple[DefaultPolicy, DefaultPolicy, Peer]
 
@@ -44,7 +45,7 @@ def pair() -> Iterator[Pair]:
 
 def claim(peer: Peer) -> None:
     """Call until a claim outlasts the wait. At first the I/O thread may still read, because of the hello."""
-    until(lambda: peer.keys("store").wait(30) == [] and peer.link._claimed)
+    wait_until(lambda: peer.keys("store").wait(30) == [] and peer.link._claimed)
 
 
 def answer(slow: HandMovedPeer, request_id: int, value: object) -> None:
@@ -92,8 +93,8 @@ def test_the_end_of_a_claimed_link_is_seen_and_the_next_call_is_not_sent(pair: P
     link = peer.link
     b.close()
     if poller == "selectors":  # they cannot watch for the end alone, so it takes the patrol
-        until(lambda: link.patrol() is not Patrol.BUSY)
-    until(lambda: not peer.connected)
+        wait_until(lambda: link.patrol() is not Patrol.BUSY)
+    wait_until(lambda: not peer.connected)
     error = peer.keys("store").exception
     assert isinstance(error, PeerLost)
     assert error.executed == "no"
@@ -118,24 +119,24 @@ def test_a_caller_that_does_not_read_gets_its_answer_after_the_reader_has_left(s
         hand_moved(port.port) as slow,
     ):
         peer = hub.peers[slow.node_id]
-        until(lambda: peer.connected and peer.link._reading.acquire(blocking=False))
+        wait_until(lambda: peer.connected and peer.link._reading.acquire(blocking=False))
         peer.link._reading.release()  # the I/O thread has finished with the hello
         first = helper.submit(peer.keys("store").wait, 30)
-        until(lambda: peer.link._driver)
+        wait_until(lambda: peer.link._driver)
         second = peer.keys("store")
         with pytest.raises(DeadlineExceeded):
             second.wait(seconds)
         answer(slow, 1, ["first"])
         assert first.result() == ["first"]
         answer(slow, 2, ["second"])
-        until(lambda: second.done)
+        wait_until(lambda: second.done)
 
 
 @pytest.mark.usefixtures("no_patrol")
 def test_a_large_body_goes_on_after_the_wait_for_a_small_call() -> None:
     with node("hub", limits=QUIET) as (hub, port), hand_moved(port.port) as slow:
         peer = hub.peers[slow.node_id]
-        until(lambda: peer.connected and peer.link._reading.acquire(blocking=False))
+        wait_until(lambda: peer.connected and peer.link._reading.acquire(blocking=False))
         peer.link._reading.release()  # as above
         large, small = peer.memorize(laila.constant(bytes(100_000))), peer.keys()
         slow.read_until(wire.BodyOffered)
@@ -145,7 +146,7 @@ def test_a_large_body_goes_on_after_the_wait_for_a_small_call() -> None:
         slow.send()
         slow.read_until(wire.BodyReceived)
         answer(slow, 1, 1)
-        until(lambda: large.done)
+        wait_until(lambda: large.done)
 
 
 def test_a_call_just_after_the_last_patrol_gets_another_one(
@@ -165,7 +166,7 @@ def test_a_call_just_after_the_last_patrol_gets_another_one(
 
     monkeypatch.setattr(Link, "patrol", patrol)
     peer.keys("store").wait(30)
-    until(lambda: calls and calls[0].done)
+    wait_until(lambda: calls and calls[0].done)
 
 
 def test_a_wake_up_does_not_put_off_the_next_patrol() -> None:

@@ -26,7 +26,8 @@ from laila.peering.transport.identity import Identity
 from laila.peering.transport.reactor import Patrol, Reactor
 from laila.peering.wire.messages import Hello
 from tests.peering.slow_line import slow_line
-from tests.peering.support import FAST, SECRET, node, until
+from tests.peering.support import FAST, SECRET, node
+from tests.support.waiting import wait_until
 
 
 def test_a_dialed_node_must_prove_its_id(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,7 +56,7 @@ def test_a_port_that_says_nothing_is_dialed_again() -> None:
         DefaultPolicy(limits=replace(FAST, connect_timeout=0.2)) as policy,
     ):
         dialer = policy.communication.maintain("127.0.0.1", silent.getsockname()[1], SECRET)
-        until(lambda: dialer.attempts > 1 and dialer.link, what="the second attempt")
+        wait_until(lambda: dialer.attempts > 1 and dialer.link, what="the second attempt")
 
 
 def test_a_proxy_outlives_the_change_to_another_link() -> None:
@@ -66,7 +67,7 @@ def test_a_proxy_outlives_the_change_to_another_link() -> None:
         proxy, (old,) = low.peers[high.global_id], low.communication._links
         # Let the first link's goodbye arrive before the second link's hello. `high` may still report the first one.
         high.communication.events.subscribe(
-            lambda kind, link: until(lambda: old.retired_as or link["direction"] == "dialed")
+            lambda kind, link: wait_until(lambda: old.retired_as or link["direction"] == "dialed")
         )
         low.communication.add_tcpip_peer("127.0.0.1", at_high.port, SECRET)
         assert proxy.keys("store").data == []
@@ -182,7 +183,7 @@ def test_an_error_in_a_patrol_does_not_end_the_io_thread() -> None:
     reactor, done = Reactor("test", failed=errors.append), threading.Event()
     try:
         reactor.patrol(Faulty())
-        until(lambda: errors)
+        wait_until(lambda: errors)
         reactor.call_soon(done.set)
         assert done.wait(30)
     finally:
@@ -194,8 +195,8 @@ def test_a_balanced_address_that_led_to_the_node_itself_is_dialed_again() -> Non
         events: list[str] = []
         a.communication.events.subscribe(lambda kind, _: events.append(kind))
         dialer = a.communication.maintain("127.0.0.1", balancer.port, SECRET)
-        until(lambda: dialer.attempts >= 3)
+        wait_until(lambda: dialer.attempts >= 3)
         assert dialer.state is DialerState.SELF
         balancer.target = at_b.port
-        until(lambda: "link_up" in events)
+        wait_until(lambda: "link_up" in events)
         assert (dialer.peer_id, events) == (b.global_id, ["dial_failed", "link_up"])

@@ -11,13 +11,14 @@ import time
 from pathlib import Path
 
 import pytest
-from support import FAST, IMPATIENT, SECRET, child, node, until
+from support import FAST, IMPATIENT, SECRET, child, node
 
 import laila
 from laila.common.limits import Limits
 from laila.errors import Closed, DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -59,7 +60,7 @@ def test_a_frozen_peer_is_taken_for_dead_in_time() -> None:
         assert "silent" in str(call.exception)
         assert time.monotonic() - started > IMPATIENT.ping_interval
         os.kill(process.pid, signal.SIGCONT)
-        until(lambda: peer.connected, what="the link heals when the process goes on")
+        wait_until(lambda: peer.connected, what="the link heals when the process goes on")
         assert peer.keys("store").data == []
 
 
@@ -72,7 +73,7 @@ def test_a_link_heals_by_itself_and_acknowledged_entries_are_there(tmp_path: Pat
             with child(port=port, state=state, durable=durable) as (process, _):
                 if not a.peers:
                     peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
-                until(lambda peer=peer: peer.connected)
+                wait_until(lambda peer=peer: peer.connected)
                 for number in range(100_000):
                     if number == 4:  # a busy disk may take all of the 0.4 s for the first ones
                         threading.Timer(0.4, process.kill).start()
@@ -87,7 +88,7 @@ def test_a_link_heals_by_itself_and_acknowledged_entries_are_there(tmp_path: Pat
                 assert not peer.connected
         assert len(acknowledged) > 10
         with child(port=port, state=state, durable=durable):
-            until(lambda: peer.connected, what="the link comes back")
+            wait_until(lambda: peer.connected, what="the link comes back")
             ids = list(acknowledged)
             assert peer.remember(ids, pool_nickname="durable").data == list(acknowledged.values())
 
@@ -144,10 +145,10 @@ def test_starting_in_any_order() -> None:
     port = free_port()
     with node("a") as (a, _):
         dialer = a.communication.maintain("127.0.0.1", port, SECRET)
-        until(lambda: dialer.attempts > 2)
+        wait_until(lambda: dialer.attempts > 2)
         assert "cannot be reached" in str(dialer.last_error)
         with child(port=port):
-            until(lambda: dialer.state.value == "up")
+            wait_until(lambda: dialer.state.value == "up")
             assert a.peers[dialer.peer_id].connected
 
 
@@ -160,7 +161,7 @@ def test_closing_says_goodbye() -> None:
             lambda kind, fields: kind == "link_lost" and lost.append(fields["error"])
         )
         b.close(grace=2.0)
-        until(lambda: lost and not dict(a.peers))  # the event comes after the peer is gone
+        wait_until(lambda: lost and not dict(a.peers))  # the event comes after the peer is gone
         assert "goodbye" in lost[0]
 
 

@@ -14,7 +14,8 @@ import laila
 from laila import errors
 from laila.peering.memory_api import MemoryApi
 from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, manifest_index
-from tests.peering.support import SECRET, node, until
+from tests.peering.support import SECRET, node
+from tests.support.waiting import wait_until
 
 ENTRIES: dict[str, Callable[[Any], laila.Entry]] = {
     "constant": laila.constant,
@@ -267,7 +268,7 @@ def test_a_manifest_that_is_memorized_during_the_forget_of_another_program_is_wh
 
         monkeypatch.setattr(trainer, "_get_many", watched)
         saving = laila.manifest({"shared": shared}, nickname="new").memorize(pool=trainer)
-        until(lambda: waiting.is_set() or saving.done, 60)
+        wait_until(lambda: waiting.is_set() or saving.done, timeout=60)
         go_on.set()
         forgetting.wait()
         saving.wait()

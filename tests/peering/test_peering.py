@@ -7,7 +7,7 @@ import time
 
 import numpy as np
 import pytest
-from support import FAST, OTHER_SECRET, SECRET, child, node, until
+from support import FAST, OTHER_SECRET, SECRET, child, node
 
 import laila
 from laila.errors import (
@@ -21,6 +21,7 @@ from laila.errors import (
 )
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.pools import SqlitePool
+from tests.support.waiting import wait_until
 
 ANY = "0.0.0.0"  # noqa: S104  listening everywhere is what is tested
 
@@ -136,7 +137,7 @@ def test_three_nodes_with_three_secrets_in_one_process() -> None:
                         entry = laila.constant([one.name, other.name])
                         one.peers[other.global_id].memorize(entry, pool_nickname="store").wait()
                         assert other.remember(entry, pool_nickname="store").data == [one.name, other.name]
-        until(lambda: not a.peers.get(c.global_id) or not a.peers[c.global_id].connected)
+        wait_until(lambda: not a.peers.get(c.global_id) or not a.peers[c.global_id].connected)
         entry = laila.constant("still here")
         a.peers[b.global_id].memorize(entry, pool_nickname="store").wait()
         assert b.remember(entry, pool_nickname="store").data == "still here"
@@ -155,7 +156,7 @@ def test_dialing_each_other_at_once_leaves_one_link() -> None:
             for thread in threads:
                 thread.join(60)
             for one, other in ((a, b), (b, a)):
-                until(lambda one=one: len(one.communication._links) == 1, what="one link")
+                wait_until(lambda one=one: len(one.communication._links) == 1, what="one link")
                 assert one.peers[other.global_id].connected
             dialed = [one.communication.links()[0].direction for one in (a, b)]
             assert sorted(dialed) == ["accepted", "dialed"]
@@ -226,7 +227,7 @@ def test_removing_a_connection_parts_from_who_came_that_way() -> None:
     with node("a") as (a, _), node("b") as (b, at_b):
         a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)
         b.communication.remove_connection(at_b)
-        until(lambda: not a.peers[b.global_id].connected)
+        wait_until(lambda: not a.peers[b.global_id].connected)
         assert dict(b.peers) == {}
         with pytest.raises(PeerLost) as caught:
             a.peers[b.global_id].remember("x").wait()
@@ -238,7 +239,7 @@ def test_removing_a_peer_is_seen_on_both_sides() -> None:
         peer_id = a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)
         a.communication.remove_peer(peer_id)
         assert dict(a.peers) == {}
-        until(lambda: not dict(b.peers))
+        wait_until(lambda: not dict(b.peers))
 
 
 def test_remember_can_persist_here() -> None:
@@ -267,7 +268,7 @@ def test_relay_passes_bytes_on_and_never_decodes(poller: str) -> None:
         # b is a process that never registered Strange.
         b = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port_b, SECRET)]
         c.communication.add_tcpip_peer("127.0.0.1", port_b, SECRET)
-        until(lambda: any(info["peer_name"] == "c" for info in b.peers))
+        wait_until(lambda: any(info["peer_name"] == "c" for info in b.peers))
         via = b.at("c")
         entry = laila.constant(Strange(41))
         assert via.memorize(entry, pool_nickname="store").data == entry.global_id

@@ -24,8 +24,9 @@ from laila.errors import DeadlineExceeded, PeerLost
 from laila.futures import Future, FutureGroup
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import pack
-from tests.peering.support import node, until
+from tests.peering.support import node
 from tests.peering.test_slow_links import QUIET, hand_moved
+from tests.support.waiting import wait_until
 
 CLEARED = "\r\x1b[K"
 
@@ -124,7 +125,7 @@ def terminal() -> Iterator[Callable[[], str]]:
 def ending_when(condition: Callable[[], object], *futures: Future) -> Iterator[None]:
     def end() -> None:
         try:
-            until(condition)
+            wait_until(condition)
         finally:
             for future in futures:
                 future.resolve(1)
@@ -157,7 +158,7 @@ def test_a_long_wait_draws_one_line_and_clears_it(wait: Callable[[list[Future]],
     with terminal() as screen:
         with ending_when(lambda: line in screen(), *calls):
             wait(calls)
-        until(lambda: screen().endswith(CLEARED))
+        wait_until(lambda: screen().endswith(CLEARED))
         assert "\n" not in screen()
 
 
@@ -167,7 +168,7 @@ def test_the_line_has_the_rate_and_says_when_only_the_answer_is_missing() -> Non
     call.follow(body)
     with terminal() as screen:
         for body.left, words in ((2 * MIB, "  0%"), (MIB, " s left"), (0, "2.0 MiB  waiting for the answer")):
-            until(lambda words=words: progress.display.show(call) or words in screen())
+            wait_until(lambda words=words: progress.display.show(call) or words in screen())
         progress.display.hide(call)
 
 
@@ -184,7 +185,7 @@ def test_ctrl_c_clears_the_line() -> None:
         call.driver = SimpleNamespace(drive=drive)
         with pytest.raises(KeyboardInterrupt):
             call.wait(60)
-        until(lambda: screen().endswith(CLEARED))
+        wait_until(lambda: screen().endswith(CLEARED))
 
 
 @pytest.mark.usefixtures("impatient")
@@ -203,7 +204,7 @@ def test_nothing_is_drawn(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with terminal() as screen, redirect_stderr(pipe if case == "pipe" else sys.stderr):
         anyio.run(anyio.to_thread.run_sync, wait) if case == "thread" else wait()
         print("end", file=sys.stderr, flush=True)
-        until(lambda: "end" in screen() + pipe.getvalue())
+        wait_until(lambda: "end" in screen() + pipe.getvalue())
         assert (screen() + pipe.getvalue()).strip() == "end"
 
 
@@ -213,11 +214,11 @@ def test_a_task_of_a_stopped_loop_does_not_keep_the_line() -> None:
     left, later = halfway(), halfway("memorize x")
     with terminal() as screen, closing(asyncio.new_event_loop()) as loop:
         task = loop.create_task(left)
-        until(lambda: loop.run_until_complete(asyncio.sleep(0)) or "remember" in screen())
+        wait_until(lambda: loop.run_until_complete(asyncio.sleep(0)) or "remember" in screen())
         left.resolve(1)
         with ending_when(lambda: "of 4.0 MiB" in screen(), later):
             later.wait(60)
-        until(lambda: screen().endswith(CLEARED))
+        wait_until(lambda: screen().endswith(CLEARED))
         loop.run_until_complete(task)
 
 

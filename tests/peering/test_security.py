@@ -12,7 +12,7 @@ import time
 import uuid
 
 import pytest
-from support import FAST, OTHER_SECRET, SECRET, node, until
+from support import FAST, OTHER_SECRET, SECRET, node
 
 import laila
 from laila.common.secret import check_secret
@@ -21,6 +21,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.peering.transport import tls
 from laila.peering.transport.identity import Identity
 from laila.peering.wire import messages
+from tests.support.waiting import wait_until
 
 
 def test_a_wrong_secret_is_refused_and_harms_nobody() -> None:
@@ -28,7 +29,7 @@ def test_a_wrong_secret_is_refused_and_harms_nobody() -> None:
         b.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         with pytest.raises(AuthenticationFailed, match="does not share this secret"):
             stranger.communication.add_tcpip_peer("127.0.0.1", at_a.port, OTHER_SECRET)
-        until(lambda: a.communication.stats.refused["secret"] == 1)
+        wait_until(lambda: a.communication.stats.refused["secret"] == 1)
         assert list(a.peers) == [b.global_id]
         assert dict(stranger.peers) == {}
         assert b.peers[a.global_id].keys("store").data == []
@@ -64,7 +65,7 @@ def test_older_tls_and_no_certificate_are_refused(version: ssl.TLSVersion) -> No
                 pass
             raise ConnectionError("closed")
         refused = a.communication.stats.refused
-        until(lambda: sum(refused.values()) == 1, what=str(refused))
+        wait_until(lambda: sum(refused.values()) == 1, what=str(refused))
         assert (version is ssl.TLSVersion.TLSv1_2) or list(refused) == ["no-certificate"]
         assert dict(a.peers) == {}
 
@@ -96,7 +97,7 @@ def test_another_protocol_version_is_told_apart(monkeypatch: pytest.MonkeyPatch)
         monkeypatch.setattr(future.communication, "_hello", later)
         with pytest.raises(VersionMismatch, match="1 to 2.*7 to 9.*upgrade"):
             future.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
-        until(lambda: a.communication.stats.refused["VersionMismatch"] == 1)
+        wait_until(lambda: a.communication.stats.refused["VersionMismatch"] == 1)
         assert dict(a.peers) == {}
 
 

@@ -25,8 +25,9 @@ from laila.peering.transport.tls import make_context
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Hello, Opcode, pack, pack_call
 from laila.pools import FilesystemPool, MemoryPool
-from tests.peering.support import SECRET, node, until
+from tests.peering.support import SECRET, node
 from tests.support.sessions import FedSession
+from tests.support.waiting import wait_until
 
 QUIET = Limits(ping_interval=1000.0, dead_after=2000.0)
 """No ping wakes a link that stands still, and no call runs out of time but by `let_time_pass`."""
@@ -93,7 +94,7 @@ def ask_much(hub: DefaultPolicy, reader: HandMovedPeer, calls: int) -> Link:
     for _ in range(calls):
         reader.session.request(pack_call(Opcode.KEYS, "store", None))
     reader.send()
-    until(lambda: link.requests_in == asked and not link.serving)
+    wait_until(lambda: link.requests_in == asked and not link.serving)
     return link
 
 
@@ -106,7 +107,7 @@ def test_a_slow_reader_gets_the_end_of_the_answers_too(closes: bool) -> None:
             link = ask_much(hub, reader, 600)  # these answers wait behind the others
             if closes:
                 helper.submit(hub.close, 60.0)
-                until(lambda: link.retired_as)
+                wait_until(lambda: link.retired_as)
             reader.read_until(wire.Reply, 1200)
 
 
@@ -116,7 +117,7 @@ def test_a_node_that_closes_waits_for_those_who_still_read() -> None:
         with hand_moved(port.port) as reader:
             link = ask_much(hub, reader, 60)
             helper.submit(hub.close, 60.0)
-            until(lambda: link.retired_as)
+            wait_until(lambda: link.retired_as)
             time.sleep(0.1)  # a node that does not wait closes the link now
             reader.session.ping(b"")
             reader.send()
@@ -170,7 +171,7 @@ def test_a_write_whose_time_is_up_is_never_done_and_its_memory_is_free() -> None
             budget.give(budget.size)
             peer.memorize(laila.constant(bytes(3 * MIB), nickname="y"), pool_nickname="store").wait(30)
             assert hub.remember(nickname="x", pool_nickname="store").data == "new"
-        until(lambda: not hub.communication._links)
+        wait_until(lambda: not hub.communication._links)
         assert budget.used == 0
 
 
@@ -212,7 +213,7 @@ def test_calls_behind_a_large_one_are_not_too_many_for_the_peer() -> None:
         entry = laila.constant(bytes(MIB), nickname="x")
         calls = [peer.memorize(entry, pool_nickname="store")]
         calls += [peer.exists(entry, pool_nickname="store") for _ in range(8)]
-        until(lambda: all(call.done for call in calls))
+        wait_until(lambda: all(call.done for call in calls))
         assert [call.exception for call in calls] == [None] * 9
 
 

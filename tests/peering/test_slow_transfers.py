@@ -24,7 +24,8 @@ from laila.peering import communication, services
 from laila.peering.peer import Peer
 from laila.peering.transport.round_trips import RoundTrips
 from tests.peering.slow_line import SlowLine, slow_line
-from tests.peering.support import FAST, IMPATIENT, SECRET, node, until
+from tests.peering.support import FAST, IMPATIENT, SECRET, node
+from tests.support.waiting import wait_until
 
 STRICT = replace(IMPATIENT, request_timeout=2.0)
 RATE = 100_000
@@ -51,7 +52,7 @@ def test_a_slow_upload_succeeds_and_so_does_a_call_behind_it() -> None:
     with linked() as (client, server, peer, line):
         line.up = RATE
         upload = peer.memorize(laila.constant(os.urandom(SIZE)))
-        until(lambda: line.forwarded["up"] > SIZE / 10)
+        wait_until(lambda: line.forwarded["up"] > SIZE / 10)
         behind = peer.exists("nothing")
         assert (upload.exception, behind.exception) == (None, None)
         assert client.communication.stats.links_lost == server.communication.stats.links_lost == 0
@@ -154,13 +155,13 @@ def test_work_ends_when_its_caller_has_gone(how: str, monkeypatch: pytest.Monkey
         server.services.offer("work", work)
         calls = [peer.invoke("work", {"seconds": seconds}) for seconds in (60, 61)]
         peer.ping(30)
-        until(lambda: work.begun)
+        wait_until(lambda: work.begun)
         if how == "abandoned":
             for call in reversed(calls):
                 call.abandon()
         else:
             (client if how == "link lost" else server).close(grace=0.0)
-        until(lambda: work.ended)
+        wait_until(lambda: work.ended)
         assert all(call.exception for call in calls)
     assert work.begun == [60]
 
@@ -172,7 +173,7 @@ def test_the_timeout_of_a_question_holds_against_progress_and_ends_the_work() ->
         with pytest.raises(DeadlineExceeded):
             peer.ask("work", {"seconds": 60}, timeout=0.5)
         [link] = server.communication._links
-        until(lambda: link.requests_in and not link.serving)
+        wait_until(lambda: link.requests_in and not link.serving)
 
 
 def test_the_answer_to_an_abandoned_call_is_not_transferred() -> None:
@@ -187,6 +188,6 @@ def test_the_answer_to_an_abandoned_call_is_not_transferred() -> None:
         peer.ping(30)
         release.set()
         [link] = server.communication._links
-        until(lambda: link.idle)
+        wait_until(lambda: link.idle)
         peer.ping(30)
         assert line.forwarded["down"] < SIZE

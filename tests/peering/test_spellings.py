@@ -21,8 +21,9 @@ from laila.peering import policy as policies
 from laila.peering.memory_api import MemoryApi
 from laila.peering.peer import Peer
 from laila.pools import FilesystemPool, MemoryPool, Pool, variable_index
-from tests.peering.support import FAST, SECRET, node, until
+from tests.peering.support import FAST, SECRET, node
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 Pair = tuple[DefaultPolicy, DefaultPolicy, Peer]
 
@@ -457,9 +458,9 @@ def test_a_peer_that_came_back_with_a_new_id_is_named_and_found_by_its_name() ->
     with DefaultPolicy(limits=FAST) as here:
         with node("there", port=port):
             old = here.peers[here.communication.add_peer(f"127.0.0.1:{port}", SECRET)]
-        until(lambda: not old.connected)
+        wait_until(lambda: not old.connected)
         with node("there", port=port) as (new, _):
-            until(lambda: here.communication.is_connected(new.global_id))
+            wait_until(lambda: here.communication.is_connected(new.global_id))
             assert f"has the new id {new.global_id}" in str(old.keys().exception)
             assert here.keys(policy="there").data == []
 

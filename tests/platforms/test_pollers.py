@@ -22,7 +22,8 @@ from laila.peering.transport import pollers
 from laila.peering.transport.identity import Identity
 from laila.peering.transport.pollers import END, FORCE, READ, READABLE, WRITE, SelectorPoller, new_poller
 from laila.peering.transport.tls import make_context
-from tests.peering.support import SECRET, node, until
+from tests.peering.support import SECRET, node
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(params=["DefaultSelector", "PollSelector"])
@@ -77,7 +78,7 @@ def test_a_change_by_another_thread_ends_the_wait(poller: SelectorPoller, readab
     poller.register(readable, END)
     with ThreadPoolExecutor(1) as thread:
         waiting = thread.submit(poller.poll, 30)
-        until(lambda: poller._waiting and not poller._changed)
+        wait_until(lambda: poller._waiting and not poller._changed)
         poller.modify(readable, READ)
         assert waiting.result() == [(poller.wake_descriptor, READABLE)]
     poller.clear()

@@ -17,7 +17,7 @@ from laila.locks import connect, postgres_lock
 from laila.pools import PostgresPool
 from laila.pools import postgres as postgres_module
 from tests.locks.servers import PATIENCE, DurablePostgresServer, PostgresServer, running, started
-from tests.peering.support import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -39,7 +39,7 @@ def query(server: PostgresServer, sql: str) -> list[tuple[Any, ...]]:
 def reload(server: PostgresServer, name: str, value: str) -> None:
     query(server, f"ALTER SYSTEM SET {name} = '{value}'")
     query(server, "SELECT pg_reload_conf()")
-    until(lambda: query(server, f"SHOW {name}") == [(value,)])
+    wait_until(lambda: query(server, f"SHOW {name}") == [(value,)])
 
 
 # -- durability -------------------------------------------------------------------------------------------
@@ -169,7 +169,7 @@ def test_transaction_mode_is_refused_before_a_lock_is_taken(
                 with pytest.raises(LockUnavailable, match="set pool_mode = session"):
                     service.lock("a").acquire(0, shared=shared)
         assert query(pooler, "SHOW tcp_keepalives_count") == query(server, "SHOW tcp_keepalives_count")
-        until(lambda: query(server, ADVISORY_LOCKS) == [])
+        wait_until(lambda: query(server, ADVISORY_LOCKS) == [])
 
 
 def test_a_pooler_that_passed_the_test_still_cannot_grant_a_lock_twice(

@@ -15,7 +15,7 @@ from laila.errors import LockUnavailable, StorageError
 from laila.locks import connect
 from laila.pools import RedisPool
 from tests.locks.servers import PATIENCE, RedisServer, running
-from tests.peering.support import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -77,7 +77,7 @@ def test_an_evicted_pool_does_not_look_empty(server: RedisServer) -> None:
     with RedisPool(server.url) as pool:
         pool["k"] = 1
         make_cache(server, "allkeys-lru", maxmemory="1")
-        until(lambda: command(server, "DBSIZE") == 0)
+        wait_until(lambda: command(server, "DBSIZE") == 0)
         for use in (lambda: pool.get("k"), lambda: pool.exists("k"), pool.keys, pool.count, pool.nbytes):
             with pytest.raises(StorageError, match="drops the whole pool"):
                 use()
@@ -106,7 +106,7 @@ def test_an_evicted_lock_is_not_granted_to_a_second_client(server: RedisServer, 
     with connect(url) as first, connect(url) as second, first.lock("a").acquire(0) as hold:
         assert second.lock("a").try_acquire() is None
         make_cache(server, policy, maxmemory="1")
-        until(lambda: not command(server, "EXISTS", "laila/locks/{a}:x"))
+        wait_until(lambda: not command(server, "EXISTS", "laila/locks/{a}:x"))
         make_cache(server, policy)
         for shared in (False, True):
             with pytest.raises(LockUnavailable, match=f"{policy}.*set maxmemory-policy to noeviction"):
@@ -192,7 +192,7 @@ def test_holders_and_waiters_follow_a_failover(
     with connect(url) as first, connect(url) as second, ThreadPoolExecutor(1) as thread:
         hold = first.lock("a").acquire(0)
         waiting = thread.submit(second.lock("a").acquire, PATIENCE)
-        until(lambda: command(server, "ZCARD", "laila/locks/{a}:q"))
+        wait_until(lambda: command(server, "ZCARD", "laila/locks/{a}:q"))
         fail_over(server, successor, address)
         assert not hold.lost
         hold.release()
@@ -222,7 +222,7 @@ def test_more_waiters_than_redis_py_allows_connections_by_default(server: RedisS
             waiters = [
                 threads.submit(lambda: service.lock("a").acquire(PATIENCE * 2).release()) for _ in range(130)
             ]
-            until(
+            wait_until(
                 lambda: command(server, "ZCARD", "laila/locks/{a}:q") == 130 or any(w.done() for w in waiters)
             )
         assert [waiter.exception(PATIENCE * 2) for waiter in waiters] == [None] * 130

@@ -35,9 +35,9 @@ from tests.support.labs import (
     run_check,
     states,
     typed,
-    until,
     with_node,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -165,8 +165,12 @@ def test_nodes_that_do_not_accept_each_other_are_named(
 
     def briefly(context: CheckContext, within: float) -> None:
         """The time is short only for the links that never come: a busy machine needs longer for all the rest."""
-        until(lambda: context.watch.up("node1", "node2") and context.watch.up("node2", "node1"), "one link")
-        until(lambda: "this secret" in links._complaint(context, "node3", "node1"), "node3 to be refused")
+        wait_until(
+            lambda: context.watch.up("node1", "node2") and context.watch.up("node2", "node1"), "one link"
+        )
+        wait_until(
+            lambda: "this secret" in links._complaint(context, "node3", "node1"), "node3 to be refused"
+        )
         all_up(context, 1.0)
 
     monkeypatch.setattr(links, "all_up", briefly)
@@ -316,4 +320,4 @@ def test_auto_falls_back_to_processes_and_says_why(tmp_path: Path, monkeypatch: 
     code, output = interrupted(words, lambda line: "make network" in line, signal.SIGINT)
     assert code == 2
     assert "process driver (no containers: no container engine answers" in output
-    until(lambda: run_registry.runs() == [], "the run to be gone")
+    wait_until(lambda: run_registry.runs() == [], "the run to be gone")

@@ -25,7 +25,8 @@ from laila.lab.process_id import ProcessId
 from laila.lab.run.client_programs import argv
 from laila.lab.topology import Topology, replicated, shared_volume
 from tests.support.fault_holder import is_ready
-from tests.support.labs import break_nodes, until
+from tests.support.labs import break_nodes
+from tests.support.waiting import wait_until
 
 POOLS = ("durable", "files")
 EACH = 6
@@ -58,7 +59,7 @@ def three_nodes(shape: Topology | None = None) -> Iterator[FaultContext]:
 
 
 def healthy(driver: Driver, node: str) -> None:
-    until(lambda: is_ready(driver, node), f"{node} to be healthy", 90)
+    wait_until(lambda: is_ready(driver, node), f"{node} to be healthy", 90)
 
 
 @dataclass
@@ -99,7 +100,7 @@ def connected(driver: Driver) -> RemoteClient:
         listed = client.must("peers", timeout=30)["peers"]
         return {item["peer_name"] for item in listed if item["state"] == "up"}
 
-    until(lambda: peers <= seen(), "node1 to see the others")
+    wait_until(lambda: peers <= seen(), "node1 to see the others")
     return client
 
 

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.ports import free_port
-from tests.support.running_nodes import environment, until
+from tests.support.running_nodes import environment
+from tests.support.waiting import wait_until
 
 _FLAGS = (
     "--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run",
@@ -40,7 +41,7 @@ class Browser:
             env=environment(),
         )
         self._session = ""
-        until(self._is_up, "chromedriver")
+        wait_until(self._is_up, "chromedriver")
         options = {"args": [*_FLAGS, f"--user-data-dir={folder / 'profile'}"]}
         wanted = {"capabilities": {"alwaysMatch": {"goog:chromeOptions": options}}}
         self._session = f"/session/{self._ask('POST', '/session', wanted)['sessionId']}"
@@ -67,7 +68,7 @@ class Browser:
         On a busy machine chromedriver 150 answered too early in 50 of 664 visits to the page that was open already.
         """
         self._ask("POST", f"{self._session}/url", {"url": url})
-        until(lambda: self.run("return document.readyState") == "complete", f"{url} to be loaded")
+        wait_until(lambda: self.run("return document.readyState") == "complete", f"{url} to be loaded")
 
     def run(self, script: str) -> Any:
         """What a script returns."""

@@ -23,7 +23,7 @@ from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.lab.topology import replicated
 from tests.support.fault_holder import is_ready
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 
 class DriverConformance:
@@ -80,7 +80,7 @@ class DriverConformance:
             assert driver.state(name) is not NodeState.EXITED, driver.logs(name)[-2000:].decode()
             return is_ready(driver, name)
 
-        until(is_healthy, f"{name} to be healthy")
+        wait_until(is_healthy, f"{name} to be healthy")
         return name
 
     # -- a node that is not there
@@ -142,7 +142,7 @@ class DriverConformance:
             assert next(lines) == b"got " + word
         end = threading.Thread(target=lambda: list(lines))
         end.start()
-        until(lambda: channel.stderr().endswith("saw three\n"), "its complaint")
+        wait_until(lambda: channel.stderr().endswith("saw three\n"), "its complaint")
         assert channel.close() == 0
         end.join(60)
         assert not end.is_alive()
@@ -193,11 +193,11 @@ class DriverConformance:
 
     def test_logs_are_of_all_starts(self, driver: Driver, node: str) -> None:
         driver.stop(node)  # first: a running node is healthy before its "ready" is in the log
-        until(lambda: b'"ready"' in driver.logs(node), "a ready in its log")
+        wait_until(lambda: b'"ready"' in driver.logs(node), "a ready in its log")
         before = driver.logs(node).count(b'"ready"')
         driver.start(node)
         self.healthy(driver, node)
-        until(lambda: driver.logs(node).count(b'"ready"') == before + 1, "another ready in its log")
+        wait_until(lambda: driver.logs(node).count(b'"ready"') == before + 1, "another ready in its log")
 
     def test_a_paused_node_does_nothing_until_it_is_resumed(self, driver: Driver, node: str) -> None:
         client = driver.client(node)
@@ -263,7 +263,7 @@ class DriverConformance:
     def test_nodes_reach_each_other_at_their_doors(self, driver: Driver, node: str) -> None:
         other = self.healthy(driver, "node2")
         client = driver.client(node)
-        until(lambda: [item["peer_name"] for item in self.up(client)] == [other], "node1 to list node2")
+        wait_until(lambda: [item["peer_name"] for item in self.up(client)] == [other], "node1 to list node2")
         client.close()
 
     def test_another_command_finds_the_same_nodes(self, driver: Driver, node: str) -> None:

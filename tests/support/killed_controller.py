@@ -17,7 +17,8 @@ from laila.lab import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.faults import fault_journal
 from tests.support.fault_conformance import kill_agents_of
-from tests.support.labs import lab, until
+from tests.support.labs import lab
+from tests.support.waiting import wait_until
 
 DIAL = """
 import socket, sys
@@ -65,7 +66,9 @@ def breaking(*words: str) -> Iterator[subprocess.Popen[str]]:
 
 def run_of(controller: subprocess.Popen[str]) -> run_registry.Run:
     """The run that it registers."""
-    until(lambda: [one for one in run_registry.runs() if one.controller.pid == controller.pid], "its run", 60)
+    wait_until(
+        lambda: [one for one in run_registry.runs() if one.controller.pid == controller.pid], "its run", 60
+    )
     return next(one for one in run_registry.runs() if one.controller.pid == controller.pid)
 
 

@@ -9,7 +9,6 @@ import queue
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -141,13 +140,6 @@ def interrupted(words: Sequence[str], when: Callable[[str], bool], number: signa
 
 def processes_of(run_id: str) -> list[int]:
     return supervisor.marked((supervisor.RUN, run_id))
-
-
-def until(done: Callable[[], object], what: str, timeout: float = 60.0) -> None:
-    deadline = time.monotonic() + timeout
-    while not done():
-        assert time.monotonic() < deadline, f"waited {timeout:g} s for {what}"
-        time.sleep(0.02)
 
 
 class TestedEnd(LineChannel):

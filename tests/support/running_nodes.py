@@ -7,8 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from laila.errors import LailaError
 from laila.node.settings import ListenAddress
 from tests.support import forked
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 LAILA = (sys.executable, "-m", "laila.cli.main")
 
@@ -33,15 +33,6 @@ def laila(
 ) -> subprocess.CompletedProcess[bytes]:
     """Run one command to its end."""
     return forked.run([*LAILA, *arguments], env=environment(env), stdin=stdin, timeout=timeout)
-
-
-def until(true: Callable[[], Any], what: str, seconds: float = 60.0) -> Any:
-    """The first true value of `true()`; fails with `what` after `seconds`."""
-    deadline = time.monotonic() + seconds
-    while not (value := true()):
-        assert time.monotonic() < deadline, f"within {seconds} s there was not: {what}"
-        time.sleep(0.02)
-    return value
 
 
 class Running:
@@ -77,7 +68,7 @@ class Running:
 
     def ready(self) -> Running:
         """Wait until /readyz says so."""
-        until(self.is_ready, f"{self.name} ready; its log: {self.log_text()[-2000:]}")
+        wait_until(self.is_ready, f"{self.name} ready; its log: {self.log_text()[-2000:]}")
         return self
 
     def is_ready(self) -> bool:

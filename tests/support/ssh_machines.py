@@ -26,7 +26,7 @@ from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.engine import CONTROLLER_LABEL, MODE_LABEL, RUN_LABEL, tar_of
 from laila.lab.process_id import ProcessId
 from laila.lab.topology import HostSpec, Topology, replicated
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 IMAGE = "laila-sshd:dev"
 PYTHON = "/opt/laila/bin/python"
@@ -149,7 +149,7 @@ def _start(machine: Machine, key: Key) -> None:
     machine.container.reload()
     (place,) = machine.container.attrs["NetworkSettings"]["Networks"].values()
     machine.address = place["IPAddress"]
-    until(lambda: _listens(machine.address), f"sshd of {machine.container.name}")
+    wait_until(lambda: _listens(machine.address), f"sshd of {machine.container.name}")
 
 
 def _listens(address: str) -> bool:

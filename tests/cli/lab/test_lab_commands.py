@@ -37,7 +37,8 @@ from laila.lab.run.trial_steps import TrialOptions
 from laila.lab.topology import HostSpec, NodeSpec, Topology, replicated, shared_volume
 from laila.testing.lab import Lab
 from tests.support.effort import slow_clients
-from tests.support.labs import QUICK, evidence, lab, processes_of, states, typed, until
+from tests.support.labs import QUICK, evidence, lab, processes_of, states, typed
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -442,8 +443,8 @@ def test_a_fault_for_some_seconds_ends_by_itself() -> None:
     assert state_of("node3") == "paused"
     (one,) = broken()
     assert one["seconds_left"] <= 8
-    until(lambda: state_of("node3") == "running", "node3 to go on by itself")
-    until(lambda: not broken(), "nothing to be broken")
+    wait_until(lambda: state_of("node3") == "running", "node3 to go on by itself")
+    wait_until(lambda: not broken(), "nothing to be broken")
 
 
 @pytest.mark.usefixtures("standing")

@@ -21,7 +21,8 @@ from laila.lab.topology import replicated, shared_volume
 from laila.lab.topology_file import load
 from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, project, running, write
 from tests.support.driver_conformance import DriverConformance
-from tests.support.labs import collects, only, run_check, until
+from tests.support.labs import collects, only, run_check
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("_engine")]
 WELL = "healthcheck: {disable: true}"
@@ -125,12 +126,12 @@ def test_nodes_of_laila_in_a_file_of_somebody(tmp_path: Path) -> None:
             driver.start(name)
         assert (driver.door("node1"), driver.inside("node1").peer) == ("node1:7411", "127.0.0.1:7411")
         client = driver.client("node1")
-        until(
+        wait_until(
             lambda: [one["peer_name"] for one in up_peers(client)] == ["node2"],
             "node1 to see node2, and only it",
         )
         client.close()
-        until(
+        wait_until(
             lambda: b"does not share this secret" in driver.exec("stranger", ["laila", "peers"]).stdout,
             "the stranger to be refused",
         )
@@ -246,7 +247,7 @@ def test_services_that_are_no_nodes_are_started_when_their_time_comes(tmp_path: 
         driver.wait_ready("web")
         driver.kill("web")
         driver.start("web")
-        until(lambda: driver.logs("web").count(b"awake") == 2, "its words of both starts")
+        wait_until(lambda: driver.logs("web").count(b"awake") == 2, "its words of both starts")
         assert len(re.findall(rb"(?m)^\d{4}-\d\d-\d\dT\S+ awake", driver.timed_logs("web"))) == 2
 
 
@@ -287,13 +288,13 @@ def test_a_node_that_does_not_get_ready_is_told_with_its_last_words(tmp_path: Pa
         driver.start("ill")
         driver.start("dead")
         assert isinstance(driver, ComposeDriver)
-        until(lambda: driver._container("ill").attrs["State"]["Health"]["Log"], "its first health check")
+        wait_until(lambda: driver._container("ill").attrs["State"]["Health"]["Log"], "its first health check")
         waited = r"waited \d+ s for ill to be ready: it is running and unhealthy"
         with pytest.raises(
             LabError, match=f"{waited}; its health check said: no heart; its last output: awake"
         ):
             driver.wait_ready("ill", 0.5)
-        until(lambda: driver.state("dead") is NodeState.EXITED, "its end")
+        wait_until(lambda: driver.state("dead") is NodeState.EXITED, "its end")
         with pytest.raises(
             LabError, match="dead ended with 7 instead of getting ready; its last output: cannot go on"
         ):

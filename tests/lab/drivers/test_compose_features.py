@@ -15,7 +15,7 @@ from laila.lab.faults import probes
 from laila.lab.topology_file import load
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine, project, running, write
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("_engine")]
 IMAGE = "laila-base:3.13"
@@ -121,7 +121,7 @@ class TestShop:
         assert said(shop, "db", "echo $MODE") == "overridden\n"
 
     def test_files_are_there_at_the_start_and_the_log_is_kept(self, shop: ComposeDriver) -> None:
-        until(lambda: b"made-up" in shop.logs("web"), "the output of web")
+        wait_until(lambda: b"made-up" in shop.logs("web"), "the output of web")
         assert shop.logs("web").startswith(b"once\nprice=$5\nmade-up")
 
     @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from laila.lab.drivers.compose.file import fit, normalized
 from laila.lab.drivers.process.proxy import port_of, reserve
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine, running, write
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 IMAGE = "laila-base:3.13"
 FIXED = {"target": 27017, "published": "27018", "protocol": "tcp"}
@@ -120,7 +120,7 @@ def test_a_node_that_dials_the_host_reaches_this_run_and_a_second_run_is_refused
     )
     with Lab.start(str(file), out=tmp_path) as lab:
         web = lab.nodes["web"]
-        until(lambda: web.exec("python3", "-c", ask) and "GET /mark" in web.logs(), "its own request")
+        wait_until(lambda: web.exec("python3", "-c", ask) and "GET /mark" in web.logs(), "its own request")
         web.kill()
         why = f"the container laila-{lab.driver.run.run_id}-web-1 has the host's port {port}"
         with pytest.raises(LabError, match=why), running(file):

@@ -19,7 +19,8 @@ from laila.lab import run_registry
 from laila.lab.drivers.linux import disks, volume_mounts
 from laila.lab.drivers.linux.disks import Disks
 from laila.lab.remote import supervisor
-from tests.support.labs import collects, lab, processes_of, until
+from tests.support.labs import collects, lab, processes_of
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.real,
@@ -36,7 +37,7 @@ def run(tmp_path: Path) -> Iterator[Path]:
     assert Disks(place / "disks", 16).remove() == []
     assert str(place) not in Path("/proc/self/mounts").read_text().replace("\\040", " ")
     # A test in a mount namespace of its own, which began meanwhile, has a copy of the mount until it ends.
-    until(lambda: str(place) not in attached(), "the devices to be free", 120)
+    wait_until(lambda: str(place) not in attached(), "the devices to be free", 120)
 
 
 @pytest.fixture
@@ -134,7 +135,7 @@ def test_a_process_that_uses_it_in_another_namespace_is_named_and_stops_no_remov
         assert made.remains() == []
         other.kill()
     below = str(made.below)
-    until(lambda: below not in attached(), "the device to go")
+    wait_until(lambda: below not in attached(), "the device to go")
 
 
 def impatient(them: Disks) -> None:
@@ -281,12 +282,12 @@ def test_gc_removes_the_disks_of_a_killed_run(lab_home: Path, tmp_path: Path) ->
     assert done.returncode == -signal.SIGKILL, done.stderr
     run_id = done.stdout.strip()
     assert run_id in attached()
-    until(lambda: processes_of(run_id), "the node to run")
+    wait_until(lambda: processes_of(run_id), "the node to run")
     collected = lab("gc")
     assert run_id in collected.stdout + collected.stderr
     assert processes_of(run_id) == []
     assert run_registry.runs() == []
-    until(lambda: run_id not in attached(), "the devices to go", 120)
+    wait_until(lambda: run_id not in attached(), "the devices to go", 120)
     assert run_id not in Path("/proc/self/mounts").read_text()
 
 

@@ -16,7 +16,8 @@ import pytest
 from laila.lab.drivers.docker import engine
 from laila.lab.run import persistent_labs
 from tests.support.compose_projects import IMAGE, ROOT, engine_access, need_engine
-from tests.support.labs import collects, until
+from tests.support.labs import collects
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.container
 
@@ -233,6 +234,8 @@ def test_gc_takes_the_run_of_a_job_when_that_job_has_ended(client: Any, start_jo
         print(json.dumps({one.run_id: one.left for one in persistent_labs.collect()}))
         """
     assert run(start_job(), collect) == {run_id: []}
-    until(lambda: not list(engine.labelled(client, f"{engine.RUN_LABEL}={run_id}")), "nothing to be left")
+    wait_until(
+        lambda: not list(engine.labelled(client, f"{engine.RUN_LABEL}={run_id}")), "nothing to be left"
+    )
     first.start()  # a dev container does; it could not if it were still on the network that is gone
     assert networks(first) == ["bridge"]

@@ -29,7 +29,7 @@ from laila.lab.run import persistent_labs
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.trial_steps import TrialOptions
 from laila.lab.topology import ClusterSpec, replicated, shared_volume
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
 BASE = ROOT / "k8s" / "base"
@@ -355,7 +355,7 @@ class Kept:
         self.process = subprocess.Popen([*self.words, "keep", "node1", "sleep", "300"], env=environment)
 
     def ask(self, op: str, **words: Any) -> dict[str, Any]:
-        until((self.place / "nodes" / "node1" / "process").exists, "the node to start")
+        wait_until((self.place / "nodes" / "node1" / "process").exists, "the node to start")
         line = json.dumps({"id": 1, "op": op, "node": "node1", **words}).encode() + b"\n"
         argv = [*self.words, "serve"]
         done = subprocess.run(

@@ -25,7 +25,8 @@ from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.lab.topology import Topology, replicated
-from tests.support.labs import processes_of, until
+from tests.support.labs import processes_of
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -68,7 +69,7 @@ class Nodes:
 
     def wait(self, counts: dict[str, int]) -> None:
         for name, count in counts.items():
-            until(lambda: len(self.up(name)) == count, f"{name} to see {count} others")  # noqa: B023  asked at once
+            wait_until(lambda: len(self.up(name)) == count, f"{name} to see {count} others")  # noqa: B023  asked at once
 
     def dialed(self, beside: str, address: str) -> str:
         """What a program beside a node gets that dials: an empty text when it is let in, else the error's name."""
@@ -126,7 +127,7 @@ def test_no_node_has_a_connection_to_another_one_but_over_the_links(nodes: Nodes
         carried = connections(nodes.driver.links.hello()["pid"])
         return sum(len({(b, a) for a, b in own} & carried) for own in held.values()) >= 6
 
-    until(all_carried, "three links over the program")
+    wait_until(all_carried, "three links over the program")
     for name, own in held.items():
         others = set().union(*(held[other] for other in NAMES if other != name))
         assert not {(b, a) for a, b in own} & others, f"{name} reaches another node directly"
@@ -173,7 +174,7 @@ def test_a_node_that_is_down_refuses_at_every_door(nodes: Nodes) -> None:
     nodes.clients["node3"].close()
     driver.kill("node3")
     door = driver.door("node3", seen_from="node1")
-    until(lambda: nodes.dialed("node1", door) == "ConnectionRefusedError", "node3 to refuse")
+    wait_until(lambda: nodes.dialed("node1", door) == "ConnectionRefusedError", "node3 to refuse")
     assert driver.links.probe("node2", "node3").outcome == "refused"
     with socket.socket() as other, pytest.raises(OSError, match="in use"):
         other.bind(("127.0.0.1", int(door.rpartition(":")[2])))
@@ -212,7 +213,7 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
     with persistent_labs.attached(run) as driver:
         for name in ("node1", "node2"):
             driver.start(name)
-            until(lambda: driver.links.probe("node3", name).ok, f"{name} to listen")  # noqa: B023  asked at once
+            wait_until(lambda: driver.links.probe("node3", name).ok, f"{name} to listen")  # noqa: B023  asked at once
         with subprocess.Popen(
             [sys.executable, "-c", CONTROLLER, run.run_id], stdout=subprocess.PIPE
         ) as other:
@@ -220,7 +221,7 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
             assert other.stdout.readline() == b"cut\n"
             assert driver.links.probe("node2", "node1", timeout=0.4).outcome == "timed out"
             other.kill()
-        until(lambda: driver.links.probe("node2", "node1", timeout=0.4).ok, "the cut to be undone")
+        wait_until(lambda: driver.links.probe("node2", "node1", timeout=0.4).ok, "the cut to be undone")
         driver.links.rule("of one who left", [("node1", "node2")], refuse=True, until=time.time() + 60)
     with persistent_labs.attached(run) as driver:
         assert driver.links.probe("node1", "node2").outcome == "refused"
@@ -242,7 +243,7 @@ def test_nodes_whose_links_are_gone_are_an_error_and_not_a_partition(home: Path)
         driver.start("node1")
         proxy = ProcessId.of(driver.links.hello()["pid"])
         os.kill(proxy.pid, signal.SIGKILL)
-        until(lambda: not proxy.alive, "the proxy to end")
+        wait_until(lambda: not proxy.alive, "the proxy to end")
         with pytest.raises(LabError, match="node1 runs, but the program that carries its links is gone"):
             driver.state("node1")
         with pytest.raises(LabError, match="does not answer"):

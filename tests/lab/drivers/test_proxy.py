@@ -18,7 +18,7 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.process.proxy_control import CONTROL, ProxyControlClient, start_proxy
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -50,7 +50,7 @@ class Carried:
         self.nodes[name] = node
         for source in ("", *NAMES):
             if source != name:
-                until(lambda: self.refusal(source, name) is None, f"the door of {name} for {source}")  # noqa: B023  asked at once
+                wait_until(lambda: self.refusal(source, name) is None, f"the door of {name} for {source}")  # noqa: B023  asked at once
         return node
 
     def refusal(self, source: str, target: str, timeout: float = 5.0) -> type[OSError] | None:
@@ -95,7 +95,7 @@ class Carried:
             told = self.control.probe(source, target, **probe)  # type: ignore[arg-type]  # options of a probe
             return told.ok and told.seconds < seconds
 
-        until(quick, words)
+        wait_until(quick, words)
 
     def idle(self) -> bool:
         """Whether no connection is left, by what a new rule says that it concerns."""
@@ -112,7 +112,7 @@ class Carried:
         for name in self.rules:
             self.control.clear(name)
         self.rules.clear()
-        until(self.idle, "the program to have let go of every connection")
+        wait_until(self.idle, "the program to have let go of every connection")
         self.control.close()
         self.control = ProxyControlClient(self.place / CONTROL, self.doors)
 
@@ -237,7 +237,7 @@ def test_a_node_that_went_away_refuses_and_one_that_is_back_does_not(links: Carr
     links.nodes["c"].close()
     far.close()
     assert ended(near)
-    until(lambda: links.refusal("a", "c") is ConnectionRefusedError, "c to refuse a")
+    wait_until(lambda: links.refusal("a", "c") is ConnectionRefusedError, "c to refuse a")
     assert links.refusal("b", "c") is ConnectionRefusedError
     assert links.refusal("a", "b") is None
     links.listen("c")
@@ -249,7 +249,7 @@ def test_a_node_is_found_again_by_a_program_that_had_no_descriptors(links: Carri
     _, far = links.pair("b", "c")
     links.nodes["c"].close()
     far.close()
-    until(lambda: links.refusal("a", "c") is ConnectionRefusedError, "c to refuse a")
+    wait_until(lambda: links.refusal("a", "c") is ConnectionRefusedError, "c to refuse a")
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, limits[1]))
     time.sleep(0.5)
@@ -503,7 +503,7 @@ def test_the_traffic_of_nodes_is_counted_apart_from_probes(links: Carried, effec
     links.control.flow("a", "b", timeout=0.2)
     assert links.control.traffic("counted") == {}, "an open connection on which nothing is sent is idle"
     far.sendall(b"meanwhile")
-    until(lambda: links.control.traffic("counted") == {("b", "a"): 1}, "the bytes to be counted")
+    wait_until(lambda: links.control.traffic("counted") == {("b", "a"): 1}, "the bytes to be counted")
 
 
 def test_a_reset_meets_the_open_connections_of_nodes_and_a_refusal_does_not(links: Carried) -> None:
@@ -593,7 +593,7 @@ def test_a_rule_with_a_time_ends_by_itself_and_outlives_who_made_it(links: Carri
     maker.rule("for a while", BOTH, refuse=True, until=end)
     maker.close()
     assert links.control.probe("a", "b").outcome == "refused" or time.time() >= end
-    until(lambda: links.control.probe("a", "b").ok, "the rule to end")
+    wait_until(lambda: links.control.probe("a", "b").ok, "the rule to end")
     assert time.time() >= end
 
 
@@ -605,7 +605,7 @@ def test_the_rules_of_a_controller_end_when_it_is_closed_and_anybody_may_end_the
     assert links.control.probe("a", "b").ok
     assert links.control.probe("a", "c").outcome == "refused"
     maker.close()
-    until(lambda: links.control.probe("a", "c").ok, "the rule to end")
+    wait_until(lambda: links.control.probe("a", "c").ok, "the rule to end")
 
 
 @pytest.mark.parametrize("pairs", [[("a", "nope")], [("a", "a")], [("a", "")]])

@@ -42,8 +42,9 @@ from tests.support import fault_holder
 from tests.support.driver_conformance import DriverConformance
 from tests.support.fault_conformance import FaultConformance, holding
 from tests.support.killed_controller import DIAL, breaking, collected, kill_when, run_of
-from tests.support.labs import collects, run_check, states, until
+from tests.support.labs import collects, run_check, states
 from tests.support.ssh_machines import CHECKOUT, Key, Machine, Machines, machines
+from tests.support.waiting import wait_until
 
 CONTROLLER = """
 import json, os, sys
@@ -240,10 +241,10 @@ class TestSshFaults(FaultConformance):
         assert driver.lever(FaultCapability.CLOCK) == clock_shift.missing()
         if not clock_shift.missing():
             driver.set_clock("node1", clock_shift.pack(seconds=86400))
-            until(lambda: self.ahead(driver, "node1") > 86000, "the clock of node1 to jump")
+            wait_until(lambda: self.ahead(driver, "node1") > 86000, "the clock of node1 to jump")
             assert abs(self.ahead(driver, "node2")) < 600
             driver.set_clock("node1", clock_shift.pack())
-            until(lambda: abs(self.ahead(driver, "node1")) < 600, "the clock of node1 to be back")
+            wait_until(lambda: abs(self.ahead(driver, "node1")) < 600, "the clock of node1 to be back")
 
     def ahead(self, driver: Driver, name: str) -> float:
         told = driver.exec(name, ["python", "-c", "import time; print(time.time())"]).stdout
@@ -255,7 +256,7 @@ class TestSshFaults(FaultConformance):
             assert len(chains(self.hosts.each[0])) == 1
             holder.send_signal(signal.SIGKILL)
             holder.wait()
-            until(lambda: not any(map(chains, self.hosts.each)), "no rule to be left", LEASE + 60)
+            wait_until(lambda: not any(map(chains, self.hosts.each)), "no rule to be left", LEASE + 60)
         assert healing.heal_all(driver) == []
 
     def test_a_partition_ends_when_the_connection_is_lost_without_a_word(self, driver: Driver) -> None:
@@ -271,16 +272,16 @@ class TestSshFaults(FaultConformance):
             rule(machine, "INPUT", "-s", self.hosts.gateway, "-j", "DROP"),
             rule(machine, "OUTPUT", "-d", self.hosts.gateway, "-j", "DROP"),
         ):
-            until(lambda: chains(machine) == [], "the lease to run out", LEASE + 60)
+            wait_until(lambda: chains(machine) == [], "the lease to run out", LEASE + 60)
             assert time.monotonic() - lost > LEASE / 4, "nobody renewed it"
             with pytest.raises(LabError, match=re.escape(self.hosts.each[0].address)):
                 driver.state("node1")
-            until(lambda: client.gone, "its client to be gone")
+            wait_until(lambda: client.gone, "its client to be gone")
             assert time.monotonic() - lost < 120
             assert driver.state("node2") is NodeState.RUNNING
         context.dismiss()
         client.close()
-        until(lambda: self.works(driver, "node1"), "node1 to be reached again")
+        wait_until(lambda: self.works(driver, "node1"), "node1 to be reached again")
         assert driver.state("node1") is NodeState.RUNNING
 
     def works(self, driver: Driver, name: str) -> bool:
@@ -335,7 +336,7 @@ def test_machines_are_as_they_were_before_a_check_that_was_killed(hosts: Machine
     assert not covered(hosts.each[1])
     assert run_registry.runs() == []
     for machine in hosts.each[:2]:
-        until(lambda: run.run_id not in machine.run("ps", "-ef"), "its last program there to end")  # noqa: B023  asked at once
+        wait_until(lambda: run.run_id not in machine.run("ps", "-ef"), "its last program there to end")  # noqa: B023  asked at once
         assert "laila-lab" not in machine.run("ls", "/root")
 
 
@@ -443,7 +444,7 @@ class TestUnreachableHosts:
         assert (again.run_id, again.left) == (run_id, ())
         assert run_registry.runs() == []
         for machine in hosts.each[:2]:
-            until(lambda: run_id not in machine.run("ps", "-ef"), "its last program there to end")  # noqa: B023  asked at once
+            wait_until(lambda: run_id not in machine.run("ps", "-ef"), "its last program there to end")  # noqa: B023  asked at once
             assert "laila-lab" not in machine.run("ls", "/root")
 
 

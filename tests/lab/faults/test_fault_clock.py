@@ -26,7 +26,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, replicated
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -51,7 +51,9 @@ class ClockFaults(FaultConformance):
         before = len(driver.logs("node1"))
         driver.stop("node1")
         driver.start("node1")
-        until(lambda: b'"event": "ready"' in driver.logs("node1")[before:], "node1 to say that it is ready")
+        wait_until(
+            lambda: b'"event": "ready"' in driver.logs("node1")[before:], "node1 to say that it is ready"
+        )
         lines = [json.loads(line) for line in driver.logs("node1")[before:].splitlines()]
         (ready,) = [line["time"] for line in lines if line["event"] == "ready"]
         assert datetime.fromisoformat(ready).timestamp() - time.time() == pytest.approx(86400, abs=600)

@@ -23,7 +23,7 @@ from laila.lab.topology import Topology, replicated
 from laila.testing import Lab
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance, beginning, hurried, interrupt
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -98,7 +98,9 @@ class DamageFaults(FaultConformance):
 
         def renew() -> None:
             copied = f"{driver.state_path('node1')}/{damage.KEPT}/*/old/1"
-            until(lambda: driver.exec("node1", ["sh", "-c", f"test -e {copied}"]).code == 0, "a copy of both")
+            wait_until(
+                lambda: driver.exec("node1", ["sh", "-c", f"test -e {copied}"]).code == 0, "a copy of both"
+            )
             driver.write("node1", ONE, b"the newer one")
 
         writer = threading.Thread(target=renew)
@@ -275,7 +277,7 @@ class TestDamageToProcesses(DamageFaults):
         """It waits for the file to change, and has done nothing to it yet: no copy is left."""
         kept = Path(driver.state_path("node1")) / damage.KEPT
         with beginning(driver, f"rollback:files={ONE}:after=60@node1") as controller:
-            until(lambda: [*kept.glob("*/old/0")], "a copy of it", 60)
+            wait_until(lambda: [*kept.glob("*/old/0")], "a copy of it", 60)
             if number is signal.SIGINT:
                 interrupt(controller)
             else:

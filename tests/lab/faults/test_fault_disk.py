@@ -22,7 +22,7 @@ from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
 from tests.support.effort import amount
 from tests.support.fault_conformance import FaultConformance
 from tests.support.fault_holder import is_ready
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -59,7 +59,7 @@ def made(shape: Topology) -> Driver:
 def started(driver: Driver, node: str) -> None:
     """Until it works: a node that comes to a full disk ends."""
     driver.start(node)
-    until(lambda: is_ready(driver, node), f"{node} to be healthy", 90)
+    wait_until(lambda: is_ready(driver, node), f"{node} to be healthy", 90)
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from laila.lab.faults.kill_client import KillHolder
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, shared_volume
 from tests.support.fault_conformance import SEED, FaultConformance, holding, interrupt
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -105,7 +105,7 @@ class KillsOfHolders(FaultConformance):
             fault.prove()
         entry = fault_journal.inject(fault)
         proof = fault.prove()
-        until(lambda: bool(contenders.gone()), "the program to be gone")
+        wait_until(lambda: bool(contenders.gone()), "the program to be gone")
         (victim,) = contenders.gone()
         assert f"{victim} (pid {contenders.pids[victim]} beside" in proof
         assert fault.nodes == (victim.removeprefix("client of "),)
@@ -125,7 +125,7 @@ class KillsOfHolders(FaultConformance):
         entry = fault_journal.inject(fault)
         assert told == ["node1 is running", "node1 is exited"]
         assert "client of node2 held a lock " in fault.prove()
-        until(lambda: contenders.gone() == ["client of node1"], "the program to be gone")
+        wait_until(lambda: contenders.gone() == ["client of node1"], "the program to be gone")
         fault_journal.heal(fault, entry)
         assert driver.state("node1") is NodeState.RUNNING
 
@@ -194,7 +194,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         fault.context.writers = lambda: {"node1/set/0": ("node1", pid), "node1/register/0": ("node1", 1)}
         fault.inject()
         assert f"was in the middle of a change, and was killed: node1/set/0 (pid {pid} " in fault.prove()
-        until(lambda: program.gone, "the program to be gone")
+        wait_until(lambda: program.gone, "the program to be gone")
         fault.heal()
 
     def test_a_client_is_caught_though_each_journal_entry_outlasts_its_change(
@@ -212,7 +212,7 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
         fault = self.fault(driver, dict, "kill-client")
         fault.context.writers, fault._keep = writers, written.append
         fault.inject()
-        until(lambda: program.gone, "the program to be gone")
+        wait_until(lambda: program.gone, "the program to be gone")
         fault.heal()
 
     def test_who_was_stopped_by_a_controller_that_died_goes_on(

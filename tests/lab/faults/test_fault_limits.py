@@ -18,7 +18,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import ClientSpec, Topology, replicated
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -60,7 +60,7 @@ class ProcessLimits(FaultConformance):
     def ready(self, driver: Driver) -> None:
         super().ready(driver)
         for name in driver.topology.names:
-            until(lambda: b'"event": "ready"' in driver.logs(name), f"{name} to have all its threads")  # noqa: B023  asked at once
+            wait_until(lambda: b'"event": "ready"' in driver.logs(name), f"{name} to have all its threads")  # noqa: B023  asked at once
 
 
 class TestLimitsOfProcesses(LimitFaults):

@@ -20,7 +20,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, replicated
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance, beginning
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -72,11 +72,11 @@ class LifeFaults(FaultConformance):
         """Where this machine does not reach it."""
         address = driver.address("node1")
         beside = PeerProbe(driver, address.host, address.status_port, "node2", before=0.0)
-        until(lambda: not beside.silence(), "an answer")
+        wait_until(lambda: not beside.silence(), "an answer")
         driver.pause("node1")
         assert "is silent for" in beside.silence()
         driver.resume("node1")
-        until(lambda: not beside.silence(), "another answer")
+        wait_until(lambda: not beside.silence(), "another answer")
 
 
 class TestLifeOfProcesses(LifeFaults):
@@ -122,7 +122,7 @@ class TestLifeOfProcesses(LifeFaults):
         before = family(driver, "node1")[0]
         os.kill(before.pid, signal.SIGSTOP)
         with beginning(driver, "restart:grace=60@node1") as controller:
-            until(lambda: _asked_to_end(before.pid), "node1 to be asked to end", 60)
+            wait_until(lambda: _asked_to_end(before.pid), "node1 to be asked to end", 60)
             os.killpg(controller.pid, number)
             going_on = threading.Timer(1.5, os.kill, (before.pid, signal.SIGCONT))
             going_on.start()

@@ -19,7 +19,7 @@ from laila.lab.faults.probes import PeerProbe
 from laila.lab.report.recheck import recheck
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
 from tests.support.compose_projects import need_engine, project
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("paced")]
 IMAGE = "laila-base:3.13"
@@ -58,7 +58,7 @@ def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 def lab(stack: Path, tmp_path: Path) -> Iterator[Lab]:
     with Lab.start(str(stack), seed=1, out=tmp_path) as started:
         addresses = [f"{name}:{PORT}" for name in (*NODES, "proxy")]
-        until(lambda: all(reaches(started, "spare", one) for one in addresses), "the services to listen")
+        wait_until(lambda: all(reaches(started, "spare", one) for one in addresses), "the services to listen")
         yield started
 
 
@@ -105,16 +105,16 @@ def test_a_partition_cuts_published_ports_at_every_address_of_the_host(lab: Lab)
     to_follower = [published(lab, "follower", host) for host in ("outer", gateway)]
     cut = [("leader", address) for address in to_follower] + [("follower", published(lab, "leader"))]
     free = [("spare", to_follower[0]), ("leader", published(lab, "spare"))]
-    until(lambda: all(reaches(lab, *path) for path in cut), "the paths to work")
+    wait_until(lambda: all(reaches(lab, *path) for path in cut), "the paths to work")
     with lab.fault("partition@leader/follower") as (proof,):
         assert [reaches(lab, *path) for path in cut] == [False] * 3
-        until(lambda: all(reaches(lab, *path) for path in free), "the other paths to work")
+        wait_until(lambda: all(reaches(lab, *path) for path in free), "the other paths to work")
         with closing(HTTPConnection(published(lab, "follower", "127.0.0.1"), timeout=30)) as from_host:
             from_host.request("GET", "/nothing")
             assert from_host.getresponse().status == 200, "clients on the host use the same port"
     assert "; 0 of the system's own met the fault so far" in proof, "probes do not count"
     assert lab.manual.struck[0].traffic["follower", "leader"] >= len(cut)
-    until(lambda: all(reaches(lab, *path) for path in cut), "the paths to work again")
+    wait_until(lambda: all(reaches(lab, *path) for path in cut), "the paths to work again")
 
 
 def test_a_broken_store_behind_published_ports_does_not_pass(lab: Lab) -> None:
@@ -142,7 +142,7 @@ def test_the_probes_of_other_faults_are_not_the_systems_traffic(lab: Lab) -> Non
     probe = PeerProbe(lab.driver, lab.driver.ips("spare")[0], PORT, "follower")
     with lab.fault("latency:ms=5@follower/spare"):
         for _ in range(2):  # the first connection keeps its port for a while
-            until(lambda: probe.silence() == "", "an answer")
+            wait_until(lambda: probe.silence() == "", "an answer")
     assert lab.manual.struck[0].traffic == {("follower", "spare"): 0}
 
 
@@ -163,7 +163,7 @@ def test_latency_delays_both_directions_through_a_published_port(lab: Lab) -> No
     address = published(lab, "follower")
     with lab.fault("latency:ms=200@leader/follower"):
         began = time.monotonic()
-        until(lambda: reaches(lab, "leader", address), "an answer")
+        wait_until(lambda: reaches(lab, "leader", address), "an answer")
         assert time.monotonic() - began > 0.75, "two round trips"
 
 
@@ -217,7 +217,7 @@ def test_a_partition_follows_a_published_port_that_changes_at_a_restart(lab: Lab
         for name in ("follower", "leader"):
             lab.nodes[name].kill()
             lab.nodes[name].start()
-            until(lambda name=name: reaches(lab, "spare", published(lab, name)), f"{name} to listen")
+            wait_until(lambda name=name: reaches(lab, "spare", published(lab, name)), f"{name} to listen")
             assert not reaches(lab, "leader", published(lab, "follower"))
             assert not reaches(lab, "follower", published(lab, "leader"))
     assert lab.manual.struck[0].traffic["follower", "leader"] >= 2

@@ -20,7 +20,7 @@ from laila.lab.topology import replicated
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine, write
 from tests.support.labs import lab as laila_lab
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.usefixtures("paced")]
 
@@ -101,7 +101,7 @@ class TestContainers:
             restart(lab, *sorted("abc", key=before.__getitem__, reverse=True))
             assert before != {name: lab.driver.ips(name) for name in "abc"}
             assert not self.reaches(lab, "a", "b")
-            until(lambda: self.reaches(lab, "a", "c") and self.reaches(lab, "b", "c"), "the other links")
+            wait_until(lambda: self.reaches(lab, "a", "c") and self.reaches(lab, "b", "c"), "the other links")
         assert "of each of 2 restarts of a, b; at its end: a-b cut: 2 timed out" in last_proof(lab)
 
     def test_a_restart_that_the_lab_did_not_make_is_followed(self, lab: Lab) -> None:
@@ -110,7 +110,7 @@ class TestContainers:
         with lab.fault("read-only@a"):
             container = f"laila-{lab.driver.run.run_id}-a-1"
             subprocess.run(["docker", "restart", container], check=True, capture_output=True, timeout=60)
-            until(lambda: lab.nodes["a"].exec("touch", "/data/new").code, "the mount to be there again")
+            wait_until(lambda: lab.nodes["a"].exec("touch", "/data/new").code, "the mount to be there again")
         assert "of a restart of a; at its end: beside a a write of 64 KiB in /data gets EROFS" in last_proof(
             lab
         )
@@ -139,13 +139,15 @@ class TestContainers:
         lab.driver.start("a")
         assert "may be gone, because a restarted" in command("list")
         command("heal")
-        until(lambda: self.reaches(lab, "a", "b") and self.reaches(lab, "a", "c"), "the links to be healed")
+        wait_until(
+            lambda: self.reaches(lab, "a", "b") and self.reaches(lab, "a", "c"), "the links to be healed"
+        )
 
     @pytest.mark.thorough
     def test_a_restart_by_a_policy_is_followed(self, lab: Lab) -> None:
         with lab.fault("latency:ms=50@a/b"):
             lab.nodes["a"].exec("sh", "-c", "kill 1")
-            until(lambda: lab.nodes["a"].state == "exited", "a to exit")
+            wait_until(lambda: lab.nodes["a"].state == "exited", "a to exit")
             assert lab.driver.restart_by_policy("a")
         assert "of a restart of a; at its end: round trips" in last_proof(lab)
 
@@ -171,7 +173,7 @@ class TestContainers:
     def test_a_node_without_memory_is_killed_again(self, lab: Lab) -> None:
         with lab.fault("oom@a"):
             lab.nodes["a"].start()
-            until(lambda: lab.nodes["a"].state == "exited", "a to be killed again")
+            wait_until(lambda: lab.nodes["a"].state == "exited", "a to be killed again")
         assert "of a restart of a; at its end: a was killed by the kernel" in last_proof(lab)
 
     @pytest.mark.thorough
@@ -202,7 +204,7 @@ def test_a_container_that_its_engine_restarts_runs_out_of_memory_again(tmp_path:
         try:
             with Lab.adopt({"db": container}, out=tmp_path) as lab:
                 with lab.fault("oom@db"):
-                    until(lambda: lab.manual.struck[0].follower.gaps, "the fault to be applied again")
+                    wait_until(lambda: lab.manual.struck[0].follower.gaps, "the fault to be applied again")
                 assert "of db; at its end: db was killed by the kernel" in last_proof(lab)
         finally:
             container.remove(force=True)

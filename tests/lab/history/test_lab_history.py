@@ -17,7 +17,7 @@ from laila.lab.client_connection import Outcome
 from laila.lab.history import record as module
 from laila.lab.history.record import History, Sample, Told
 from laila.lab.report import run_folder
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 
 def op(number: int, outcome: str = "ok") -> Op:
@@ -53,10 +53,10 @@ def test_an_operation_is_in_the_file_soon_though_nothing_else_happens(tmp_path: 
     path = tmp_path / "history.jsonl"
     with History(path) as history:
         history.invoke("register", op(1))
-        until(lambda: path.stat().st_size, "the line to be written")
+        wait_until(lambda: path.stat().st_size, "the line to be written")
         assert lines(path) == [{"what": "invoke", "workload": "register", **op(1).to_record()}]
         history.invoke("register", op(2))
-        until(lambda: len(lines(path)) == 2, "the second one")
+        wait_until(lambda: len(lines(path)) == 2, "the second one")
 
 
 def test_lines_of_many_threads_stay_whole(tmp_path: Path) -> None:
@@ -94,7 +94,7 @@ def test_a_full_disk_is_told_to_whoever_writes_next(tmp_path: Path) -> None:
     try:
         history.invoke("register", op(1))
         with pytest.raises(OSError, match="No space left"):
-            until(lambda: history.invoke("register", op(2)), "the error")
+            wait_until(lambda: history.invoke("register", op(2)), "the error")
     finally:
         with pytest.raises(OSError, match="No space left"):
             history.close()

@@ -25,7 +25,7 @@ from laila.lab.drivers.docker import fault_agents
 from laila.lab.faults.link_faults import NEW, OPEN, REJECT
 from laila.lab.remote import supervisor
 from laila.lab.remote.fault_agent import HOLD, PROBE_PORTS, AgentError, QueueProcess
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 RUN = run_registry.new_run_id()
 
@@ -131,7 +131,7 @@ class Agent(RemoteClient):
             assert rate < most
             return rate > least
 
-        until(reached, f"more than {least} kbit/s")
+        wait_until(reached, f"more than {least} kbit/s")
 
     def end(self, number: signal.Signals) -> None:
         os.kill(self.pid, number)
@@ -216,7 +216,7 @@ def arrived(near: Agent, far: Agent, tag: str, count: int = 100, least: Callable
     """`least` are waited for: the thread that counts may get no processor for longer than the pause here."""
     sent = near.must("burst", host=far.place.ip, port=far.sink(), tag=tag, count=count)
     assert sent["sent"] == count
-    until(lambda: far.must("sink", tag=tag)["arrived"] >= least(), "the datagrams")
+    wait_until(lambda: far.must("sink", tag=tag)["arrived"] >= least(), "the datagrams")
     seen = -1
     while (now := int(far.must("sink", tag=tag)["arrived"])) != seen:
         seen = now
@@ -263,11 +263,11 @@ def test_packets_from_one_peer_are_late_and_those_from_another_are_not(crew: lis
     a.must("hold", fault="late", rules=[f"-s {b.place.ip} {HOLD}"], ms=80)
     assert a.trip(b) > 75
     assert b.trip(a) > 75, "what asks is late too"
-    until(lambda: max(a.trip(b), b.trip(a)) < 400, "round trips without a further delay")
-    until(lambda: max(a.trip(c), c.trip(a), b.trip(c)) < 40, "the others to be quick")
+    wait_until(lambda: max(a.trip(b), b.trip(a)) < 400, "round trips without a further delay")
+    wait_until(lambda: max(a.trip(c), c.trip(a), b.trip(c)) < 40, "the others to be quick")
     assert a.packets("late") > 16
     a.must("clear", fault="late")
-    until(lambda: a.trip(b) < 40, "it to be over")
+    wait_until(lambda: a.trip(b) < 40, "it to be over")
 
 
 def test_a_late_link_is_not_a_narrow_one(crew: list[Agent]) -> None:
@@ -305,7 +305,7 @@ def test_traffic_flows_again_when_the_holder_of_packets_dies(crew: list[Agent]) 
     did = a.must("hold", fault="late", rules=[f"-s {b.place.ip} {HOLD}"], ms=300)
     assert a.trip(b) > 290
     os.kill(did["holder"], signal.SIGKILL)
-    until(lambda: a.trip(b) < 100, "packets to pass")
+    wait_until(lambda: a.trip(b) < 100, "packets to pass")
 
 
 def test_a_warning_of_the_system_is_no_failure_of_the_holder(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -427,7 +427,7 @@ def test_everything_is_undone_at_its_end(places: list[Place], clean: list[str], 
         os.kill(agent.pid, signal.Signals[how])
     if how == "end of input":
         agent.close()
-    until(lambda: places[0].rules() == clean[0], "it to undo everything")
+    wait_until(lambda: places[0].rules() == clean[0], "it to undo everything")
     agent.close()
 
 
@@ -438,7 +438,7 @@ def test_a_lease_that_is_renewed_does_not_run_out(places: list[Place], clean: li
     time.sleep(2.5)
     assert "LAILA-kept" in places[0].rules()
     agent.must("lease", seconds=0.1)
-    until(lambda: agent.gone, "it to end")
+    wait_until(lambda: agent.gone, "it to end")
     agent.close()
 
 
@@ -451,8 +451,8 @@ def test_a_detached_agent_goes_on_until_its_time(places: list[Place], clean: lis
         agent.close()  # does not wait for it
         goes_on = "LAILA-e3" in places[0].rules() and len(supervisor.agents_of(RUN)) >= 1
         looked = time.monotonic() - began
-        until(lambda: places[0].rules() == clean[0], "its time to be over", 60)
-        until(lambda: not supervisor.agents_of(RUN), "it to end")
+        wait_until(lambda: places[0].rules() == clean[0], "its time to be over", 60)
+        wait_until(lambda: not supervisor.agents_of(RUN), "it to end")
         if looked < seconds:
             break
     assert goes_on
@@ -470,7 +470,7 @@ def test_a_detached_agent_ends_when_somebody_else_has_undone_it(
         second.must("clear", fault=fault)
     second.close()
     assert places[0].rules() == clean[0]
-    until(lambda: not supervisor.agents_of(RUN), "the first one to see it")
+    wait_until(lambda: not supervisor.agents_of(RUN), "the first one to see it")
 
 
 def test_another_agent_clears_what_a_killed_one_left(places: list[Place], clean: list[str]) -> None:

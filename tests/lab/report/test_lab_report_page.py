@@ -16,8 +16,8 @@ from laila.lab.history.record import History
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import SavedRun
-from tests.support.labs import until
 from tests.support.reports import CUT, NODES, Made, Window, clients_at_work, run_folder, with_a_stale_read
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -189,7 +189,7 @@ def test_without_ctrl_the_wheel_moves_the_page(window: Window, good: Made) -> No
     top = window.run("return scrollY")
     window.wheel(*at, 200)
     assert view(window) == before
-    until(lambda: window.run("return scrollY") != top, "the page to move")
+    wait_until(lambda: window.run("return scrollY") != top, "the page to move")
 
 
 def test_an_operation_is_a_bar_in_its_clients_row_and_says_what_it_was(window: Window, good: Made) -> None:
@@ -242,7 +242,7 @@ def test_filters_count_what_they_leave(window: Window, good: Made) -> None:
     )
     found = [op for op in ops if "QuorumLost" in op.error]
     expected = f"{len(found):,} of {len(ops):,} operations"
-    until(lambda: window.text("#count") == expected, f"{expected} to be found")
+    wait_until(lambda: window.text("#count") == expected, f"{expected} to be found")
 
 
 def test_a_filter_takes_operations_out_of_the_picture(window: Window, good: Made) -> None:
@@ -377,7 +377,7 @@ def test_a_hundred_thousand_operations_stay_fluent(window: Window, big: Made) ->
         "  const began = performance.now(); draw(); overview(); took.push(performance.now() - began);"
         "} return took"
     )
-    until(lambda: statistics.median(window.run(zoom)) < 200, "zoom steps of less than 200 ms")
+    wait_until(lambda: statistics.median(window.run(zoom)) < 200, "zoom steps of less than 200 ms")
     assert view(window)[2] == "bars"
     assert window.errors() == []
 
@@ -412,10 +412,10 @@ def test_dark_is_dark_and_paper_is_white(window: Window, good: Made) -> None:
     light = colour(window, "node1", 15.0, "top", -3)
     window.dark(True)
     try:
-        until(lambda: sum(colour(window, "node1", 15.0, "top", -3)) < 200, "the picture to become dark")
+        wait_until(lambda: sum(colour(window, "node1", 15.0, "top", -3)) < 200, "the picture to become dark")
     finally:
         window.dark(False)
-    until(lambda: colour(window, "node1", 15.0, "top", -3) == light, "the picture to become light again")
+    wait_until(lambda: colour(window, "node1", 15.0, "top", -3) == light, "the picture to become light again")
     assert sum(light) > 700
 
 
@@ -433,7 +433,9 @@ def test_the_command_can_be_copied_and_what_the_run_left_is_linked(window: Windo
     window.open(good.page)
     assert window.text("#command").startswith(good.result.command)
     window.run("document.querySelector('.command button').click()")
-    until(lambda: window.text(".command button") in ("Copied", "Press Ctrl+C"), "the command to be copied")
+    wait_until(
+        lambda: window.text(".command button") in ("Copied", "Press Ctrl+C"), "the command to be copied"
+    )
     links = window.run(
         "return [...document.querySelectorAll('#files a')].map(one => one.getAttribute('href'))"
     )

@@ -13,7 +13,7 @@ import pytest
 from laila.errors import LabError
 from laila.lab.drivers.base import Ending, NodeState
 from laila.lab.run.exits import ExitWatch
-from tests.support.labs import until
+from tests.support.waiting import wait_until
 
 
 class Nodes:
@@ -68,7 +68,7 @@ def test_a_node_that_exits_is_named_and_restarted(nodes: Nodes, watch: Any) -> N
     told: list[tuple[str, str]] = []
     found = watch(exited=lambda node, text: told.append((node, text)))
     nodes.states["west"] = NodeState.EXITED
-    until(lambda: "restarted" in found.summary(), "the restart")
+    wait_until(lambda: "restarted" in found.summary(), "the restart")
     assert told == [("west", "west exited by itself with code 3 (out of cheese)")]
     assert found.summary() == f"{told[0][1]} and was restarted by its policy"
     assert found.down("west") == found.down("east") == ""
@@ -82,7 +82,7 @@ def test_the_next_fault_waits_for_a_node_that_is_being_restarted(nodes: Nodes, w
     nodes.states["west"] = NodeState.EXITED
     waiting = threading.Thread(target=found.settle, args=(30,))
     waiting.start()
-    until(lambda: bool(found.exits), "the exit to be seen")
+    wait_until(lambda: bool(found.exits), "the exit to be seen")
     assert waiting.is_alive()
     ready.set()
     waiting.join()
@@ -98,7 +98,7 @@ def test_a_node_without_a_policy_stays_down(nodes: Nodes, watch: Any) -> None:
     away: set[str] = set()
     found = watch(away=away.__contains__, exited=lambda node, text: away.add(node))
     nodes.states["west"] = NodeState.EXITED
-    until(lambda: bool(found.down("west")), "the exit to be seen")
+    wait_until(lambda: bool(found.down("west")), "the exit to be seen")
     assert found.down("west") == "west exited by itself with code 3 (out of cheese)"
     assert len(found.exits) == 1
 
@@ -108,15 +108,15 @@ def test_a_node_that_somebody_else_restarted_at_once_is_named(nodes: Nodes, watc
     asked = threading.Event()
     nodes.started_at = lambda name: (asked.set(), str(nodes.lives[name]))[1]  # type: ignore[method-assign]
     found = watch()
-    until(asked.is_set, "the first look")
-    until(lambda: not asked.clear() and asked.wait(5), "the second look, when the first is over")
+    wait_until(asked.is_set, "the first look")
+    wait_until(lambda: not asked.clear() and asked.wait(5), "the second look, when the first is over")
     nodes.lives["east"] += 1
-    until(lambda: "east exited by itself" in found.summary(), "the exit to be seen")
+    wait_until(lambda: "east exited by itself" in found.summary(), "the exit to be seen")
 
 
 def test_a_node_that_a_fault_has_ended_did_not_exit_by_itself(nodes: Nodes, watch: Any) -> None:
     asked: list[str] = []
     found = watch(away=lambda node: (asked.append(node), node == "west")[1])
     nodes.states["west"] = NodeState.EXITED
-    until(lambda: asked.count("west") >= 3, "three looks")
+    wait_until(lambda: asked.count("west") >= 3, "three looks")
     assert found.exits == []

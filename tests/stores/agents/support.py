@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -22,15 +20,6 @@ def seed_class() -> Any:
     names: dict[str, Any] = {}
     exec(compile(source, str(SEED), "exec"), names)  # noqa: S102  # the program under test
     return names["DistributedAgent"]
-
-
-def until(true: Callable[[], Any], what: str, seconds: float = 60.0) -> Any:
-    """The first true value of `true()`; fails with `what` after `seconds`."""
-    end = time.monotonic() + seconds
-    while not (value := true()):
-        assert time.monotonic() < end, f"within {seconds} s there was not: {what}"
-        time.sleep(0.02)
-    return value
 
 
 def _may_mount() -> bool:

@@ -19,9 +19,10 @@ from laila.errors import ArtifactNotFound
 from laila.stores.agents import DistributedAgent
 from laila.stores.agents.liveness import Heartbeat, note
 from laila.stores.shared import store_directory
-from tests.stores.agents.support import ids, until
+from tests.stores.agents.support import ids
 from tests.stores.shared.child import Child, run
 from tests.support.clock import ManualClock
+from tests.support.waiting import wait_until
 
 Make = Callable[..., DistributedAgent]
 
@@ -106,7 +107,7 @@ def test_beats_in_the_background(make: Make) -> None:
     for _ in range(10):
         clock.advance(300)
         assert statuses(reader) == {"worker-1": "active"}
-        until(lambda: ages(reader)["worker-1"] < 150, "the next beat")
+        wait_until(lambda: ages(reader)["worker-1"] < 150, "the next beat")
     assert agent.trouble is None
     agent.close()
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("laila-heart")]
@@ -119,7 +120,7 @@ def test_each_agent_has_its_own_expiry(make: Make) -> None:
     make("short", expiry=0.3).register()
     make("long", expiry=100).register()
     reader = make("reader", expiry=50)
-    until(lambda: statuses(reader) == {"long": "active", "short": "expired"}, "expiry of the short one")
+    wait_until(lambda: statuses(reader) == {"long": "active", "short": "expired"}, "expiry of the short one")
 
 
 def test_heartbeat_before_registering(make: Make) -> None:
@@ -150,13 +151,13 @@ def test_clocks_hours_apart(shared: Path, make: Make, tmp_path: Path) -> None:
             clock.advance(60)
             assert {name: seen_by(name) for name in hours} == dict.fromkeys(hours, alive)
             assert len(make("fresh").get_active_agents()) == 3
-            until(lambda: max(ages(reader).values()) < 30, "a beat of each")
+            wait_until(lambda: max(ages(reader).values()) < 30, "a beat of each")
         for dead in ("ahead", "behind"):
             children[dead].process.kill()
             children[dead].process.wait(60)
         for _ in range(4):
             clock.advance(60)
-            until(lambda: ages(reader)["right"] < 30, "a beat of the living one")
+            wait_until(lambda: ages(reader)["right"] < 30, "a beat of the living one")
         assert ids(reader.get_active_agents()) == ["right"]
         assert ids(make("fresh").get_active_agents()) == ["right"]
         assert seen_by("right") == alive.replace("'active'", "'expired'", 2)
@@ -168,7 +169,7 @@ def test_file_times_decide_nothing_while_agents_beat(make: Make, shared: Path) -
     reader = make("reader")
     make("alive").start_heartbeat(0.2)
     # A new reader knows only what is published, which is behind the clock of this one.
-    until(lambda: (age := ages(reader))["dead"] - age["alive"] > 0.5, "a beat after the expiry")
+    wait_until(lambda: (age := ages(reader))["dead"] - age["alive"] > 0.5, "a beat after the expiry")
     now = time.time()
     for hours in (5, -5):
         for path in (shared / "agents").iterdir():
@@ -245,19 +246,19 @@ def test_trouble_is_told_and_passes(make: Make, shared: Path) -> None:
     with agent._mutex:  # a beat between the two would make the file again
         beat.unlink()
         beat.mkdir()
-    until(lambda: agent.trouble is not None, "trouble")
+    wait_until(lambda: agent.trouble is not None, "trouble")
     assert "worker-1.beat" in str(agent.trouble)
     beat.rmdir()
-    until(lambda: agent.trouble is None, "no trouble")
+    wait_until(lambda: agent.trouble is None, "no trouble")
 
 
 def test_heart_stops_when_the_agent_is_gone(make: Make, nodes: object) -> None:
     """Deregistered by another program of the same node: the heart notices and ends."""
     agent = make("worker-1", expiry=0.6).start_heartbeat(0.05)
     make("worker-1").deregister()
-    until(lambda: agent.trouble is not None, "the heart noticed")
+    wait_until(lambda: agent.trouble is not None, "the heart noticed")
     assert isinstance(agent.trouble, ArtifactNotFound)
-    until(lambda: "beating" not in repr(agent), "the heart ended")
+    wait_until(lambda: "beating" not in repr(agent), "the heart ended")
     assert statuses(agent) == {"worker-1": "gone"}
 
 

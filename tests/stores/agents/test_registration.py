@@ -36,8 +36,9 @@ from laila.stores.agents.records import Registration
 from laila.stores.agents.signed_files import FencedHold
 from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, assess, keep
 from tests.stores.agents.conftest import Nodes
-from tests.stores.agents.support import flip, ids, mounts, seed_class, until
+from tests.stores.agents.support import flip, ids, mounts, seed_class
 from tests.stores.shared.child import at_once, run
+from tests.support.waiting import wait_until
 
 Make = Callable[..., DistributedAgent]
 
@@ -178,7 +179,7 @@ def test_a_name_is_free_after_expiry(make: Make, nodes: Nodes) -> None:
     first = make("worker-1", expiry=0.3, **nodes.options(0))
     first.register()
     second = make("worker-1", **nodes.options(1))
-    until(lambda: statuses(second) == {"worker-1": "expired"}, "expiry")
+    wait_until(lambda: statuses(second) == {"worker-1": "expired"}, "expiry")
     second.register()
     with pytest.raises(Denied, match="took the id over"):
         first.heartbeat()
@@ -359,7 +360,7 @@ def test_lock_held_by_somebody_else(make: Make, shared: Path) -> None:
         agent.heartbeat()
         return ids(seed_class()("r", str(shared)).get_active_agents()) == ["worker-1", "worker-2"]
 
-    until(taken_in, "the second agent in the summary")
+    wait_until(taken_in, "the second agent in the summary")
 
 
 def test_locks_by_address(make: Make, shared: Path, tmp_path: Path) -> None:
@@ -531,7 +532,7 @@ def test_forgotten_agent_leaks_nothing(shared: Path) -> None:
             gc.collect()  # it also finds what other tests of this process have left
             return [one.category for one in caught if "worker-1" in str(one.message)]
 
-        until(ours, "a warning")
+        wait_until(ours, "a warning")
     assert ours() == [ResourceWarning]
 
 

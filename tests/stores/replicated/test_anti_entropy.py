@@ -23,6 +23,7 @@ from laila.stores.replicated.repair.anti_entropy import AntiEntropyWorker
 from laila.stores.replicated.repair.hinted_handoff import EVERYTHING, Hints
 from laila.stores.replicated.repair.repair import Repair
 from tests.stores.replicated.cluster import STORE, Cluster, cluster
+from tests.support.waiting import wait_until
 
 A, B, C = (f"{number:032x}" for number in range(3))
 NEVER = 10_000.0
@@ -82,13 +83,6 @@ def house(tmp_path: Path) -> Iterator[House]:
                 crowd.close()
 
 
-def eventually(condition: Callable[[], object], what: str = "it did not come about") -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end, what
-        time.sleep(0.01)
-
-
 def compared(worker: AntiEntropyWorker, times: int = 1) -> bool:
     return bool(worker.status()["comparisons"] >= times)
 
@@ -102,7 +96,7 @@ def test_replicas_come_to_agree_by_themselves(house: House) -> None:
     house.plant("plan", 2, A, B)
     house.plant("list", 1, C)
     worker = house.worker()
-    eventually(lambda: compared(worker))
+    wait_until(lambda: compared(worker))
     assert house.same()
     status = worker.status()
     assert (status["repairs"], status["failures"], status["trouble"]) == (3, 0, None)
@@ -111,18 +105,18 @@ def test_replicas_come_to_agree_by_themselves(house: House) -> None:
 
 def test_it_goes_on_comparing(house: House) -> None:
     worker = house.worker(interval=0.05)
-    eventually(lambda: compared(worker, 2))
+    wait_until(lambda: compared(worker, 2))
     house.plant("plan", 1, B)
-    eventually(house.same)
+    wait_until(house.same)
 
 
 def test_it_pays_what_is_owed_as_soon_as_the_replica_answers(house: House) -> None:
     """Without comparing: nobody calls it, and the interval is long."""
     worker = house.worker()
-    eventually(lambda: compared(worker))
+    wait_until(lambda: compared(worker))
     house.plant("plan", 1, A, B)
     worker.record_hint(C, "plan")
-    eventually(lambda: not house.hints.pending())
+    wait_until(lambda: not house.hints.pending())
     assert house.sequence(C, "plan") == 1
     assert worker.status()["comparisons"] == 1
 
@@ -131,33 +125,33 @@ def test_it_converges_after_a_replica_returns(house: House) -> None:
     worker = house.worker(interval=1.0)
     house.cluster.replicas[C].down(Unreachable("it is not there"))
     worker.wake()
-    eventually(lambda: "it is not there" in str(worker.status()["trouble"]))
+    wait_until(lambda: "it is not there" in str(worker.status()["trouble"]))
     for number in range(20):
         house.plant(f"name-{number}", 1, A, B)
         worker.record_hint(C, f"name-{number}")
     assert of(worker, C)["owed"] == 20
     house.cluster.replicas[C].up()
-    eventually(lambda: not house.hints.pending())
+    wait_until(lambda: not house.hints.pending())
     assert house.same()
-    eventually(lambda: worker.status()["trouble"] is None)
+    wait_until(lambda: worker.status()["trouble"] is None)
 
 
 def test_it_tries_at_once_when_it_is_told_that_a_replica_is_back(house: House) -> None:
     worker = house.worker()
-    eventually(lambda: compared(worker))
+    wait_until(lambda: compared(worker))
     replica = house.cluster.replicas[C]
     replica.down(Unreachable("it is not there"))
     house.plant("plan", 1, A, B)
     worker.record_hint(C, "plan")
-    eventually(lambda: C in worker._tries and worker._tries[C][0] >= 2, "it did not wait longer and longer")
+    wait_until(lambda: C in worker._tries and worker._tries[C][0] >= 2, "it did not wait longer and longer")
     with worker._mutex:
         worker._tries[C] = (NEVER, time.monotonic() + NEVER)
     replica.up()
     assert house.hints.pending()
     worker.wake(C)
-    eventually(lambda: not house.hints.pending())
+    wait_until(lambda: not house.hints.pending())
     assert house.sequence(C, "plan") == 1
-    eventually(lambda: compared(worker, 2), "who was away may have missed more than what was owed here")
+    wait_until(lambda: compared(worker, 2), "who was away may have missed more than what was owed here")
 
 
 def test_debts_of_a_process_that_died_are_paid(house: House) -> None:
@@ -165,7 +159,7 @@ def test_debts_of_a_process_that_died_are_paid(house: House) -> None:
     house.hints.record_hint(C, "plan")
     house.hints.take(C)  # and then it was killed
     house.worker(mine={A})  # so that only what is owed brings it to C
-    eventually(lambda: not house.hints.pending())
+    wait_until(lambda: not house.hints.pending())
     assert house.sequence(C, "plan") == 1
 
 
@@ -174,12 +168,12 @@ def test_everything_owed_is_a_comparison(house: House) -> None:
     house.plant("plan", 1, A, B)
     house.hints.record_hint(C, "another")
     worker = house.worker(mine={A})
-    eventually(lambda: not house.hints.pending())
+    wait_until(lambda: not house.hints.pending())
     assert house.sequence(C, "plan") == 1
     house.cluster.replicas[C].down(Unreachable("it is not there"))
     house.hints.record_hint(C, "another")
     worker.wake()
-    eventually(lambda: C in worker._tries)
+    wait_until(lambda: C in worker._tries)
     assert house.hints.pending() == {C: [EVERYTHING]}
     assert of(worker, C)["owed"] == "everything"
 
@@ -190,34 +184,34 @@ def test_what_could_not_be_paid_is_still_owed(house: House) -> None:
     house.cluster.replicas[C].faults["put"] = StorageError("no space left")
     worker = house.worker(mine={A})
     worker.record_hint(C, "plan")
-    eventually(lambda: worker.status()["failures"])
+    wait_until(lambda: worker.status()["failures"])
     worker.wake(C)
-    eventually(lambda: worker.status()["failures"] >= 2)
+    wait_until(lambda: worker.status()["failures"] >= 2)
     assert house.hints.pending() == {C: ["plan"]}
     house.cluster.replicas[C].up()
     worker.wake(C)
-    eventually(lambda: not house.hints.pending())
+    wait_until(lambda: not house.hints.pending())
     assert house.sequence(C, "plan") == 1
 
 
 def test_debts_to_who_is_no_member_are_dropped(house: House) -> None:
     house.hints.record_hint("f" * 32, "plan")
     house.worker()
-    eventually(lambda: not house.hints.pending())
+    wait_until(lambda: not house.hints.pending())
 
 
 def test_each_node_pulls_for_its_own_replica(house: House) -> None:
     """So three nodes do not all put the same to the same one."""
     house.plant("plan", 1, A)
     worker = house.worker(mine={B})
-    eventually(lambda: compared(worker))
+    wait_until(lambda: compared(worker))
     assert [house.sequence(id, "plan") for id in (A, B)] == [1, 1]
 
 
 def test_a_neighbour_without_a_keeper_is_seen_to_now_and_then(house: House) -> None:
     house.plant("old", 1, A, B)
     worker = house.worker(mine={A}, interval=0.05)
-    eventually(lambda: compared(worker, 5))
+    wait_until(lambda: compared(worker, 5))
     assert house.same()
 
 
@@ -226,7 +220,7 @@ def test_nodes_that_keep_the_same_store_at_the_same_time(house: House) -> None:
         house.plant(f"name-{number}", 1, (A, B, C)[number % 3])
     for id in (A, B, C):
         house.worker(mine={id}, interval=0.2, hints=Hints(house.folder / f"hints-{id}"))
-    eventually(house.same)
+    wait_until(house.same)
     assert all(house.sequence(id, f"name-{number}") == 1 for id in (A, B, C) for number in range(30))
 
 
@@ -236,10 +230,10 @@ def test_a_replica_that_lost_everything_is_rebuilt(house: House) -> None:
     house.cluster.rebuilding.add(C)
     told: list[int] = []
     worker = house.worker(lambda: told.append(1), mine={C})
-    eventually(lambda: not house.cluster.replicas[C].stamp().rebuilding)
+    wait_until(lambda: not house.cluster.replicas[C].stamp().rebuilding)
     assert house.sequence(C, "plan") == 1
-    eventually(lambda: told)
-    eventually(lambda: worker.status()["comparisons"])  # and it goes on
+    wait_until(lambda: told)
+    wait_until(lambda: worker.status()["comparisons"])  # and it goes on
 
 
 def test_it_reads_the_bytes_at_rest_and_mends_what_is_damaged(house: House, tmp_path: Path) -> None:
@@ -252,13 +246,13 @@ def test_it_reads_the_bytes_at_rest_and_mends_what_is_damaged(house: House, tmp_
     file.write_bytes(raw)
     os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
     worker = house.worker(scrub_every=1.0, state=tmp_path / "state")
-    eventually(lambda: worker.status()["scrubs"])
+    wait_until(lambda: worker.status()["scrubs"])
     assert house.sequence(B, "name-3") == 1
     assert house.cluster.replicas[B].replica.check("name-3", 1).valid
     worker.close()
     # Another one knows when that was, and does not begin anew.
     later = house.worker(scrub_every=NEVER, state=tmp_path / "state")
-    eventually(lambda: compared(later))
+    wait_until(lambda: compared(later))
     assert later._due["scrub"] - time.monotonic() > NEVER / 2
 
 
@@ -266,7 +260,7 @@ def test_only_its_own_replica_is_scrubbed(house: House) -> None:
     for number in range(5):
         house.plant(f"name-{number}", 1, A, B, C)
     worker = house.worker(mine={B}, scrub_every=1.0)
-    eventually(lambda: worker.status()["scrubs"])
+    wait_until(lambda: worker.status()["scrubs"])
     calls = [house.cluster.replicas[id].calls.get("scrub", 0) for id in (A, B, C)]
     assert calls[0] == calls[2] == 0
     assert calls[1] >= 1
@@ -274,7 +268,7 @@ def test_only_its_own_replica_is_scrubbed(house: House) -> None:
 
 def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureFixture) -> None:
     worker = house.worker(interval=0.05)
-    eventually(lambda: compared(worker))
+    wait_until(lambda: compared(worker))
 
     def broken(*values: Any, **named: Any) -> NoReturn:
         raise RuntimeError("nobody expected this")
@@ -284,25 +278,25 @@ def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureF
     with caplog.at_level(logging.WARNING, "laila.stores.replicated"):
         repair.run = broken  # type: ignore[method-assign]
         worker.wake()
-        eventually(lambda: "nobody expected this" in str(worker._troubles))
-        eventually(  # it is logged after it is noted
+        wait_until(lambda: "nobody expected this" in str(worker._troubles))
+        wait_until(  # it is logged after it is noted
             lambda: any("nobody expected this" in str(getattr(one, "reason", "")) for one in caplog.records)
         )
         assert worker._thread.is_alive()
     repair.run = run  # type: ignore[method-assign]
     house.plant("plan", 1, A)
     worker.wake()
-    eventually(lambda: house.same() and worker.status()["trouble"] is None)
+    wait_until(lambda: house.same() and worker.status()["trouble"] is None)
 
 
 def test_it_ends_within_seconds_also_when_a_replica_hangs(house: House) -> None:
     house.plant("plan", 1, A, B)
     worker = house.worker()
-    eventually(lambda: compared(worker))
+    wait_until(lambda: compared(worker))
     house.cluster.replicas[C].hold()
     asked = house.cluster.replicas[C].calls["stamp"]
     worker.wake()
-    eventually(lambda: house.cluster.replicas[C].calls["stamp"] > asked)
+    wait_until(lambda: house.cluster.replicas[C].calls["stamp"] > asked)
     started = time.monotonic()
     worker.close()
     assert time.monotonic() - started < 60

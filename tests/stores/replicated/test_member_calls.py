@@ -15,8 +15,8 @@ from laila.stores.replicated.model.configuration import SignedMembership
 from laila.stores.replicated.model.replica import Begun
 from laila.stores.replicated.model.versions import Suspect
 from laila.stores.replicated.register.member_calls import MemberCalls
-from tests.peering.support import until
 from tests.stores.replicated.served_replica import TRUST, Served, membership, served, version
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -31,7 +31,7 @@ def result(begun: Begun[Any] | None) -> Any:
     """No thread waits on the link for it."""
     assert begun is not None
     begun.future.detach()
-    until(lambda: begun.future.done, 60)
+    wait_until(lambda: begun.future.done, timeout=60)
     return begun.result()
 
 
@@ -63,5 +63,5 @@ def test_nothing_is_begun_without_a_link(link: Served) -> None:
     link.peer.stamp()
     assert result(link.peer.begin_stat("a", 0)) == [None]
     link.client.communication.remove_peer(link.server.global_id)
-    until(lambda: not link.peer._peer.connected, 60)  # type: ignore[union-attr]
+    wait_until(lambda: not link.peer._peer.connected, timeout=60)  # type: ignore[union-attr]
     assert link.peer.begin_stat("a", 0) is None

@@ -22,9 +22,9 @@ from laila.errors import MembershipBusy, MixedReplicas
 from laila.maif import create_maif
 from laila.stores.replicated.members.bootstrap import MembershipDiffers
 from laila.stores.replicated.store import ReplicatedStore
-from tests.peering.support import until
 from tests.support.effort import amount
 from tests.support.forked import Forked
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -197,7 +197,7 @@ def test_killed_changers_lose_nothing(tmp_path: Path) -> None:
             store.resume_change()
             assert store.view.next == ()
             assert store.view.number in (before, before + 2), words
-        until(lambda: traffic.wrong or min(traffic.saves, traffic.loads) > 20, PATIENCE)
+        wait_until(lambda: traffic.wrong or min(traffic.saves, traffic.loads) > 20, timeout=PATIENCE)
     assert not traffic.wrong
     assert killed
     assert resumed

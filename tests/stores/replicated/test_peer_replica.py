@@ -42,7 +42,7 @@ from laila.stores.replicated.remote import replica_service as service_module
 from laila.stores.replicated.remote.peer_replica import TRIES, PeerReplica
 from laila.stores.replicated.remote.replica_service import ReplicaService
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
-from tests.peering.support import SECRET, node, until
+from tests.peering.support import SECRET, node
 from tests.stores.replicated import test_directory_replica as directory_suite
 from tests.stores.replicated.served_replica import (
     CALM,
@@ -56,6 +56,7 @@ from tests.stores.replicated.served_replica import (
     version,
 )
 from tests.stores.replicated.versions import clear_suspect
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -317,7 +318,7 @@ def test_damage_is_found_set_aside_and_healed_over_the_link(
     clear_suspect(link.peer, None, "e")
     for copy in copies.values():
         copy.close()
-    until(lambda: len(link.service.under_way._items) == 0, 60)
+    wait_until(lambda: len(link.service.under_way._items) == 0, timeout=60)
 
 
 def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -329,7 +330,7 @@ def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pyte
     assert next(scrub)[0] == "a"
     assert len(link.service.under_way._items) == 1
     scrub.close()  # type: ignore[attr-defined]  # a generator
-    until(lambda: len(link.service.under_way._items) == 0, 60)
+    wait_until(lambda: len(link.service.under_way._items) == 0, timeout=60)
 
 
 # ---- what changes, and what goes away, in the middle ----
@@ -379,7 +380,7 @@ def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
     with pytest.raises(ArtifactCorrupt):
         link.peer.fetch("a", 0)
     assert begun == TRIES
-    until(lambda: len(link.service.under_way._items) == 0, 60)
+    wait_until(lambda: len(link.service.under_way._items) == 0, timeout=60)
 
 
 def test_a_copy_that_was_dropped_there_is_begun_again_but_not_for_ever(link: Served) -> None:
@@ -439,7 +440,7 @@ def test_a_peer_that_is_killed_in_the_middle_of_an_upload_leaves_nothing(tmp_pat
             child.kill()
             child.wait(120)
         go_on.set()
-        until(lambda: len(link.service.under_way._items) == 0, 120)
+        wait_until(lambda: len(link.service.under_way._items) == 0, timeout=120)
         assert sorted(path for path in link.directory.rglob("*") if path.is_file()) == files
         assert link.replica.stat(["a"], 0) == [None]
 
@@ -538,7 +539,9 @@ def test_who_is_told_to_come_back_comes_back(link: Served) -> None:
         thread.start()
     for _ in range(service_module.LOOKS):
         assert inside.acquire(timeout=120)
-    until(lambda: len(asked) > len(threads) + 1, 120, "the others were sent away, and asked again")
+    wait_until(
+        lambda: len(asked) > len(threads) + 1, timeout=120, what="the others were sent away, and asked again"
+    )
     release.set()
     for thread in threads:
         thread.join(120)
@@ -548,7 +551,7 @@ def test_who_is_told_to_come_back_comes_back(link: Served) -> None:
 def test_a_relayed_node_serves_as_well(link: Served) -> None:
     with node("far", limits=CALM) as (far, _):
         via = far.peers[far.communication.add_tcpip_peer("127.0.0.1", link.port, SECRET)]
-        until(lambda: "client" in {peer.name for peer in link.server.peers.values()}, 60)
+        wait_until(lambda: "client" in {peer.name for peer in link.server.peers.values()}, timeout=60)
         link.client.services.offer(SERVICE, link.service)
         replica = PeerReplica("laila://client/store", lambda: via.at("client"), SERVICE, trust=TRUST)
         with version("a", size=9 * MIB) as copy:

@@ -41,6 +41,7 @@ from laila.stores.replicated.register import quorum_register, quorum_rounds, sha
 from laila.stores.replicated.register.quorum_register import PAUSES
 from laila.stores.replicated.remote.peer_replica import Unavailable
 from tests.stores.replicated.cluster import Client, Cluster, cluster
+from tests.support.waiting import wait_until
 
 A, B, C = (f"{number:032x}" for number in range(3))
 
@@ -61,14 +62,6 @@ def three(tmp_path: Path, signer: Signer, trust: TrustSet) -> Iterator[Cluster]:
         yield made
 
 
-def eventually(condition: object, what: str) -> None:
-    assert callable(condition)
-    end = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < end, what
-        time.sleep(0.01)
-
-
 def test_what_was_saved_is_loaded_and_all_replicas_have_the_same_bytes(three: Cluster) -> None:
     client = three.client()
     assert client.load("plan") is None
@@ -84,7 +77,7 @@ def test_a_minority_may_be_away(three: Cluster) -> None:
     three.replicas[B].down(Unreachable("it is away"))
     client.save("plan", "one")
     assert client.text("plan") == "one"
-    eventually(lambda: client.owed == {(B, "plan")}, "what the one that is away is owed")
+    wait_until(lambda: client.owed == {(B, "plan")}, "what the one that is away is owed")
     three.replicas[B].up()
     three.replicas[A].down(StorageError("its disk broke", reason="EIO"))
     assert client.text("plan") == "one"
@@ -245,7 +238,7 @@ def test_a_damaged_replica_is_read_around_and_healed(three: Cluster) -> None:
         for id in {A, B, C} - {damaged}:
             three.replicas[id].up()
         good = three.file(next(iter({A, B, C} - {damaged})), "plan")
-        eventually(
+        wait_until(
             lambda path=path, good=good: (  # type: ignore[misc]
                 three.client().text("plan") and path.exists() and path.read_bytes() == good.read_bytes()
             ),
@@ -286,12 +279,12 @@ def test_a_replica_that_went_back_is_told_so(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "two")
     three.replicas[A].calls.clear()
-    eventually(lambda: three.file(A, "plan").read_bytes() != old, "the second version is there")
+    wait_until(lambda: three.file(A, "plan").read_bytes() != old, "the second version is there")
     three.replicas[A].faults = {"stat": lambda method, names, number: [_stand_of(old, three.trust)]}
     three.replicas[A].faults["fetch"] = lambda method, name, number: VersionFile.of_bytes(
         "plan", old, three.trust
     )
-    eventually(
+    wait_until(
         lambda: client.text("plan") == "two" and three.replicas[A].calls.get("mark_suspect"), "it was told"
     )
     three.replicas[B].down(Unavailable("away"))
@@ -361,7 +354,7 @@ def test_a_replica_that_missed_a_forget_is_owed_it_and_healed(three: Cluster) ->
 
     assert not gone()
     # A load that had its quorum before this replica answered leaves it alone; the next one finds it.
-    eventually(lambda: three.client().load("plan") is None and gone(), "a reader heals the replica")
+    wait_until(lambda: three.client().load("plan") is None and gone(), "a reader heals the replica")
 
 
 @pytest.mark.parametrize("full", [(1, 2), (3, 4)], ids=["most old members", "most next members"])
@@ -540,7 +533,7 @@ def test_an_unsure_replica_counts_again_after_it_was_given_the_newest(three: Clu
         assert client.text("plan") == "one"
         return isinstance(three.replicas[A].replica.stat(["plan"], 1)[0], VersionInfo)
 
-    eventually(counts, "it counts again")
+    wait_until(counts, "it counts again")
 
 
 def test_a_replica_that_acknowledges_a_save_with_an_older_version_does_not_count(three: Cluster) -> None:
@@ -638,7 +631,7 @@ def test_a_replica_is_told_once_that_it_went_back(three: Cluster) -> None:
     old = three.file(A, "plan").read_bytes()
     client = three.client()
     client.save("plan", "two")
-    eventually(
+    wait_until(
         lambda: client.register.calls.acknowledged.get((A, "plan")), "it acknowledged the second version"
     )
     three.replicas[A].calls.clear()
@@ -652,8 +645,8 @@ def test_a_replica_is_told_once_that_it_went_back(three: Cluster) -> None:
         return [_stand_of(old, three.trust)]
 
     three.replicas[A].faults = {"stat": went_back, "fetch": went_back}
-    eventually(lambda: client.text("plan") == "two" and told.get("mark_suspect"), "it was told")
-    eventually(
+    wait_until(lambda: client.text("plan") == "two" and told.get("mark_suspect"), "it was told")
+    wait_until(
         lambda: (
             client.text("plan") == "two"
             and isinstance(three.replicas[A].replica.stat(["plan"], 1)[0], VersionInfo)
@@ -685,7 +678,7 @@ def test_a_load_does_not_return_before_a_majority_has_what_it_returns(three: Clu
     loaded: list[str | None] = []
     loading = threading.Thread(target=lambda: loaded.append(three.client(timeout=60).text("plan")))
     loading.start()
-    eventually(lambda: three.replicas[B].calls.get("put", 0) > 1, "it puts what it read")
+    wait_until(lambda: three.replicas[B].calls.get("put", 0) > 1, "it puts what it read")
     loading.join(0.5)
     assert not loaded  # it has the bytes, and must not show them yet
     holding.set()
@@ -713,7 +706,7 @@ def reader(three: Cluster, monkeypatch: pytest.MonkeyPatch) -> Client:
     three.replicas[C].remote = True  # type: ignore[misc]  # so it is not asked for the bytes
     assert client.text("plan") == "plan 1"
     client.register.newest("plan")
-    eventually(lambda: three.replicas[C].calls.get("stat") == 2, "all calls have begun")
+    wait_until(lambda: three.replicas[C].calls.get("stat") == 2, "all calls have begun")
     for replica in three.replicas.values():
         replica.calls.clear()
     three.replicas[C].up()
@@ -792,9 +785,9 @@ def test_a_name_that_cannot_be_stored_fails_no_other_name_of_its_round(three: Cl
     puts = client.register.rounds._puts
     with ThreadPoolExecutor(4) as pool:
         pool.submit(client.save, "first", "text")
-        eventually(lambda: calls(three, "put") == 3, "the first round runs")
+        wait_until(lambda: calls(three, "put") == 3, "the first round runs")
         saves = {name: pool.submit(client.save, name, name) for name in ("a", "bad", "z")}
-        eventually(lambda: puts._next is not None and len(puts._next.questions) == 3, "the others wait")
+        wait_until(lambda: puts._next is not None and len(puts._next.questions) == 3, "the others wait")
         go.set()
     assert isinstance(saves["bad"].exception(), QuorumLost)
     assert [saves[name].exception() or three.client().text(name) for name in "az"] == ["a", "z"]

@@ -33,8 +33,8 @@ from laila.stores.replicated.remote import replica_service as service_module
 from laila.stores.replicated.remote.replica_messages import BUFFERS, BYTES, OPERATIONS
 from laila.stores.replicated.remote.replica_service import FOR_EACH, SCRUBS, ReplicaService, UnderWay
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
-from tests.peering.support import until
 from tests.stores.replicated.served_replica import STORE, TRUST, bytes_of, membership, version
+from tests.support.waiting import wait_until
 
 PEER = Caller("11111111-1111-5111-8111-111111111111", "one")
 OTHER = Caller("22222222-2222-5222-8222-222222222222", "two")
@@ -308,7 +308,7 @@ def test_what_nobody_touches_is_dropped_by_itself(replica: DirectoryReplica) -> 
             upload = begun(service, next_)
         loan = ask(service, "fetch", name="a", number=0)["loan"]
         run = ask(service, "scrub")["run"]
-    until(lambda: len(service.under_way._items) == 0, 120)
+    wait_until(lambda: len(service.under_way._items) == 0, timeout=120)
     for word, token in (("end", {"upload": upload}), ("return", {"loan": loan}), ("scrub", {"run": run})):
         with pytest.raises(Closed, match="begin again"):
             ask(service, word, number=0, **token)
@@ -322,7 +322,9 @@ def test_what_a_peer_leaves_is_dropped_when_it_is_gone(replica: DirectoryReplica
         begun(service, copy)
         token = sent(service, copy, OTHER)
         here.remove(PEER.node_id)
-        until(lambda: len(service.under_way._items) == 1, 50, "before it is idle for long enough")
+        wait_until(
+            lambda: len(service.under_way._items) == 1, timeout=50, what="before it is idle for long enough"
+        )
         assert ask(service, "end", asker=OTHER, upload=token, number=0)
     service.close()
 
@@ -402,7 +404,7 @@ def test_a_dead_disk_does_not_take_all_threads_of_the_node(
         return bool(refused)
 
     try:
-        until(another, 120)
+        wait_until(another, timeout=120)
         assert "does not answer: 12 calls" in str(refused[0])
     finally:
         release.set()

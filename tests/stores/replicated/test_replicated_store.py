@@ -15,7 +15,7 @@ import threading
 import time
 import uuid
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +48,7 @@ from laila.stores.replicated.storage.directory_layout import DirectoryLayout
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from tests.peering.support import SECRET, node
+from tests.support.waiting import wait_until
 
 THREE = ("primary", "backup1", "backup2")
 
@@ -60,13 +61,6 @@ def artifact(text: str) -> Artifact:
 
 def text(loaded: Artifact) -> str:
     return str(loaded.get_content_list()[0]["text"])
-
-
-def eventually(condition: Callable[[], object], what: str) -> None:
-    end = time.monotonic() + 40
-    while not condition():
-        assert time.monotonic() < end, what
-        time.sleep(0.02)
 
 
 def remove(place: str) -> None:
@@ -321,7 +315,7 @@ def test_a_disk_that_is_exchanged_while_programs_run_is_rebuilt(
     with pytest.raises(FileNotFoundError):
         store.load("plan-5")
     Path(places[0]).mkdir()
-    eventually(
+    wait_until(
         lambda: all(row["state"] == "ok" for row in store.status()["replicas"]), "the new disk to be rebuilt"
     )
     assert store.compare().ok
@@ -448,13 +442,13 @@ def test_a_missing_directory_is_no_blank_disk(places: list[str]) -> None:
 def test_a_store_heals_what_it_owes_by_itself(places: list[str], tmp_path: Path) -> None:
     with ReplicatedStore(places) as store:
         store.save("plan", artifact("one"))
-        eventually(lambda: all(row["valid"] for row in store.verify_replicas("plan").values()), "all have it")
+        wait_until(lambda: all(row["valid"] for row in store.verify_replicas("plan").values()), "all have it")
         away = tmp_path / "away"
         shutil.move(places[2], away)
         store.save("plan", artifact("two"))
         assert store.verify_replicas("plan")[places[2]]["error"]
         shutil.move(away, places[2])
-        eventually(
+        wait_until(
             lambda: [row["version"] for row in store.verify_replicas("plan").values()] == [2, 2, 2],
             "the one that was away is up to date",
         )
@@ -474,7 +468,7 @@ def test_what_a_replica_that_is_away_misses_is_owed_to_it(places: list[str], tmp
                 places[2]
             ]
 
-        eventually(lambda: owed() == 1, "the debt is noted")
+        wait_until(lambda: owed() == 1, "the debt is noted")
     (directory,) = tmp_path.rglob("owed")
     assert list(Hints(directory).pending().values()) == [["plan"]]  # a hint under way has another file name
 
@@ -694,7 +688,7 @@ def test_a_node_among_the_replicas_asks_itself_without_a_link(nodes: list[tuple[
     places = [f"laila://127.0.0.1:{port}/store" for _, port in nodes]
     with ReplicatedStore(places, secret=SECRET, policy=nodes[0][0], identity=nodes[0][0].identity) as store:
         store.save("plan", artifact("one"))
-        eventually(lambda: all(row["valid"] for row in store.verify_replicas("plan").values()), "all have it")
+        wait_until(lambda: all(row["valid"] for row in store.verify_replicas("plan").values()), "all have it")
         assert len(nodes[0][0].communication.links()) == 2
 
 
@@ -737,7 +731,7 @@ def test_over_peers_by_address(nodes: list[tuple[DefaultPolicy, int]], tmp_path:
         big.add_binary(bytes(range(256)) * 40_000)  # 10 MB: in pieces, and by a file on this side
         store.save("big", big)
         assert len(store.load("big").get_content_list()[0]["content"]) == 256 * 40_000
-        eventually(lambda: all(row["valid"] for row in store.verify_replicas("big").values()), "all have it")
+        wait_until(lambda: all(row["valid"] for row in store.verify_replicas("big").values()), "all have it")
         nodes[0][0].close()
         store.save("plan", artifact("two"))
         assert text(store.load("plan")) == "two"

@@ -17,7 +17,7 @@ from laila.stores.replicated.model.quorum_call import Responses
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.register import shared_rounds
 from laila.stores.replicated.register.shared_rounds import SharedRounds
-from tests.peering.support import until
+from tests.support.waiting import wait_until
 
 VIEW = Configuration("5" * 32, 1, (Member("a", "/a"),))
 
@@ -45,7 +45,7 @@ class Asking:
     def wait(self, question: str, view: Configuration = VIEW) -> Future[Any]:
         """Ask, and return when the question waits for its round."""
         future = self.ask(question, view)
-        until(lambda: question in getattr(self.rounds._next, "questions", ()), 60)
+        wait_until(lambda: question in getattr(self.rounds._next, "questions", ()), timeout=60)
         return future
 
 

@@ -24,8 +24,9 @@ from laila.stores.replicated.remote.replica_service import ReplicaService
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.store import ReplicatedStore
 from tests.peering.slow_line import SlowLine, slow_line
-from tests.peering.support import FAST, SECRET, node, until
+from tests.peering.support import FAST, SECRET, node
 from tests.stores.replicated.served_replica import ME, TRUST
+from tests.support.waiting import wait_until
 
 STALLED = 3.0
 RATE = 1_000_000
@@ -87,7 +88,7 @@ def save_everywhere(nodes: Nodes, size: int = SIZE) -> Artifact:
     saved = artifact(size)
     with nodes.open(timeout=60) as store:
         store.save("model", saved)
-        until(lambda: nodes.count("puts") == 3)
+        wait_until(lambda: nodes.count("puts") == 3)
     return saved
 
 
@@ -95,7 +96,7 @@ def test_a_slow_save_succeeds_and_so_does_a_small_one_behind_it(nodes: Nodes) ->
     with nodes.open() as store, ThreadPoolExecutor(1) as helper:
         nodes.throttle("up")
         large = helper.submit(store.save, "model", artifact())
-        until(lambda: nodes.lines[0].forwarded["up"] > RATE / 4)
+        wait_until(lambda: nodes.lines[0].forwarded["up"] > RATE / 4)
         store.save("note", artifact(10))
         assert large.result().sequence == 1
 
@@ -127,7 +128,7 @@ def test_a_given_timeout_ends_a_save_names_itself_and_stops_the_uploads(nodes: N
         ):
             store.save("model", artifact(4 * SIZE))
         nodes.throttle("up", 0)
-        until(lambda: not store._register.rounds.is_putting("model"))
+        wait_until(lambda: not store._register.rounds.is_putting("model"))
         assert nodes.count("puts") == 0
 
 
@@ -138,7 +139,7 @@ def test_a_save_whose_transfers_always_break_off_ends(nodes: Nodes) -> None:
         nodes.throttle("up")
         save = helper.submit(store.save, "model", artifact())
         for cuts in itertools.count(1):
-            until(lambda cuts=cuts: save.done() or nodes.lines[0].forwarded["up"] > cuts * RATE)
+            wait_until(lambda cuts=cuts: save.done() or nodes.lines[0].forwarded["up"] > cuts * RATE)
             if save.done():
                 break
             assert cuts < 20
@@ -186,7 +187,7 @@ def test_the_fetches_of_a_load_that_timed_out_end_on_the_nodes(
         slow_disks[0] = STALLED / 8
         with pytest.raises(QuorumLost, match="the timeout of 3 s"):
             store.load("model")
-        until(lambda: nodes.idle, 120)
+        wait_until(lambda: nodes.idle, timeout=120)
         assert nodes.count("fetches") == 0
         slow_disks[0] = 0.0
     with nodes.open(timeout=60) as store:
@@ -202,5 +203,5 @@ def test_loads_begin_no_second_upload_to_a_replica_that_is_behind(nodes: Nodes) 
         [behind] = [id for id, where in view.where.items() if f":{nodes.lines[2].port}/" in where]
         for _ in range(3):
             store._register._heal(view, "model", copy, [behind], {})
-        until(lambda: nodes.count("puts") >= 3 and nodes.idle, 120)
+        wait_until(lambda: nodes.count("puts") >= 3 and nodes.idle, timeout=120)
         assert nodes.lines[2].forwarded["up"] < 2 * SIZE

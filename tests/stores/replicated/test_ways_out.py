@@ -21,7 +21,7 @@ from laila.stores.replicated.model.versions import Suspect
 from laila.stores.replicated.storage.clones import is_clone
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.stores.replicated.faulty import Faulty
-from tests.stores.replicated.test_replicated_store import eventually
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore::laila.stores.replicated.members.bootstrap.MembershipDiffers")
 
@@ -147,7 +147,7 @@ def test_a_probe_on_a_slow_disk_is_removed_when_it_ends(
     with opened(b):
         gave_up.set()
         assert marked.wait(60)
-        eventually(lambda: not list(a.glob(".laila/suspect/*")), "the mark is removed")
+        wait_until(lambda: not list(a.glob(".laila/suspect/*")), "the mark is removed")
 
 
 def test_a_repair_that_removes_a_running_probe_does_not_make_a_copy_of_the_member(a: Path) -> None:

@@ -33,11 +33,11 @@ from laila.stores.replicated.storage import directory_replica, logged_replica, s
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.replicated.storage.write_ahead_log import DATA, INDEX
-from tests.peering.support import until
 from tests.stores.replicated import test_directory_replica
 from tests.stores.replicated.replica_conformance import found, held
 from tests.stores.replicated.versions import ME, STAMP, Author, bytes_of, clear_suspect, trust_of
 from tests.support.effort import amount
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -179,9 +179,9 @@ def test_threads_that_wait_share_one_write(
     )
     with ThreadPoolExecutor(4) as pool:
         puts = [pool.submit(node.put, author.version("b", 1), 0)]
-        until(lambda: records, 60)
+        wait_until(lambda: records, timeout=60)
         puts += [pool.submit(node.put, author.version(name, 1), 0) for name in "cde"]
-        until(lambda: len(node._log._waiting.copies) == 3, 60)
+        wait_until(lambda: len(node._log._waiting.copies) == 3, timeout=60)
         go.set()
     assert ([put.result().sequence for put in puts], records) == ([1] * 4, [1, 3])
 
@@ -191,7 +191,7 @@ def test_files_follow_by_themselves_and_at_the_end(
 ) -> None:
     monkeypatch.setattr(logged_replica, "QUIET", 0.01)
     node.put(author.version("a", 1), 0)
-    until(lambda: node._thread is None, 60)
+    wait_until(lambda: node._thread is None, timeout=60)
     assert (files(path), segments(path)) == ({"a": 1}, [])
     monkeypatch.setattr(logged_replica, "QUIET", 600.0)
     node.put(author.version("a", 2), 0)
@@ -490,8 +490,9 @@ def store_after_crash(
         store.save("old", create_maif("writer"))
         store.verify_replicas("old")
         store.save("recent", create_maif("writer"))
-        until(
-            lambda: all(states(one, ["recent"]) == "1" for one in store._members.crowd.replicas.values()), 60
+        wait_until(
+            lambda: all(states(one, ["recent"]) == "1" for one in store._members.crowd.replicas.values()),
+            timeout=60,
         )
         logs = {segment: segment.read_bytes() for place in places for segment in segments(place)}
     for number, (segment, data) in enumerate(logs.items()):

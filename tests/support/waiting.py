@@ -1,0 +1,18 @@
+"""Wait for a condition in a test, with a timeout that a busy machine does not reach."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def wait_until(condition: Callable[[], T], what: str = "", timeout: float = 60.0) -> T:
+    """Poll `condition` and return its first true result. Fail the test after `timeout` seconds, naming `what`."""
+    deadline = time.monotonic() + timeout
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"timed out after {timeout:g} s: {what or condition}"
+        time.sleep(0.02)
+    return result
