@@ -128,12 +128,12 @@ def make(words: Mapping[str, Any]) -> Any:
             raise BadValue(f"no typed value {words.get('name')!r}; there are {', '.join(TYPED)}")
         return maker()
     if kind == "small":
-        chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+        rng = random.Random(seed)  # noqa: S311  repeatable on purpose
         return {
             "seed": seed,
             "text": f"entry {seed}",
-            "noise": chance.randbytes(24),
-            "weight": chance.random(),
+            "noise": rng.randbytes(24),
+            "weight": rng.random(),
         }
     if kind not in ("array", "bytes"):
         raise BadValue(f"no kind of value {kind!r}; there are typed, small, array, bytes")

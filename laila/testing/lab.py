@@ -30,7 +30,7 @@ from laila.lab.run.steps import CheckContext, CheckFailed, Step, thresholds_for
 from laila.lab.run.trial_steps import TrialOptions
 from laila.lab.signals import undisturbed
 from laila.lab.topology import Topology
-from laila.lab.workloads.base import Who, Workload
+from laila.lab.workloads.base import ClientId, Workload
 from laila.selfcheck.steps import links
 from laila.testing.manual import ManualActions
 from laila.testing.node import Node, TrialResult
@@ -96,7 +96,7 @@ class Lab:
         with cls._starting(shape, drivers.choose(driver, shape), seed, out) as lab:
             lab.roles, lab.hooks = dict(roles or {}), dict(hooks or {})
             if trial is not None:
-                trials.well_written(lab.driver, lab._with_functions(trial))
+                trials.validate_spec(lab.driver, lab._with_functions(trial))
             lab.driver.prepare()
             with closing(lab._check_context(lab.manual.history)) as context:
                 try:
@@ -295,11 +295,11 @@ class Lab:
         made = (own.get(name) or make(name) for name in subjects)
         return subjects, tuple(trials.fresh(one, self.driver, f"{self._count}-") for one in made)
 
-    def _client(self, factory: ClientFactory, workload: Workload, who: Who) -> Client:
+    def _client(self, factory: ClientFactory, workload: Workload, client_id: ClientId) -> Client:
         try:
-            return ObjectClient(factory(self.nodes[who.node]))
+            return ObjectClient(factory(self.nodes[client_id.node]))
         except Exception as error:  # whatever the user's class raises
-            raise LabError(f"no client of {who.node}: {raised(error)}") from error
+            raise LabError(f"no client of {client_id.node}: {raised(error)}") from error
 
     def _played(self, trial: Step, folder: Path) -> TrialResult:
         with History(folder / HISTORY) as history, closing(self._check_context(history)) as context:
@@ -321,7 +321,7 @@ class Lab:
                 trouble += (
                     f"; the clients asked for {', '.join(f'port {port} of {node}' for node, port in asked)}"
                 )
-        records = tuple(context.facts.get("bites", ()))
+        records = tuple(context.facts.get("faults", ()))
         return TrialResult(said, tuple(context.judged), records, folder, self._repeat, trouble, context.facts)
 
     def _write(self, folder: Path, context: CheckContext, steps: Sequence[StepResult]) -> None:
@@ -355,7 +355,7 @@ class Lab:
             name = self.name or f"{self.topology.name}-{self.driver.run.run_id}"
             folder = run_folder.make(self.out, name)
             context = self._check_context(history)
-            context.facts["bites"] = [record.to_dict(history.began) for record in self.manual.struck]
+            context.facts["faults"] = [record.to_dict(history.began) for record in self.manual.injected]
             history.close()
             shutil.copyfile(self.driver.run.path / HISTORY, folder / HISTORY)
             self._write(folder, context, [step])

@@ -10,15 +10,24 @@ from functools import partial
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
-from laila.lab.faults import fault_journal, known, well_written
+from laila.lab.faults import fault_class, fault_journal, validate_spec
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.faults.schedule import FaultSpec, schedule
-from laila.lab.faults.turns import ScheduledFault, broken
+from laila.lab.faults.turns import ScheduledFault, run_turn
 from laila.lab.history.record import History
 from laila.lab.report.run_folder import HISTORY
 from laila.lab.run.trial import Trial
 
-_OF_TRIAL = ("ready", "left", "dying", "holders", "writers", "hurry", "spared", "idle")
+_OF_TRIAL = (
+    "wait_ready",
+    "close_clients",
+    "before_kill",
+    "holders",
+    "writers",
+    "set_full_speed",
+    "unaffected_volumes",
+    "idle",
+)
 """The fields of `FaultContext` by which faults work with the clients of a trial."""
 
 
@@ -29,19 +38,19 @@ class ManualActions:
         self.driver = driver
         self.history = History(driver.run.path / HISTORY)
         """It is copied to the evidence only if the test fails."""
-        self.struck: list[ScheduledFault] = []
+        self.injected: list[ScheduledFault] = []
         self._stopped: dict[str, FaultRecord] = {}
         """The nodes that the test has killed or paused."""
         self._trial: Trial | None = None
-        chance = random.Random(seed)  # noqa: S311  repeatable on purpose
-        self.context = FaultContext(driver, driver.topology.names, chance, ready, idle=self.idle)
+        rng = random.Random(seed)  # noqa: S311  repeatable on purpose
+        self.context = FaultContext(driver, driver.topology.names, rng, ready, idle=self.idle)
 
     def note(self, what: str, text: str, node: str = "", at: float | None = None) -> None:
         self.history.event(what, text[:300], node=node, at=at)
 
     def close(self) -> None:
         """End the fault agents, and close the history."""
-        self.context.dismiss()
+        self.context.close_agents()
         self.history.close()
 
     # -- trials
@@ -49,7 +58,7 @@ class ManualActions:
     @property
     def lasting(self) -> list[FaultRecord]:
         """The faults that are not healed."""
-        return [one for one in (*self.struck, *self._stopped.values()) if not one.healed]
+        return [one for one in (*self.injected, *self._stopped.values()) if not one.healed]
 
     def idle(self) -> set[str]:
         """The nodes that the test has ended or paused now."""
@@ -59,7 +68,7 @@ class ManualActions:
     def during(self, trial: Trial) -> Iterator[None]:
         """Tell a trial of the faults that last, and of those that begin in the block."""
         for record in self.lasting:
-            trial.struck(record)
+            trial.fault_injected(record)
         before = {name: getattr(self.context, name) for name in _OF_TRIAL}
         self._trial = trial
         for name in _OF_TRIAL:
@@ -76,8 +85,8 @@ class ManualActions:
     def need(self, specs: Sequence[FaultSpec]) -> None:
         """Raises BadConfig for a fault that is wrongly written, and LabError for one that is not possible here."""
         for spec in specs:
-            well_written(self.context, spec)
-            if why := known(spec).hindrance(self.driver, spec):
+            validate_spec(self.context, spec)
+            if why := fault_class(spec).hindrance(self.driver, spec):
                 raise LabError(f"{spec} cannot be done here: {why}")
 
     @contextmanager
@@ -93,8 +102,8 @@ class ManualActions:
         mine: list[ScheduledFault] = []
         begun = False
         try:
-            with broken(
-                self.context, turns[0], partial(self._strikes, mine=mine), worked=self._ending
+            with run_turn(
+                self.context, turns[0], partial(self._on_inject, mine=mine), before_heal=self._ending
             ) as records:
                 begun = True
                 yield [record.proof for record in records]
@@ -119,15 +128,15 @@ class ManualActions:
         if trial := self._trial:
             trial.wait_for_traffic()
 
-    def _strikes(self, record: ScheduledFault, mine: list[ScheduledFault]) -> None:
+    def _on_inject(self, record: ScheduledFault, mine: list[ScheduledFault]) -> None:
         """Record a fault, unless it could not be injected."""
         if record.entry is not None:
             mine.append(record)
-            self.struck.append(record)
+            self.injected.append(record)
             for node in record.nodes:
                 self.note("fault", record.spec, node, record.injecting)
             if trial := self._trial:
-                trial.struck(record)
+                trial.fault_injected(record)
 
     # -- nodes
 
@@ -140,7 +149,7 @@ class ManualActions:
     def kill(self, name: str) -> None:
         self.note("kill", "killed by the test", name)
         with self._stopping(name, "kill", "killed by the test"):
-            self.context.left(name)
+            self.context.close_clients(name)
             self.driver.kill(name)
 
     def pause(self, name: str) -> None:
@@ -153,7 +162,7 @@ class ManualActions:
         with self._going_on(name, "started by the test"):
             self.driver.start(name)
             if name not in fault_journal.affected(self.driver.run, fault_journal.KEEP_UNREADY):
-                self.context.ready(name)
+                self.context.wait_ready(name)
         self.note("up", "started again on the same state", name)
 
     def resume(self, name: str) -> None:
@@ -169,7 +178,7 @@ class ManualActions:
             record = FaultRecord(f"{kind}@{name}", kind, (name,), began, time.monotonic(), idle=(name,))
         record.proof, self._stopped[name] = proof, record
         if trial := self._trial:
-            trial.struck(record)
+            trial.fault_injected(record)
 
     @contextmanager
     def _going_on(self, name: str, proof: str) -> Iterator[None]:

@@ -157,5 +157,5 @@ def test_a_check_while_pods_are_replaced(cluster: Cluster, tmp_path: Path, topol
         done = lab("check", topology, "--driver", "kubernetes", *words)
     assert done.returncode == 0, done.stdout + done.stderr
     (folder,) = tmp_path.iterdir()
-    bites = json.loads((folder / "result.json").read_text())["facts"]["bites"]
-    assert sorted(record["what"] for record in bites) == sorted(faults.split(","))
+    injected_faults = json.loads((folder / "result.json").read_text())["facts"]["faults"]
+    assert sorted(record["what"] for record in injected_faults) == sorted(faults.split(","))

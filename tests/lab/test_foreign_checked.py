@@ -47,8 +47,8 @@ class Checked:
         return {(one["workload"], one["verdict"]) for one in self.result["facts"]["judgements"]}
 
     @property
-    def bites(self) -> set[str]:
-        return {record["spec"] for record in self.result["facts"]["bites"] if record["proof_of_healing"]}
+    def injected_faults(self) -> set[str]:
+        return {record["spec"] for record in self.result["facts"]["faults"] if record["proof_of_healing"]}
 
     @property
     def offenders(self) -> set[tuple[str, Any]]:
@@ -132,7 +132,7 @@ def checks(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Future[Checked
 def test_a_server_that_keeps_its_promises_is_ok(checks: dict[str, Future[Checked]], where: str) -> None:
     found = checks[where].result()
     assert found.code == 0, f"{found.result.get('sentence')}\n{found.said}"
-    assert (found.judged, found.bites) == (ALL_IS_WELL, {"kill", "pause"})
+    assert (found.judged, found.injected_faults) == (ALL_IS_WELL, {"kill", "pause"})
     counts = found.result["facts"]["trial_operations"]
     assert min(counts["register"]["ok"], counts["cas"]["ok"]) > 30
 
@@ -152,7 +152,7 @@ def test_a_server_that_forgets_what_it_acknowledged_is_illegal(checks: dict[str,
     """After the kill it is asked for what was written, and has nothing."""
     found = checks["forgets"].result()
     assert found.code == 1, f"{found.result.get('sentence')}\n{found.said}"
-    assert found.bites == {"kill"}
+    assert found.injected_faults == {"kill"}
     assert ("read", None) in found.offenders
 
 

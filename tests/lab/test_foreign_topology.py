@@ -181,8 +181,8 @@ def test_faults_bite_and_heal_and_lose_nothing(driver: Driver, spec: str) -> Non
     """Its state lies on a disk that can lose power, its programs are started with clocks that can be bent."""
     client = RemoteClient(driver.open_client(REDIS), REDIS)
     assert ask(client, "write", spec, "acknowledged").ok
-    chance = random.Random(7)  # noqa: S311  repeatable on purpose
-    context = FaultContext(driver, (REDIS,), chance, ready=driver.wait_ready)
+    rng = random.Random(7)  # noqa: S311  repeatable on purpose
+    context = FaultContext(driver, (REDIS,), rng, wait_ready=driver.wait_ready)
     fault = faults.make(context, FaultSpec.parse(spec))
     if why := type(fault).hindrance(driver):
         if os.environ.get("CI"):

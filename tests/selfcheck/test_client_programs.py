@@ -20,7 +20,7 @@ from laila.lab.run.client_programs import Programs
 from laila.lab.run.steps import CheckContext
 from laila.lab.topology import shared_volume
 from laila.lab.workloads import WORKLOADS, make
-from laila.lab.workloads.base import Who
+from laila.lab.workloads.base import ClientId
 from laila.selfcheck import clients
 from laila.selfcheck.clients.base import named, run, valued
 
@@ -181,5 +181,5 @@ def test_programs_get_more_time_to_start_where_nodes_do(
     with History(tmp_path / "history.jsonl") as history:
         programs = CheckContext(driver, history, Mock(), seed=1).programs
         for name, subject in {"register": "shared", "lock": "locks"}.items():
-            programs.start({name: subject}, make(name), Who("a", "node1", 0, 1, ("node1",)))
+            programs.start({name: subject}, make(name), ClientId("a", "node1", 0, 1, ("node1",)))
     assert limits == [seconds, seconds]

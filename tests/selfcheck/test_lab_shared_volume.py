@@ -82,7 +82,7 @@ def test_the_trial_of_a_network_volume_passes_on_a_plain_one(
     assert set(states(result).values()) == {"ok"}, result
     assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}
     holders, whole, writers = (
-        next(record for record in result.facts["bites"] if record["spec"] == spec)
+        next(record for record in result.facts["faults"] if record["spec"] == spec)
         for spec in trials.ON_A_NETWORK
     )
     assert (len(holders["nodes"]), len(whole["nodes"]), len(writers["nodes"])) == (3, 1, 3)

@@ -47,12 +47,12 @@ def three_nodes(shape: Topology | None = None) -> Iterator[FaultContext]:
     run.save()
     with drivers.make(run, shape) as driver:
         driver.prepare()
-        chance = random.Random(3)  # noqa: S311  repeatable on purpose
-        context = FaultContext(driver, shape.names, chance, ready=lambda node: healthy(driver, node))
+        rng = random.Random(3)  # noqa: S311  repeatable on purpose
+        context = FaultContext(driver, shape.names, rng, wait_ready=lambda node: healthy(driver, node))
         for name in shape.names:
             driver.start(name)
         for name in shape.names:
-            context.ready(name)
+            context.wait_ready(name)
             subprocess.run(["sync", "-f", driver.state_path(name)], check=True)
         yield context
         assert driver.remove() == []

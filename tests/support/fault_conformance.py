@@ -135,7 +135,7 @@ class FaultConformance:
                 driver.start(name)
         for name in driver.topology.names:
             if (life := driver.started_at(name) or str(driver.main_pid(name))) != self.answered.get(name):
-                context.ready(name)
+                context.wait_ready(name)
                 self.answered[name] = life
 
     # -- the promises
@@ -152,7 +152,7 @@ class FaultConformance:
                 fault.prove()
             began = time.monotonic()
             entry = fault_journal.inject(fault)
-            bitten = time.monotonic()
+            injected = time.monotonic()
             assert [one.id for one in fault_journal.open_entries(driver.run)] == [entry.id]
             proof = fault.prove()
             assert any(letter.isdigit() for letter in proof), f"no number in the proof: {proof}"
@@ -166,7 +166,7 @@ class FaultConformance:
             fault.undo(driver, entry.facts)
             over = fault.prove_healed()
             assert any(letter.isdigit() for letter in over), f"no number in the proof of healing: {over}"
-            took = f"done in {bitten - began:.3f} s, undone in {healed - healing:.3f} s"
+            took = f"done in {injected - began:.3f} s, undone in {healed - healing:.3f} s"
             print(f"\n{spec}: {proof}; {over}; {took}")
             record_property("fault", f"{spec}: {proof}; {over}; {took}")
 
@@ -210,15 +210,15 @@ def made(driver: Driver, turn: str) -> Iterator[list[Fault]]:
     try:
         yield fault_holder.made(context, turn)
     finally:
-        context.dismiss()
+        context.close_agents()
 
 
 @contextmanager
 def hurried(fault: Fault) -> Iterator[None]:
     """Its proofs give up soon."""
-    within, fault.context.within = fault.context.within, SHORT
+    within, fault.context.proof_timeout = fault.context.proof_timeout, SHORT
     yield
-    fault.context.within = within
+    fault.context.proof_timeout = within
 
 
 @contextmanager

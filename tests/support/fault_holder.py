@@ -34,7 +34,8 @@ def context_of(driver: Driver, seed: int) -> FaultContext:
     def ready(node: str) -> None:
         wait_until(lambda: _works(driver, node), 90.0, f"{node} to work again")
 
-    return FaultContext(driver, driver.topology.names, random.Random(seed), ready=ready, within=60.0)  # noqa: S311  a seed that is told
+    rng = random.Random(seed)  # noqa: S311  repeatable on purpose
+    return FaultContext(driver, driver.topology.names, rng, wait_ready=ready, proof_timeout=60.0)
 
 
 def _works(driver: Driver, node: str) -> bool:
@@ -91,7 +92,7 @@ def held(driver: Driver, text: str, seed: int, *holder: str) -> Iterator[str]:
     finally:
         for fault, entry in reversed(done):
             fault_journal.heal(fault, entry)
-        context.dismiss()
+        context.close_agents()
 
 
 def main(run_id: str, text: str, seed: str, *holder: str) -> None:

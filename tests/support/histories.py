@@ -111,14 +111,14 @@ def of_lock(state: tuple[str, int], op: Op) -> Iterator[tuple[str, int]]:
 # -- by chance ----------------------------------------------------------------------------------------------
 
 
-def some_register(chance: random.Random, size: int) -> list[Op]:
+def some_register(rng: random.Random, size: int) -> list[Op]:
     """Small, crowded, often nearly right: reads prefer values of writes that are near. Every value is written once."""
     ops: list[Op] = []
     values: list[Any] = [None]
     for number in range(size):
-        start = chance.randrange(12)
-        end, client, dice = start + chance.randrange(6), f"node1/{number}", chance.random()
-        if chance.random() < 0.45:
+        start = rng.randrange(12)
+        end, client, dice = start + rng.randrange(6), f"node1/{number}", rng.random()
+        if rng.random() < 0.45:
             value = f"v{number}"
             values.append(value)
             if dice < 0.05:
@@ -126,42 +126,42 @@ def some_register(chance: random.Random, size: int) -> list[Op]:
             else:
                 ops.append(write(value, start, None if dice < 0.25 else end, client))
         else:
-            ops.append(read(chance.choice(values[-3:]), start, end, client))
+            ops.append(read(rng.choice(values[-3:]), start, end, client))
     return ops
 
 
-def some_swaps(chance: random.Random, size: int, unknown: float = 0.25) -> list[Op]:
+def some_swaps(rng: random.Random, size: int, unknown: float = 0.25) -> list[Op]:
     """The same with few values, which are written again and again, and with swaps."""
     ops: list[Op] = []
     for number in range(size):
-        start = chance.randrange(10)
-        end, client = start + chance.randrange(5), f"node1/{number}"
-        last = None if chance.random() < unknown else end
-        old, new = chance.choice((None, "a", "b", "c")), chance.choice(("a", "b", "c"))
-        dice = chance.random()
+        start = rng.randrange(10)
+        end, client = start + rng.randrange(5), f"node1/{number}"
+        last = None if rng.random() < unknown else end
+        old, new = rng.choice((None, "a", "b", "c")), rng.choice(("a", "b", "c"))
+        dice = rng.random()
         if dice < 0.35:
             ops.append(read(old, start, end, client))
         elif dice < 0.55:
             ops.append(write(new, start, last, client))
         else:
-            ops.append(swap(old, new, chance.random() < 0.6, start, last, client))
+            ops.append(swap(old, new, rng.random() < 0.6, start, last, client))
     return ops
 
 
-def real_register(chance: random.Random, size: int, swaps: bool = False, unknown: float = 0.05) -> list[Op]:
+def real_register(rng: random.Random, size: int, swaps: bool = False, unknown: float = 0.05) -> list[Op]:
     """What a real register answers: each operation is done at one instant, and seen as lasting around it."""
     ops: list[Op] = []
     state: Any = None
     for number in range(size):
-        start, end = number - chance.random() * 4, number + chance.random() * 4
-        client, value, dice = f"node{number % 3 + 1}/{number}", f"v{number}", chance.random()
-        last = None if chance.random() < unknown else end
-        happens = last is not None or chance.random() < 0.5
+        start, end = number - rng.random() * 4, number + rng.random() * 4
+        client, value, dice = f"node{number % 3 + 1}/{number}", f"v{number}", rng.random()
+        last = None if rng.random() < unknown else end
+        happens = last is not None or rng.random() < 0.5
         if dice < 0.3:
             state = value if happens else state
             ops.append(write(value, start, last, client))
         elif dice < 0.6 and swaps:
-            old = state if chance.random() < 0.7 else f"v{chance.randrange(number + 1)}"
+            old = state if rng.random() < 0.7 else f"v{rng.randrange(number + 1)}"
             fits = old == state
             state = value if fits and happens else state
             ops.append(swap(old, value, fits, start, last, client))

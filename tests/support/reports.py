@@ -30,12 +30,12 @@ CUT = (0.2, 0.35)
 
 def clients_at_work(count: int, seconds: float, seed: int = 7, clients: int = 2) -> list[Op]:
     """What clients of a register see that is one: each operation happens at one instant of its time."""
-    chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+    rng = random.Random(seed)  # noqa: S311  repeatable on purpose
     mean = seconds * len(NODES) * clients / count
     found: list[tuple[float, Op]] = []
     for node in NODES:
         for number in range(clients):
-            found += _client(node, number, mean, seconds, chance)
+            found += _client(node, number, mean, seconds, rng)
     value: dict[str, str] = {}
     ops = []
     for _, op in sorted(found, key=lambda one: one[0]):
@@ -48,19 +48,19 @@ def clients_at_work(count: int, seconds: float, seed: int = 7, clients: int = 2)
 
 
 def _client(
-    node: str, number: int, mean: float, seconds: float, chance: random.Random
+    node: str, number: int, mean: float, seconds: float, rng: random.Random
 ) -> list[tuple[float, Op]]:
     found = []
-    time, turn, incarnation = chance.random() * mean, 0, 0
+    time, turn, incarnation = rng.random() * mean, 0, 0
     while time < seconds:
         name = f"{node}/register/{number}" + (f"#{incarnation}" if incarnation else "")
         cut = node == "node2" and CUT[0] * seconds < time < CUT[1] * seconds
-        luck, lasts = chance.random(), mean * chance.uniform(0.3, 0.9)
+        luck, lasts = rng.random(), mean * rng.uniform(0.3, 0.9)
         outcome = OK if not cut else FAIL if luck < 0.6 else UNKNOWN
         end, error = round(time + lasts, 6), "" if not cut else "QuorumLost: 1 of 5 replicas answered"
-        key, write = f"register-{chance.randrange(4)}", chance.random() < 0.4
+        key, write = f"register-{rng.randrange(4)}", rng.random() < 0.4
         value = integrity.sealed(f"{name}.{turn}:") if write else None
-        instant = chance.uniform(time, end)
+        instant = rng.uniform(time, end)
         start = round(time, 6)
         op = Op(name, node, "write" if write else "read", key, value, None, start, end, outcome, error)
         found.append((instant, replace(op, end=math.inf) if outcome == UNKNOWN else op))
@@ -100,7 +100,7 @@ class Made:
         return (self.path / "report.html").as_uri()
 
 
-def bites(seconds: float) -> list[dict[str, Any]]:
+def injected_faults(seconds: float) -> list[dict[str, Any]]:
     """Two faults, as a trial tells of them."""
     start, end = (part * seconds for part in CUT)
     long = (0.6 * seconds, 0.7 * seconds)
@@ -136,8 +136,8 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
             StepResult("judge-register", "register: reads and writes", state, detail, seconds, 0.1),
         )
         facts = {
-            "bites": bites(seconds),
-            "idle_links": idle_links.find(bites(seconds)),
+            "faults": injected_faults(seconds),
+            "idle_links": idle_links.find(injected_faults(seconds)),
             "judgements": [one.to_dict() for one in judgements],
             "operations": dict(history.counts),
         }

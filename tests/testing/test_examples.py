@@ -70,9 +70,12 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
     illegal = [one for one in result["facts"]["judgements"] if one["verdict"] == "illegal"]
     assert illegal
     assert {one["why"]["kind"] for one in illegal} <= {atomic.STALE, atomic.BACK, atomic.LOST}
-    bites = [record["spec"] for record in result["facts"]["bites"]]
+    injected_faults = [record["spec"] for record in result["facts"]["faults"]]
     # In turns, until the time is over: on a busy machine the first round takes all of it.
-    assert (set(bites[::2]), set(bites[1::2])) == ({"partition@leader/east"}, {"pause@west"})
+    assert (set(injected_faults[::2]), set(injected_faults[1::2])) == (
+        {"partition@leader/east"},
+        {"pause@west"},
+    )
     assert "illegal" in (folder / "report.html").read_text()
     assert {one.stem for one in (folder / "logs").iterdir()} == {"leader", "east", "west"}
     assert run_registry.runs() == []
@@ -87,7 +90,7 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
     done = pytest_in(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS=amount("2000", "30000"))
     assert "verdict: illegal" in done.stdout, done.stdout
     (result,) = tmp_path.glob("lab-runs/*/result.json")
-    (record,) = json.loads(result.read_text())["facts"]["bites"]
+    (record,) = json.loads(result.read_text())["facts"]["faults"]
     assert re.search(r"; r\d had the role primary within [\d.]+ s; at its end: ", record["proof"])
     assert run_registry.runs() == []
 

@@ -63,7 +63,7 @@ def test_a_run_inside_a_fault_has_it_from_beginning_to_end(lab: Lab) -> None:
     ]
     assert ran.said.endswith("kill@node1 lasted to the end")
     assert (
-        record["proof"] in json.loads((ran.folder / "result.json").read_text())["facts"]["bites"][0].values()
+        record["proof"] in json.loads((ran.folder / "result.json").read_text())["facts"]["faults"][0].values()
     )
     assert "kill@node1" in (ran.folder / "report.html").read_text()
 
@@ -81,7 +81,7 @@ def test_faults_and_actions_during_a_run_are_part_of_it(lab: Lab) -> None:
     ran = lab.runs[-1].check()
     assert [one["spec"] for one in ran.faults] == ["pause@node1:for=0.3", "kill@node2"]
     assert all(0 < one["from"] < one["to"] <= one["healed"] and one["proof_of_healing"] for one in ran.faults)
-    assert ran.faults[0]["to"] - ran.faults[0]["bitten"] >= 0.299
+    assert ran.faults[0]["to"] - ran.faults[0]["injected"] >= 0.299
     assert [(what, node) for what, node, _ in events(ran, "fault", "heal", "note", "exit")] == [
         ("fault", "node1"),
         ("note", "node2"),

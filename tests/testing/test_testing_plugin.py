@@ -267,7 +267,7 @@ def test_what_a_failed_test_did_by_hand_is_kept(by_hand: tuple[Path, str]) -> No
     assert result["verdict"] == "failed"
     why = "partition@node1/node2: no node runs at one end of node1-node2"
     assert result["steps"][0]["detail"] == f"laila.errors.LabError: {why}"
-    (record,) = result["facts"]["bites"]
+    (record,) = result["facts"]["faults"]
     assert (record["spec"], record["nodes"], bool(record["proof_of_healing"])) == (
         "pause@node2",
         ["node2"],
@@ -311,7 +311,7 @@ def test_a_lab_without_the_fixture_leaves_the_same(tmp_path: Path) -> None:
     (left,) = tmp_path.iterdir()
     assert caught.value.__notes__ == [f"evidence: {left / 'report.html'}"]
     result = json.loads((left / "result.json").read_text())
-    assert [record["spec"] for record in result["facts"]["bites"]] == ["pause@node1"]
+    assert [record["spec"] for record in result["facts"]["faults"]] == ["pause@node1"]
     assert result["steps"][0]["detail"] == "AssertionError: mine"
     assert run_registry.runs() == []
 

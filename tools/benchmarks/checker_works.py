@@ -23,7 +23,7 @@ from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict, judge_each, worst
 from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.history import read as saved_history
-from laila.lab.workloads.base import Who
+from laila.lab.workloads.base import ClientId
 from laila.lab.workloads.transactions import Transactions
 
 from . import memory
@@ -50,26 +50,26 @@ def search(ops: Sequence[Op]) -> list[Judgement]:
 
 def register(count: int, share_of_swaps: float = 0.0) -> Iterator[Op]:
     """Reads and writes of a few names, and swaps; in the order of their instants."""
-    chance = random.Random(count)  # noqa: S311  repeatable on purpose
+    rng = random.Random(count)  # noqa: S311  repeatable on purpose
     there: dict[str, str | None] = dict.fromkeys(KEYS)
     clients = [(f"{NODES[n % 3]}/register/{n // 3}", NODES[n % 3]) for n in range(CLIENTS)]
     for number in range(count):
         (client, node), key, dice = (
             clients[number % CLIENTS],
-            KEYS[chance.randrange(len(KEYS))],
-            chance.random(),
+            KEYS[rng.randrange(len(KEYS))],
+            rng.random(),
         )
-        start, end = (number - chance.random() * 6) / 1e4 + 1, (number + chance.random() * 6) / 1e4 + 1
-        known = chance.random() > 0.001
+        start, end = (number - rng.random() * 6) / 1e4 + 1, (number + rng.random() * 6) / 1e4 + 1
+        known = rng.random() > 0.001
         last, outcome = (end, OK) if known else (math.inf, UNKNOWN)
         value = integrity.sealed(f"{client}.0.{number}:xxxxxxxxxxxxxxxx")
         if dice < 0.4 * (1 - share_of_swaps):
-            there[key] = value if known or chance.random() < 0.5 else there[key]
+            there[key] = value if known or rng.random() < 0.5 else there[key]
             yield Op(client, node, "write", key, value, None, start, last, outcome)
         elif dice < 0.4 * (1 - share_of_swaps) + share_of_swaps:
-            old = there[key] if chance.random() < 0.7 else "another"
+            old = there[key] if rng.random() < 0.7 else "another"
             fits = old == there[key]
-            there[key] = value if fits and (known or chance.random() < 0.5) else there[key]
+            there[key] = value if fits and (known or rng.random() < 0.5) else there[key]
             yield Op(client, node, "cas", key, [old, value], fits if known else None, start, last, outcome)
         else:
             yield Op(client, node, "read", key, None, there[key], start, end)
@@ -80,8 +80,8 @@ def lists(count: int, lag: int = 0) -> Iterator[Op]:
 
     With a `lag`, a read misses up to so many of the last appends to its list, as under read committed.
     """
-    chance = random.Random(count)  # noqa: S311  repeatable on purpose
-    script = Transactions().script(Who("", NODES[0], 0, CLIENTS, NODES), chance)
+    rng = random.Random(count)  # noqa: S311  repeatable on purpose
+    script = Transactions().script(ClientId("", NODES[0], 0, CLIENTS, NODES), rng)
     there: dict[str, list[int]] = defaultdict(list)
     asked = next(script)
     for number in range(count):
@@ -90,9 +90,9 @@ def lists(count: int, lag: int = 0) -> Iterator[Op]:
             if what == "append":
                 there[key].append(element)
                 changed.add(key)
-            size = len(there[key]) - (0 if key in changed else chance.randint(0, lag))
+            size = len(there[key]) - (0 if key in changed else rng.randint(0, lag))
             steps.append([what, key, element if what == "append" else there[key][: max(size, 0)]])
-        start, end = (number - chance.random() * 6) / 1e4 + 1, (number + chance.random() * 6) / 1e4 + 1
+        start, end = (number - rng.random() * 6) / 1e4 + 1, (number + rng.random() * 6) / 1e4 + 1
         node = NODES[number % 3]
         op = Op(
             f"{node}/transactions/{number % CLIENTS // 3}",

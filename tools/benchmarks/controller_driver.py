@@ -53,7 +53,9 @@ def asked(work: str, clients: int, seconds: float) -> Numbers:
     )
     context = FaultContext(driver, NODES, random.Random(1))  # noqa: S311  repeatable on purpose
     with tempfile.TemporaryDirectory() as folder, History(Path(folder) / "history.jsonl") as history:
-        trial = Trial(plan, context, history, lambda workload, who: ObjectClient(system), ExitWatch(driver))
+        trial = Trial(
+            plan, context, history, lambda workload, client_id: ObjectClient(system), ExitWatch(driver)
+        )
         trial.run()
     check(worst(trial.judgements) is Verdict.OK, "a right system did not pass")
     count = len(trial.ops["register"])

@@ -100,7 +100,7 @@ def inject(options: argparse.Namespace) -> None:
     seconds = options.seconds or spec.timing.lasts or None
     with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver, interruptible():
         seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
-        faults.well_written(context := _context(driver, seed), spec)
+        faults.validate_spec(context := _context(driver, seed), spec)
         with _following(driver):
             entry, proof = _inject_to_stay(driver, seed, Roles(context).resolved(spec), seconds)
     until = (
@@ -111,8 +111,8 @@ def inject(options: argparse.Namespace) -> None:
 
 
 def _context(driver: Driver, seed: int, until: float = 0.0) -> FaultContext:
-    chance = random.Random(seed)  # noqa: S311  repeatable on purpose
-    return FaultContext(driver, driver.topology.names, chance, ready=driver.wait_ready, until=until)
+    rng = random.Random(seed)  # noqa: S311  repeatable on purpose
+    return FaultContext(driver, driver.topology.names, rng, wait_ready=driver.wait_ready, until=until)
 
 
 @contextmanager
@@ -144,7 +144,7 @@ def _hand_over_again(follower: Follower, entry: JournalEntry) -> None:
             _detach_agents(context)
             entry.hand_over(entry.fault_id, entry.seed, follower.starts)
     finally:
-        context.dismiss()
+        context.close_agents()
     if follower.error is not None:
         raise LabError(f"{entry.spec} could not be applied again after a restart; heal it: {follower.error}")
 
@@ -177,7 +177,7 @@ def _inject_to_stay(
         fault_journal.heal(fault, entry)
         raise
     finally:
-        context.dismiss()
+        context.close_agents()
     if spec.kind == HOOK:  # nothing is broken
         fault_journal.heal(fault, entry)
     elif seconds is not None:

@@ -43,7 +43,7 @@ def judge(ops: Sequence[Op], key: str, tokens: Mapping[int, Any], leased: bool) 
         why = replace(why, kind=LOST)
     more = [*_overtaken(ops, tokens), *(() if leased else _replaced_twice(ops))]
     faults = more if why is None else [why, *more]
-    count = found.faults + len(more)
+    count = found.violations + len(more)
     return conclude(
         CHECK,
         key,

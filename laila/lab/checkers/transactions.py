@@ -51,7 +51,7 @@ UNREAD = 64
 
 @without_collector()
 def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
-    """Judge transactions against one of `dependencies.LEVELS`. Their steps must pass `protocol.misfit`.
+    """Judge transactions against one of `dependencies.LEVELS`. Their steps must pass `protocol.validation_error`.
 
     Returns a judgement for each kind of anomaly that was found, the earliest first; without any, one judgement.
     """

@@ -67,7 +67,7 @@ class Judgement:
     """The number of operations that were judged."""
     why: Explanation | None = None
     """The explanation of the first wrong answer of an illegal history, by the times of the answers."""
-    faults: int = 0
+    violations: int = 0
     """The number of contradictions that were found."""
     reason: str = ""
     """The reason of an unknown verdict."""

@@ -33,19 +33,19 @@ KINDS: Mapping[str, type[Fault]] = {
 
 def make(context: FaultContext, spec: FaultSpec) -> Fault:
     """Create the fault that a spec describes. Raises BadConfig with the known kinds."""
-    return known(spec)(context, spec)
+    return fault_class(spec)(context, spec)
 
 
-def well_written(context: FaultContext, spec: FaultSpec) -> None:
+def validate_spec(context: FaultContext, spec: FaultSpec) -> None:
     """Raise BadConfig for a fault with a node, role, event, hook, option or value that this context does not have.
 
     This needs no prepared driver.
     """
-    dry = replace(context, chance=random.Random(0))  # noqa: S311  the run's own seed chooses later
+    dry = replace(context, rng=random.Random(0))  # noqa: S311  the run's own seed chooses later
     make(dry, Roles(dry).assumed(spec))
 
 
-def known(spec: FaultSpec) -> type[Fault]:
+def fault_class(spec: FaultSpec) -> type[Fault]:
     """The class of a fault or of a hook. Raises BadConfig with the known kinds."""
     if spec.kind == Hook.kind:
         return Hook

@@ -82,29 +82,29 @@ class Option(Generic[V]):
 class FaultContext:
     """The environment of faults: the nodes with their driver, a seeded random generator, and callbacks.
 
-    `ready` waits until a node that was started works again (it raises what the nodes did wrong). `left` is called
-    before a node is killed or stopped: it ends the clients beside it. A fault that kills the node together with these
-    clients calls `dying` before that, and `left` afterwards.
+    `wait_ready` waits until a node that was started works again (it raises what the nodes did wrong). `close_clients`
+    is called before a node is killed or stopped: it ends the clients beside it. A fault that kills the node together
+    with these clients calls `before_kill` before that, and `close_clients` afterwards.
     """
 
     driver: Driver
     names: tuple[str, ...]
-    chance: random.Random
-    ready: Callable[[str], None] = lambda node: None
-    left: Callable[[str], None] = lambda node: None
-    dying: Callable[[str], None] = lambda node: None
-    tell: Callable[[str], None] = lambda text: None
+    rng: random.Random
+    wait_ready: Callable[[str], None] = lambda node: None
+    close_clients: Callable[[str], None] = lambda node: None
+    before_kill: Callable[[str], None] = lambda node: None
+    progress: Callable[[str], None] = lambda text: None
     holders: Callable[[], Mapping[str, tuple[str, int]]] = lambda: {}
     """Client programs that hold a lock alone now: name to the node beside which it runs, and its pid there. A client is
     listed from the answer that gave it the lock until just before it is asked to release it.
     """
     writers: Callable[[], Mapping[str, tuple[str, int]]] = lambda: {}
     """Client programs that were asked to change something and have not answered yet."""
-    hurry: Callable[[bool], None] = lambda on: None
+    set_full_speed: Callable[[bool], None] = lambda on: None
     """Lets all clients work without pauses, or with their pauses again."""
-    spared: list[str] = field(default_factory=list)
+    unaffected_volumes: list[str] = field(default_factory=list)
     """One sentence for each volume that a power loss could not strike."""
-    within: float = 30.0
+    proof_timeout: float = 30.0
     """Maximum seconds for a proof."""
     until: float = 0.0
     """Seconds since the epoch until which faults last without this process; 0: they end with it."""
@@ -113,7 +113,7 @@ class FaultContext:
     """Roles and hooks in Python, as functions of a node's name. They replace those of the topology with their names."""
     idle: Callable[[], Collection[str]] = tuple
     """The nodes that faults have ended or paused now."""
-    last_struck: dict[str, float] = field(default_factory=dict)
+    last_injected: dict[str, float] = field(default_factory=dict)
     """For each node, when its latest fault began."""
     agents: dict[str, AgentClient] = field(default_factory=dict)
     """Open fault agents by node."""
@@ -138,7 +138,7 @@ class FaultContext:
                 self.agents[node] = AgentClient(self.driver.agent(node), node)
             return self.agents[node]
 
-    def dismiss(self) -> None:
+    def close_agents(self) -> None:
         """End all agents; they undo their faults."""
         agents = dict(self.agents)
         self.agents.clear()
@@ -200,7 +200,7 @@ class FaultRecord:
         begins with it, and one that still lasts ends now.
         """
         now = time.monotonic()
-        times = {"from": self.injecting, "bitten": self.injected, "to": self.healing, "healed": self.healed}
+        times = {"from": self.injecting, "injected": self.injected, "to": self.healing, "healed": self.healed}
         return {
             "spec": self.spec,
             "what": self.kind,
@@ -329,7 +329,7 @@ class Fault(abc.ABC):
         """Call `seen` until it returns something true, and return that. Raises `error` after `within` seconds, by
         default those of the context. `waiting_for` may be a function, for a text with what was seen last.
         """
-        within = within or self.context.within
+        within = within or self.context.proof_timeout
         if found := until(seen, within, every=0.05):
             return found
         what = waiting_for if isinstance(waiting_for, str) else waiting_for()
@@ -340,7 +340,7 @@ def named(context: FaultContext, spec: FaultSpec) -> tuple[tuple[str, ...], ...]
     """The groups of a spec; without groups, one node that the seed chooses. Raises BadConfig for unknown nodes."""
     if not spec.groups:
         working = [name for name in context.names if name not in context.idle()]
-        return ((context.chance.choice(working or context.names),),)
+        return ((context.rng.choice(working or context.names),),)
     if unknown := [name for group in spec.groups for name in group if name not in context.names]:
         known = f"there are {', '.join(context.names)}; {ALL} alone is all"
         if roles := context.role_names:
@@ -358,7 +358,7 @@ def chosen(context: FaultContext, spec: FaultSpec) -> tuple[str, ...]:
     if spec.groups == ((ALL,),):
         return context.names
     if spec.groups == ((MOST,),) and MOST not in context.names:
-        return tuple(sorted(context.chance.sample(context.names, len(context.names) // 2 + 1)))
+        return tuple(sorted(context.rng.sample(context.names, len(context.names) // 2 + 1)))
     return tuple(dict.fromkeys(named(context, spec)[0]))
 
 
@@ -373,28 +373,28 @@ class NodeFault(Fault):
         super().__init__(context, spec)
         self.nodes = chosen(context, spec)
         self._before: dict[str, Any] = {}
-        """The result of `_look` at each node."""
+        """The result of `_measure_before` at each node."""
 
     def inject(self) -> None:
         """Look at all nodes, then affect one after another, without a pause."""
-        self._before = {name: self._look(name) for name in self.nodes}
+        self._before = {name: self._measure_before(name) for name in self.nodes}
         self.remember(nodes=list(self.nodes), **self._facts())
         for name in self.nodes if self.breaks_clients and not self.sudden else ():
-            self.context.left(name)
-        self._strike_all()
+            self.context.close_clients(name)
+        self._inject_all()
 
-    def _look(self, name: str) -> Any:
+    def _measure_before(self, name: str) -> Any:
         """Measure a node before the fault. Raises LabError for one that cannot be affected."""
 
     def _facts(self) -> dict[str, Any]:
         """The facts for `undo` besides the nodes."""
         return {}
 
-    def _strike_all(self) -> None:
+    def _inject_all(self) -> None:
         for name in self.nodes:
-            self._strike(name)
+            self._inject_into(name)
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         """Affect one node. Subclasses have this, or an `inject` of their own."""
         raise NotImplementedError
 
@@ -402,9 +402,9 @@ class NodeFault(Fault):
         return "; ".join(self._proof(name) for name in self.nodes)
 
     def follow(self, restarted: Sequence[str]) -> Sequence[str]:
-        return [name for name in restarted if name in self.nodes and self._strike_again(name)]
+        return [name for name in restarted if name in self.nodes and self._reinject(name)]
 
-    def _strike_again(self, name: str) -> bool:
+    def _reinject(self, name: str) -> bool:
         """Affect a restarted node. Returns False if the fault outlasts a restart, as it does by default."""
         return False
 

@@ -78,10 +78,10 @@ class ClockSkew(NodeFault, kind="clock"):
     )
     capability = FaultCapability.CLOCK
 
-    def _look(self, name: str) -> ClockReading:
+    def _measure_before(self, name: str) -> ClockReading:
         return ClockReading.of(self.driver, name)
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         """Shift the clock from the time that it showed."""
         self.driver.set_clock(name, clock_shift.pack(self.seconds, self.ppm, self._before[name].wall))
 

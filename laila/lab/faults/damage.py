@@ -193,7 +193,7 @@ class Damage(NodeFault):
     def _facts(self) -> dict[str, Any]:
         return {"fault": self.id}
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         """Choose files and damage them. If they come and go too quickly, pause the node while it has some."""
         if self.driver.state(name) is NodeState.EXITED:
             self._not_started.add(name)
@@ -201,17 +201,17 @@ class Damage(NodeFault):
             return
         if self.driver.state(name) is NodeState.RUNNING:
             self.remember(paused=name)
-            self.context.hurry(True)
+            self.context.set_full_speed(True)
             try:
                 self._damage_some(name, self.pause_with_files(name))
             finally:
-                self.context.hurry(False)
+                self.context.set_full_speed(False)
             resume_if_paused(self.driver, name)
             self.remember(paused="")
         if not self._edits[name]:
             raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be damaged")
 
-    def _look(self, name: str) -> list[str]:
+    def _measure_before(self, name: str) -> list[str]:
         """The files that may be damaged."""
         return _ask(self.driver, name, _LIST, self.files)
 
@@ -221,29 +221,29 @@ class Damage(NodeFault):
         """
 
         def caught() -> list[str]:
-            if not (found := self._look(name)) or self.driver.lever(FaultCapability.PAUSE):
+            if not (found := self._measure_before(name)) or self.driver.lever(FaultCapability.PAUSE):
                 return found
             self.driver.pause(name)
             found = []
             try:
-                found = self._look(name)
+                found = self._measure_before(name)
             finally:
                 if not found:
                     self.driver.resume(name)
             return found
 
-        return until(caught, self.context.within, every=0.1)
+        return until(caught, self.context.proof_timeout, every=0.1)
 
     def _damage_some(self, name: str, paths: Sequence[str]) -> bool:
         """Damage as many of these files as are still missing. Returns False without any, and when one got away."""
         edits = self._edits[name]
         there = sorted(set(paths) - {edit.path for edit in edits})
-        chosen = self.context.chance.sample(there, min(len(there), self.count - len(edits)))
+        chosen = self.context.rng.sample(there, min(len(there), self.count - len(edits)))
         return bool(chosen) and all([self._damage(name, path, *self._script()) for path in chosen])
 
     def _script(self) -> Sequence[str]:
         """The script that makes `good` and `bad` of a file, and its arguments from $3 on. Subclasses have this, or a
-        `_strike` of their own.
+        `_inject_into` of their own.
         """
         raise NotImplementedError
 
@@ -317,15 +317,15 @@ class Flip(Damage, kind="flip"):
     """A bit of a node's file is flipped."""
 
     def _script(self) -> Sequence[str]:
-        chance = self.context.chance
-        return _CHOOSE + _FLIP, str(chance.getrandbits(60)), str(chance.randrange(8))
+        rng = self.context.rng
+        return _CHOOSE + _FLIP, str(rng.getrandbits(60)), str(rng.randrange(8))
 
 
 class Truncate(Damage, kind="truncate"):
     """The end of a node's file is cut off."""
 
     def _script(self) -> Sequence[str]:
-        return _CHOOSE + _CUT, str(self.context.chance.getrandbits(60))
+        return _CHOOSE + _CUT, str(self.context.rng.getrandbits(60))
 
 
 class Rollback(Damage, kind="rollback"):
@@ -333,7 +333,7 @@ class Rollback(Damage, kind="rollback"):
 
     after = Option(1.0, "how old the version is at least", " s", 0.0, 3600)
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         """Copy files, wait, and put back old versions of files that have changed since."""
         if not self._before[name]:
             raise FaultHadNoEffect(f"{self.spec}: {name} has no file {self.files} that could be rolled back")
@@ -348,7 +348,7 @@ class Rollback(Damage, kind="rollback"):
             changed = [number for number, (was, now) in pairs if GONE not in (was, now) and was != now]
             changed = [number for number in changed if watched[number] not in {edit.path for edit in edits}]
             if len(changed) >= (missing := self.count - len(edits)):
-                for number in self.context.chance.sample(changed, missing):
+                for number in self.context.rng.sample(changed, missing):
                     age = f"{time.monotonic() - began:.1f}"
                     self._damage(name, watched[number], _AGE, f"{old}/{number}", age)
             return len(edits) == self.count

@@ -66,10 +66,10 @@ class _WriteFault(NodeFault):
         place = self._place(name)
         what = f"a write beside {name} in {place} to go through"
         self.until(lambda: not self._write(name), NotHealed, what)
-        return f"beside {name} {_KIB} KiB were written in {place}, {self._look(name)}"
+        return f"beside {name} {_KIB} KiB were written in {place}, {self._measure_before(name)}"
 
     @abc.abstractmethod
-    def _look(self, name: str) -> str:
+    def _measure_before(self, name: str) -> str:
         """Facts about the directory, for proofs."""
 
 
@@ -128,9 +128,9 @@ class DiskFull(_WriteFault, kind="disk-full"):
             return said == "ENOSPC"
 
         self.until(full, FaultHadNoEffect, f"a write beside {name} to get ENOSPC")
-        return f"beside {name} a write of {_KIB} KiB in {self._place(name)} gets ENOSPC, {self._look(name)}"
+        return f"beside {name} a write of {_KIB} KiB in {self._place(name)} gets ENOSPC, {self._measure_before(name)}"
 
-    def _strike_again(self, name: str) -> bool:
+    def _reinject(self, name: str) -> bool:
         """Fill the disk again if it has room: a tmpfs is new after a restart, and a node may clean up at its start."""
         if name not in self._ballast or self._write(name):
             return False
@@ -184,7 +184,7 @@ class DiskFull(_WriteFault, kind="disk-full"):
                 f"{self.spec}: filling {path} beside {name} was stopped by {reason(output)}, not by ENOSPC"
             )
 
-    def _look(self, name: str) -> str:
+    def _measure_before(self, name: str) -> str:
         free, total = free_kib(self.driver, name, self._place(name))
         return f"{free} of {total} KiB free"
 
@@ -248,7 +248,7 @@ class _MountFault(_WriteFault):
             return {"path": path, "depth": volume_mounts.depth(Path(path))}
         return {"path": path, "depth": self.context.agent(name).must("mounts", path=path)["depth"]}
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         path = self._place(name)
         if self.driver.capabilities.isolated:
             agent = self.context.agent(name)
@@ -257,11 +257,11 @@ class _MountFault(_WriteFault):
         elif why := volume_mounts.cover(Path(path), empty=self.act == "cover"):
             raise LabError(f"{self.spec}: nothing can be mounted over {path}: {why}")
 
-    def _strike_again(self, name: str) -> bool:
+    def _reinject(self, name: str) -> bool:
         """Mount again in a restarted container, which has another agent. The mounts of a machine outlast its node."""
         if not self.driver.capabilities.isolated or self.context.agent(name) is self._mounted_by.get(name):
             return False
-        self._strike(name)
+        self._inject_into(name)
         return True
 
     def _proof(self, name: str) -> str:
@@ -269,7 +269,7 @@ class _MountFault(_WriteFault):
         was = self._before.get(name, "it was not touched")
 
         def struck() -> str:
-            refused, now = self._write(name), self._look(name)
+            refused, now = self._write(name), self._measure_before(name)
             empty = now.startswith("0 names") and now != was
             return now if refused == "EROFS" and (empty or self.act != "cover") else ""
 
@@ -295,7 +295,7 @@ class _MountFault(_WriteFault):
         for place in places.values():
             volume_mounts.uncover(Path(place["path"]), place["depth"])
 
-    def _look(self, name: str) -> str:
+    def _measure_before(self, name: str) -> str:
         """The files that programs beside the node see there: number of names, and device of the file system."""
         place, script = self._place(name), 'stat -c %d "$1" && ls -A "$1" | wc -l'
         device, names = ask(self.driver, name, f"look at {place}", script, place)
@@ -330,16 +330,16 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
         super().__init__(context, spec)
         self._amount = round(self.kib * _WORTH)
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         self.driver.slow_disk(name, self.kib << 10)
 
-    def _strike_again(self, name: str) -> bool:
-        self._strike(name)
+    def _reinject(self, name: str) -> bool:
+        self._inject_into(name)
         return True
 
     def _proof(self, name: str) -> str:
         """Check that a real fsync beside the node takes as long as expected."""
-        now = self._look(name)
+        now = self._measure_before(name)
         if now < _SLOW:
             raise FaultHadNoEffect(
                 f"{self.spec}: beside {name} {self._amount} KiB are written and fsynced in {now:.2f} s"
@@ -349,7 +349,7 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
 
     def _proof_of_healing(self, name: str) -> str:
         what = f"an fsync of {self._amount} KiB beside {name} to take less than {_QUICK:g} s"
-        now = self.until(lambda: (now := self._look(name)) < _QUICK and now, NotHealed, what)
+        now = self.until(lambda: (now := self._measure_before(name)) < _QUICK and now, NotHealed, what)
         return f"beside {name} {self._amount} KiB with fsync take {now:.2f} s"
 
     @classmethod
@@ -357,5 +357,5 @@ class SlowFsync(NodeFault, kind="slow-fsync"):
         for name in facts.get("nodes", ()):
             driver.slow_disk(name, 0)
 
-    def _look(self, name: str) -> float:
+    def _measure_before(self, name: str) -> float:
         return fsync_seconds(self.driver, name, self.driver.state_path(name), self._amount)

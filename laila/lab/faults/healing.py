@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from laila.errors import LailaError
 from laila.lab.drivers.base import Driver
-from laila.lab.faults import fault_journal, known
+from laila.lab.faults import fault_class, fault_journal
 from laila.lab.faults.schedule import FaultSpec
 
 
@@ -29,7 +29,7 @@ def heal_all(driver: Driver, ids: Sequence[str] | None = None) -> list[str]:
         if ids is not None and entry.id not in ids:
             continue
         try:
-            known(FaultSpec(entry.kind)).undo(driver, entry.facts)
+            fault_class(FaultSpec(entry.kind)).undo(driver, entry.facts)
         except (LailaError, OSError) as error:
             left.append(f"{entry.spec}: {error}")
         else:

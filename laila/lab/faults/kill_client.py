@@ -92,21 +92,21 @@ class KillClient(Fault, kind="kill-client"):
     def inject(self) -> None:
         """Wait for clients that are in the middle, and kill them. Raises FaultHadNoEffect when one was not caught."""
         for _ in range(self.times):
-            end = time.monotonic() + self.context.within
+            end = time.monotonic() + self.context.proof_timeout
             struck = {victim.node for victim in self._victims}
             fresh = set(self._allowed) - struck  # one beside each node first, if it is in the middle soon
             while (victim := self._catch(fresh or self._allowed)) is None:
-                if time.monotonic() > end - self.context.within / 2:
+                if time.monotonic() > end - self.context.proof_timeout / 2:
                     fresh = set()
                 if time.monotonic() > end:
                     raise FaultHadNoEffect(
-                        f"{self.spec}: within {self.context.within:g} s no client beside {', '.join(self._allowed)} "
-                        f"was stopped while it {self.doing}; {self._looked} were tried"
+                        f"{self.spec}: within {self.context.proof_timeout:g} s no client beside "
+                        f"{', '.join(self._allowed)} was stopped while it {self.doing}; {self._looked} were tried"
                     )
                 time.sleep(0.002)
             self._victims.append(victim)
             self.nodes = tuple(dict.fromkeys(one.node for one in self._victims))
-            self._strike(victim)
+            self._inject_into(victim)
 
     def _targets(self) -> Mapping[str, tuple[str, int]]:
         return self.context.writers()
@@ -122,7 +122,7 @@ class KillClient(Fault, kind="kill-client"):
             targets = {name: at for name, at in targets.items() if name == self._recorded.name}
         if not targets:
             return None
-        name = self.context.chance.choice(sorted(targets))
+        name = self.context.rng.choice(sorted(targets))
         node, pid = targets[name]
         send = self._beside(node).send
         if (process := send(_LOOK, pid)) is None:
@@ -146,7 +146,7 @@ class KillClient(Fault, kind="kill-client"):
             process = send(_LOOK, pid)
         return process is not None and process.state in _STANDS
 
-    def _strike(self, victim: Victim) -> None:
+    def _inject_into(self, victim: Victim) -> None:
         send, pid = self._beside(victim.node).send, victim.process.pid
         send(_KILL, pid)
         self.until(lambda: send(_LOOK, pid) != victim.process, FaultHadNoEffect, f"{victim.name} to be gone")
@@ -173,7 +173,7 @@ class KillClient(Fault, kind="kill-client"):
         self._signals.clear()
         super().heal()
         for name in self.facts.get("nodes", ()):
-            self.context.ready(name)
+            self.context.wait_ready(name)
 
     def prove_healed(self) -> str:
         """Nothing is left to be healed: the run itself waits until every client works."""
@@ -218,13 +218,13 @@ class KillHolder(KillClient, kind="kill-holder"):
     def _targets(self) -> Mapping[str, tuple[str, int]]:
         return self.context.holders()
 
-    def _strike(self, victim: Victim) -> None:
+    def _inject_into(self, victim: Victim) -> None:
         """Kill the client. Raises Unrecovered when no other one gets a lock in time."""
         dead = victim.node, victim.process.pid
         if self.node:
             self._kill_node(victim)
         else:
-            super()._strike(victim)
+            super()._inject_into(victim)
         began = time.monotonic()
         heir = self.until(
             lambda: next((name for name, at in self.context.holders().items() if at != dead), ""),
@@ -239,9 +239,9 @@ class KillHolder(KillClient, kind="kill-holder"):
         node = victim.node
         self._signals.pop(node).close()
         self.remember(nodes=[*self.facts.get("nodes", ()), node])
-        self.context.dying(node)
+        self.context.before_kill(node)
         self.driver.kill(node)
-        self.context.left(node)
+        self.context.close_clients(node)
 
     def prove(self) -> str:
         """Check the same, and report who held a lock next."""

@@ -69,7 +69,7 @@ class _NodeLimit(ProcessFault):
     restored: ClassVar[tuple[str, ...]]
     """The limits that it changes, as arguments of `Driver.limit`."""
 
-    def _look(self, name: str) -> Usage:
+    def _measure_before(self, name: str) -> Usage:
         return self.driver.usage(name)
 
     def _facts(self) -> dict[str, Any]:
@@ -93,17 +93,19 @@ class OutOfMemory(_NodeLimit, kind="oom"):
     breaks_clients = True
     restored = ("memory", "swap")
 
-    def _strike_all(self) -> None:
-        at_once(self.nodes, self._strike)  # it takes seconds to use up the memory
+    def _inject_all(self) -> None:
+        at_once(self.nodes, self._inject_into)  # it takes seconds to use up the memory
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         """Lower the memory limit, and take what is left."""
-        was = self._before.get(name) or self._look(name)  # another process may have injected the fault
+        was = self._before.get(name) or self._measure_before(
+            name
+        )  # another process may have injected the fault
         least = was.memory + self.mib * _MIB
         pids = [str(process.pid) for process in family(self.driver, name)]
         self.driver.limit(name, memory=min(least, was.memory_limit or least))
         with contextlib.suppress(LailaError):  # the program may end with the node
-            shell(self.driver, name, _EAT, *pids, timeout=self.context.within)
+            shell(self.driver, name, _EAT, *pids, timeout=self.context.proof_timeout)
 
     def _proof(self, name: str) -> str:
         """Check that the node was killed, for lack of memory."""
@@ -122,8 +124,8 @@ class OutOfMemory(_NodeLimit, kind="oom"):
         code = "" if ending.code is None else f" with {ending.code}"
         return f"{name} was killed by the kernel for lack of memory{code}; {used}"
 
-    def _strike_again(self, name: str) -> bool:
-        self._strike(name)
+    def _reinject(self, name: str) -> bool:
+        self._inject_into(name)
         return True
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
@@ -144,16 +146,16 @@ class NoProcesses(_NodeLimit, kind="pids"):
 
     restored = ("pids",)
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         """Set the limit to the current number."""
         counts = []
         for _ in range(_COUNTS):
             counts.append(self.driver.usage(name).pids)
             time.sleep(0.1)
         self.remember(lowered={**self.facts.get("lowered", {}), name: max(1, min(counts))})
-        self._strike_again(name)
+        self._reinject(name)
 
-    def _strike_again(self, name: str) -> bool:
+    def _reinject(self, name: str) -> bool:
         self.driver.limit(name, pids=self.facts["lowered"][name])
         return True
 
@@ -169,7 +171,7 @@ class NoProcesses(_NodeLimit, kind="pids"):
         def refused() -> str:
             answer = died(self.driver, name) or self._fork(name)
             if not answer and name in self._before:
-                self._strike(name)  # a process that was counted has ended since
+                self._inject_into(name)  # a process that was counted has ended since
             return answer
 
         answer = self.until(refused, FaultHadNoEffect, f"{name} to be refused a process")
@@ -223,30 +225,30 @@ class OpenFiles:
 class NoFiles(ProcessFault, kind="nofile"):
     """Nodes can open no more files and connections."""
 
-    def _look(self, name: str) -> list[OpenFiles]:
-        super()._look(name)
+    def _measure_before(self, name: str) -> list[OpenFiles]:
+        super()._measure_before(name)
         return files(self.driver, name)
 
     def _facts(self) -> dict[str, Any]:
         return {"limits": {name: {one.id: one.soft for one in found} for name, found in self._before.items()}}
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         """Lower the limits until no descriptor below them is free, though files are closed and opened meanwhile."""
         for _ in range(5):
             if not (loose := [one for one in files(self.driver, name) if one.free > 0]):
                 return
             _limit_files(self.driver, name, [(one, one.lowest) for one in loose])
 
-    def _strike_again(self, name: str) -> bool:
+    def _reinject(self, name: str) -> bool:
         self._ports.pop(name, None)  # the node may have another address now
-        self._strike(name)
+        self._inject_into(name)
         return True
 
     def _proof_again(self, name: str) -> str:
         """Check that the limit is still there first, because `_proof` would set it again."""
         if files(self.driver, name)[0].soft >= self._before[name][0].soft:
             raise FaultHadNoEffect(f"{self.spec}: the limit of {name} is gone")
-        self._strike(name)  # files may have been closed meanwhile
+        self._inject_into(name)  # files may have been closed meanwhile
         return self._proof(name)
 
     def _proof(self, name: str) -> str:
@@ -261,7 +263,7 @@ class NoFiles(ProcessFault, kind="nofile"):
             port, said = self._ports.get(name), "its port cannot be probed from here"
             if port is not None:
                 if not (now := port.silence()):
-                    self._strike(name)  # a file was closed, and its descriptor is free again
+                    self._inject_into(name)  # a file was closed, and its descriptor is free again
                     return ""
                 said = f"{port} answered before, {now}"
             main, *others = files(self.driver, name)

@@ -26,7 +26,7 @@ from laila.lab.faults.base import (
     at_once,
     undo_by_agents,
 )
-from laila.lab.faults.link_selection import LinkSelection, Way, shown
+from laila.lab.faults.link_selection import LinkSelection, Route, shown
 from laila.lab.faults.network import ANSWERED, Effect, PacketControl, ProxyControl, by_packets
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.fault_agent import HOLD
@@ -72,7 +72,7 @@ class NetworkFault(Fault):
             raise BadConfig(f"{spec}: {why}")
         self.sides: LinkSelection = self._choose()
         self.nodes = self.sides.nodes
-        self._before: dict[Way, Dial] = {}
+        self._before: dict[Route, Dial] = {}
 
     @classmethod
     def hindrance(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
@@ -108,20 +108,20 @@ class NetworkFault(Fault):
     def inject(self) -> None:
         by = "packets" if by_packets(self.driver) else "links"
         self.remember(id=self.id, by=by, nodes=list(self.sides.ends), links=self.sides.links)
-        struck = self._some(self.sides.struck)
+        affected = self._some(self.sides.affected)
         self._before = at_once(
-            struck + self._some(self.sides.free), partial(self.wires.dial, patience=PATIENT)
+            affected + self._some(self.sides.free), partial(self.wires.dial, patience=PATIENT)
         )
-        if not struck:
-            apart = not any(map(self._linked, self.sides.struck))
+        if not affected:
+            apart = not any(map(self._linked, self.sides.affected))
             why = "no network joins the ends of" if apart else "no node runs at one end of"
-            raise LabError(f"{self.spec}: {why} {shown(self.sides.struck)}")
-        if not any(self._before[way].ok for way in struck):
-            how = self._before[struck[0]].outcome
+            raise LabError(f"{self.spec}: {why} {shown(self.sides.affected)}")
+        if not any(self._before[route].ok for route in affected):
+            how = self._before[affected[0]].outcome
             raise LabError(f"{self.spec}: no connection between these nodes worked before the fault ({how})")
-        for way in self._some(self.sides.links, _STANDING) if self.standing else ():
-            self.wires.talk(way, PATIENT)
-        self.wires.impose(self.sides.struck, self._effect())
+        for route in self._some(self.sides.links, _STANDING) if self.standing else ():
+            self.wires.talk(route, PATIENT)
+        self.wires.impose(self.sides.affected, self._effect())
 
     def heal(self) -> None:
         self.wires.end()
@@ -147,7 +147,7 @@ class NetworkFault(Fault):
         if self._effect().once or isinstance(self.wires, ProxyControl):
             return ()
         self.wires.require_rules(but=restarted)  # new rules must not hide that
-        self.wires.impose(self.sides.struck, self._effect())
+        self.wires.impose(self.sides.affected, self._effect())
         return [name for name in restarted if name in self.sides.ends]
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
@@ -155,50 +155,54 @@ class NetworkFault(Fault):
             return ""
         self.wires.require_rules()
         shared = set() if self.cuts else self._links_of_other_faults()
-        if ways := self._some(way for way in self.sides.struck if (min(way), max(way)) not in shared):
-            return self._seen_again(ways)
+        if routes := self._some(
+            route for route in self.sides.affected if (min(route), max(route)) not in shared
+        ):
+            return self._seen_again(routes)
         return "its rules are in place; each of its links has another fault or a node that does not run"
 
-    def _seen_again(self, ways: Sequence[Way]) -> str:
+    def _seen_again(self, routes: Sequence[Route]) -> str:
         """Measure the effect on these ways between running nodes. Connections from before the fault may be gone."""
-        return f"{shown(ways)} cut: {self._cut(ways=ways)}"
+        return f"{shown(routes)} cut: {self._cut(routes=routes)}"
 
-    def traffic(self) -> dict[Way, int]:
+    def traffic(self) -> dict[Route, int]:
         counted = self.wires.traffic()
         return {link: counted[link] + counted[link[::-1]] for link in self.sides.links}
 
     def _seen(self) -> str:
         """Measure the effect on the affected ways. Raises FaultHadNoEffect."""
-        return f"{shown(self.sides.struck)} cut: {self._cut()} after {QUICK:g} s"
+        return f"{shown(self.sides.affected)} cut: {self._cut()} after {QUICK:g} s"
 
     def prove_healed(self) -> str:
         """Check that all ways work that worked before the fault; if that is unknown, all ways."""
-        return f"{shown(self.sides.struck)}: {self._connect(self.sides.struck, NotHealed)}"
+        return f"{shown(self.sides.affected)}: {self._connect(self.sides.affected, NotHealed)}"
 
     # -- for proofs
 
-    def _some(self, ways: Iterable[Way], most: int = _MOST) -> list[Way]:
+    def _some(self, routes: Iterable[Route], most: int = _MOST) -> list[Route]:
         """At most `most` ways between running nodes, evenly chosen. Ways that did not work before are left out."""
         running = {name for name in self.context.names if self.driver.state(name) is NodeState.RUNNING}
         known = [
-            way for way in ways if {*way} <= running and (way not in self._before or self._before[way].ok)
+            route
+            for route in routes
+            if {*route} <= running and (route not in self._before or self._before[route].ok)
         ]
         known = list(filter(self._linked, known))
         return known[:: max(1, -(-len(known) // most))]
 
-    def _linked(self, way: Way) -> bool:
+    def _linked(self, route: Route) -> bool:
         """Whether the ends of a way share a network. A compose file may keep them apart."""
-        near, far = map(self.driver.subnets, way)
+        near, far = map(self.driver.subnets, route)
         return not near or not far or bool(near & far)
 
-    def _others(self, most: int = _MOST) -> list[Way]:
+    def _others(self, most: int = _MOST) -> list[Route]:
         """Both directions between nodes whose link is not affected, by this fault or another one."""
         links = self._links_of_other_faults()
         return self._some(
             link_selection.both(link for link in self.sides.free_links if link not in links), most
         )
 
-    def _links_of_other_faults(self) -> set[Way]:
+    def _links_of_other_faults(self) -> set[Route]:
         others = [
             one for one in fault_journal.open_entries(self.driver.run) if one.facts.get("id") != self.id
         ]
@@ -206,29 +210,29 @@ class NetworkFault(Fault):
 
     def _until_all(
         self,
-        ways: Sequence[Way],
-        measure: Callable[[Way], T],
+        routes: Sequence[Route],
+        measure: Callable[[Route], T],
         right: Callable[[T], bool],
         waiting_for: str,
         error: type[LabError] = FaultHadNoEffect,
-    ) -> dict[Way, T]:
+    ) -> dict[Route, T]:
         """Measure in parallel until each way was right once. Returns the results."""
-        found: dict[Way, T] = {}
+        found: dict[Route, T] = {}
 
-        def wrong() -> dict[Way, T]:
-            return {way: one for way, one in found.items() if not right(one)}
+        def wrong() -> dict[Route, T]:
+            return {route: one for route, one in found.items() if not right(one)}
 
         def done() -> bool:
-            found.update(at_once(wrong() or ways, measure))
+            found.update(at_once(wrong() or routes, measure))
             return not wrong()
 
         self.until(done, error, lambda: f"{waiting_for} on {shown([*wrong()])} ({_counted(wrong())})")
         return found
 
-    def _connect(self, ways: Sequence[Way], error: type[LabError] = FaultHadNoEffect) -> str:
+    def _connect(self, routes: Sequence[Route], error: type[LabError] = FaultHadNoEffect) -> str:
         """Wait until all of them connect."""
         dial = partial(self.wires.dial, patience=PATIENT)
-        found = self._until_all(self._some(ways), dial, lambda one: one.ok, "new connections", error)
+        found = self._until_all(self._some(routes), dial, lambda one: one.ok, "new connections", error)
         slowest = max((one.seconds for one in found.values()), default=0.0)
         return f"new connections answer within {slowest * 1000:.1f} ms"
 
@@ -239,15 +243,15 @@ class NetworkFault(Fault):
         free = self._others()
         return f"{shown(free)}: {self._connect(free)}" if free else "there are none"
 
-    def _cut(self, wanted: Sequence[str] = (), ways: Sequence[Way] = ()) -> str:
+    def _cut(self, wanted: Sequence[str] = (), routes: Sequence[Route] = ()) -> str:
         """Wait until none of the ways connects, by default the affected ones, and each attempt ends with one of
         `wanted`, if given. Returns how they ended. While the nodes are down, packets to them must meet the fault.
         Raises FaultHadNoEffect.
         """
-        struck, state = self.sides.struck, self.driver.state
-        there = ways or self._some(struck)
+        affected, state = self.sides.affected, self.driver.state
+        there = routes or self._some(affected)
         found = self._until_all(
-            there or [way for way in struck if state(way[0]) is NodeState.RUNNING][:_MOST],
+            there or [route for route in affected if state(route[0]) is NodeState.RUNNING][:_MOST],
             partial(self.wires.dial, patience=QUICK),
             lambda one: not one.ok and (not wanted or one.outcome in wanted),
             "new connections to fail",
@@ -256,16 +260,16 @@ class NetworkFault(Fault):
 
     def _talk(self, wanted: str, error: type[LabError] = FaultHadNoEffect) -> str:
         """Wait until each kept connection does what is wanted: ANSWERED or RESET."""
-        ways, talk = self._some(self.sides.links, _STANDING), partial(self.wires.talk, patience=2.0)
+        routes, talk = self._some(self.sides.links, _STANDING), partial(self.wires.talk, patience=2.0)
         found = self._until_all(
-            ways, talk, lambda said: said == wanted, f"open connections to be {wanted}", error
+            routes, talk, lambda said: said == wanted, f"open connections to be {wanted}", error
         )
         return f"{len(found)} of {len(found)} open connections {wanted}"
 
     def _measure(
         self,
-        ways: Sequence[Way],
-        number: Callable[[Way], float],
+        routes: Sequence[Route],
+        number: Callable[[Route], float],
         bounds: Bounds,
         unit: str,
         error: type[LabError] = FaultHadNoEffect,
@@ -273,11 +277,13 @@ class NetworkFault(Fault):
         """Measure a number on each way until it was within the bounds once. Returns the numbers."""
         least, most = bounds
         wanted = f"{least:g} to {most:g}{unit}"
-        found = self._until_all(ways, number, lambda one: least <= one <= most, wanted, error)
-        return ", ".join(f"{shown([way])} {one:.1f}{unit}" for way, one in found.items()) or "there are none"
+        found = self._until_all(routes, number, lambda one: least <= one <= most, wanted, error)
+        return (
+            ", ".join(f"{shown([route])} {one:.1f}{unit}" for route, one in found.items()) or "there are none"
+        )
 
 
-def _counted(found: Mapping[Way, object]) -> str:
+def _counted(found: Mapping[Route, object]) -> str:
     return ", ".join(f"{count} {one}" for one, count in sorted(Counter(map(str, found.values())).items()))
 
 
@@ -323,26 +329,30 @@ class OneWay(NetworkFault, kind="one-way"):
     def _effect(self) -> Effect:
         return Effect({"drop": True}, tcp_flags=NEW if self.standing else "")
 
-    def _arrive(self, ways: Sequence[Way], bounds: Bounds, error: type[LabError] = FaultHadNoEffect) -> str:
-        return self._measure(ways, lambda way: 100 * self.wires.arrived(way, _SENT), bounds, " %", error)
+    def _arrive(
+        self, routes: Sequence[Route], bounds: Bounds, error: type[LabError] = FaultHadNoEffect
+    ) -> str:
+        return self._measure(
+            routes, lambda route: 100 * self.wires.arrived(route, _SENT), bounds, " %", error
+        )
 
     def _seen(self) -> str:
         """Check that nothing arrives, or with `new` that new connections fail, and that the other way works."""
-        ways = self._some(self.sides.struck, _MOST if self.standing else _MEASURED)
-        back = [way[::-1] for way in ways]
+        routes = self._some(self.sides.affected, _MOST if self.standing else _MEASURED)
+        back = [route[::-1] for route in routes]
         if self.standing:
-            cut = f"{shown(self.sides.struck)}: {self._cut()} when dialed"
+            cut = f"{shown(self.sides.affected)}: {self._cut()} when dialed"
             return f"{cut}, the other way {self._connect(back)}, {self._talk(ANSWERED)}"
-        lost = self._arrive(ways, (0, 0))
+        lost = self._arrive(routes, (0, 0))
         return f"messages arrive: {lost}, the other way {self._arrive(back, _ALL)}"
 
-    def _seen_again(self, ways: Sequence[Way]) -> str:
+    def _seen_again(self, routes: Sequence[Route]) -> str:
         if self.standing:
-            return super()._seen_again(ways)
-        return f"messages arrive: {self._arrive(self._some(ways, _MEASURED), (0, 0))}"
+            return super()._seen_again(routes)
+        return f"messages arrive: {self._arrive(self._some(routes, _MEASURED), (0, 0))}"
 
     def prove_healed(self) -> str:
-        arrived = self._arrive(self._some(self.sides.struck, _MEASURED), _ALL, NotHealed)
+        arrived = self._arrive(self._some(self.sides.affected, _MEASURED), _ALL, NotHealed)
         return f"{super().prove_healed()}, messages arrive: {arrived}"
 
 
@@ -364,7 +374,7 @@ class Reset(NetworkFault, kind="reset"):
 
     def _seen(self) -> str:
         reset = self._talk(RESET)
-        return f"{reset}, {f'new ones: {self._cut()}' if self.again else self._connect(self.sides.struck)}"
+        return f"{reset}, {f'new ones: {self._cut()}' if self.again else self._connect(self.sides.affected)}"
 
     def prove_healed(self) -> str:
         try:
@@ -386,8 +396,8 @@ class Refuse(NetworkFault, kind="refuse"):
     def _seen(self) -> str:
         return f"new connections within {QUICK:g} s: {self._cut((REFUSED,))}, {self._talk(ANSWERED)}"
 
-    def _seen_again(self, ways: Sequence[Way]) -> str:
-        return f"new connections: {self._cut((REFUSED,), ways)}"
+    def _seen_again(self, routes: Sequence[Route]) -> str:
+        return f"new connections: {self._cut((REFUSED,), routes)}"
 
 
 class _MeasuredFault(NetworkFault):
@@ -399,29 +409,31 @@ class _MeasuredFault(NetworkFault):
     """The numbers, for proofs."""
 
     @abc.abstractmethod
-    def _number(self, way: Way, struck: bool) -> float:
+    def _number(self, route: Route, affected: bool) -> float:
         """Measure one way."""
 
     @abc.abstractmethod
-    def _bounds(self, struck: bool) -> Bounds:
+    def _bounds(self, affected: bool) -> Bounds:
         """The bounds of affected ways, and of others."""
 
-    def _numbers(self, ways: Sequence[Way], struck: bool, error: type[LabError] = FaultHadNoEffect) -> str:
+    def _numbers(
+        self, routes: Sequence[Route], affected: bool, error: type[LabError] = FaultHadNoEffect
+    ) -> str:
         return self._measure(
-            ways, lambda way: self._number(way, struck), self._bounds(struck), self.unit, error
+            routes, lambda route: self._number(route, affected), self._bounds(affected), self.unit, error
         )
 
     def _seen(self) -> str:
-        return self._seen_again(self.sides.struck)
+        return self._seen_again(self.sides.affected)
 
-    def _seen_again(self, ways: Sequence[Way]) -> str:
-        return f"{self.what}: {self._numbers(self._some(ways, _MEASURED), True)}"
+    def _seen_again(self, routes: Sequence[Route]) -> str:
+        return f"{self.what}: {self._numbers(self._some(routes, _MEASURED), True)}"
 
     def _others_work(self) -> str:
         return self._numbers(self._others(_MEASURED), False)
 
     def prove_healed(self) -> str:
-        return f"{self.what}: {self._numbers(self._some(self.sides.struck, _MEASURED), False, NotHealed)}"
+        return f"{self.what}: {self._numbers(self._some(self.sides.affected, _MEASURED), False, NotHealed)}"
 
 
 _TRIPS = 8
@@ -444,15 +456,15 @@ class Latency(_MeasuredFault, kind="latency"):
         links = {"delay_ms": ms, "jitter_ms": jitter}
         return Effect(links, HOLD, hold={"ms": ms, "jitter_ms": jitter}, ends=("in",))
 
-    def _number(self, way: Way, struck: bool) -> float:
+    def _number(self, route: Route, affected: bool) -> float:
         """The mean of round trips, infinite when one fails. A single quick one shows that there is no delay."""
-        dial = self.wires.dial(way, PATIENT + 4 * self.ms / 1000, _TRIPS if struck else 1)
+        dial = self.wires.dial(route, PATIENT + 4 * self.ms / 1000, _TRIPS if affected else 1)
         return dial.seconds * 1000 if dial.ok else float("inf")
 
-    def _bounds(self, struck: bool) -> Bounds:
+    def _bounds(self, affected: bool) -> Bounds:
         ms, jitter = self._delay()
         least = 0.9 * (2 * ms - jitter)
-        return (least, 1e9) if struck else (0.0, least / 2)
+        return (least, 1e9) if affected else (0.0, least / 2)
 
 
 class Loss(_MeasuredFault, kind="loss"):
@@ -468,16 +480,16 @@ class Loss(_MeasuredFault, kind="loss"):
     what = "datagrams lost"
 
     def _effect(self) -> Effect:
-        chance = f"--probability {self.percent / 100:.6f}"
-        return Effect({}, f"-m statistic --mode random {chance} -j DROP", ends=("in",))
+        rng = f"--probability {self.percent / 100:.6f}"
+        return Effect({}, f"-m statistic --mode random {rng} -j DROP", ends=("in",))
 
-    def _number(self, way: Way, struck: bool) -> float:
+    def _number(self, route: Route, affected: bool) -> float:
         """Send so many datagrams that at least 40 should be lost, so that chance matters little."""
-        return 100 * (1 - self.wires.arrived(way, round(min(4000.0, max(400.0, 4000 / self.percent)))))
+        return 100 * (1 - self.wires.arrived(route, round(min(4000.0, max(400.0, 4000 / self.percent)))))
 
-    def _bounds(self, struck: bool) -> Bounds:
+    def _bounds(self, affected: bool) -> Bounds:
         percent = self.percent
-        return (percent / 2, percent + (100 - percent) / 2 + 2) if struck else (0.0, percent / 10)
+        return (percent / 2, percent + (100 - percent) / 2 + 2) if affected else (0.0, percent / 10)
 
 
 class Bandwidth(_MeasuredFault, kind="bandwidth"):
@@ -492,12 +504,12 @@ class Bandwidth(_MeasuredFault, kind="bandwidth"):
         kbit = {"kbit": self.kbit}
         return Effect(kbit, HOLD, hold=kbit, ends=("out",))
 
-    def _number(self, way: Way, struck: bool) -> float:
+    def _number(self, route: Route, affected: bool) -> float:
         """Measure with data that takes a second at the requested bandwidth."""
         nbytes = max(32_768, self.kbit * 125)
         kbits = nbytes * 8 / 1000
-        dial = self.wires.dial(way, 3 * (PATIENT + 2 * kbits / self.kbit), nbytes=nbytes)
+        dial = self.wires.dial(route, 3 * (PATIENT + 2 * kbits / self.kbit), nbytes=nbytes)
         return kbits / max(dial.seconds, 1e-6) if dial.ok else 0.0
 
-    def _bounds(self, struck: bool) -> Bounds:
-        return (1e-9, 1.3 * self.kbit) if struck else (1.6 * self.kbit, float("inf"))
+    def _bounds(self, affected: bool) -> Bounds:
+        return (1e-9, 1.3 * self.kbit) if affected else (1.6 * self.kbit, float("inf"))

@@ -14,7 +14,7 @@ from laila.errors import BadConfig
 from laila.lab.faults.base import FaultContext, named
 from laila.lab.faults.schedule import ALL, FaultSpec
 
-Way = tuple[str, str]
+Route = tuple[str, str]
 """(from, to): the traffic from one node to the other, on connections that either of them opened."""
 Groups = tuple[tuple[str, ...], ...]
 
@@ -23,41 +23,41 @@ Groups = tuple[tuple[str, ...], ...]
 class LinkSelection:
     """The affected ways, the others, and the nodes that the report shades."""
 
-    struck: tuple[Way, ...]
-    free: tuple[Way, ...]
+    affected: tuple[Route, ...]
+    free: tuple[Route, ...]
     nodes: tuple[str, ...]
 
     @property
-    def links(self) -> tuple[Way, ...]:
+    def links(self) -> tuple[Route, ...]:
         """The pairs of nodes with an affected way, each once."""
-        return once(self.struck)
+        return once(self.affected)
 
     @property
-    def free_links(self) -> tuple[Way, ...]:
+    def free_links(self) -> tuple[Route, ...]:
         """The pairs of nodes without an affected way."""
-        struck = set(self.links)
-        return tuple(link for link in once(self.free) if link not in struck)
+        affected = set(self.links)
+        return tuple(link for link in once(self.free) if link not in affected)
 
     @property
     def ends(self) -> tuple[str, ...]:
         """Every node at either end of an affected way."""
-        return tuple(dict.fromkeys(itertools.chain.from_iterable(self.struck)))
+        return tuple(dict.fromkeys(itertools.chain.from_iterable(self.affected)))
 
 
-def once(ways: Iterable[Way]) -> tuple[Way, ...]:
+def once(routes: Iterable[Route]) -> tuple[Route, ...]:
     """Each pair of nodes once, whatever the direction."""
-    return tuple(dict.fromkeys((min(way), max(way)) for way in ways))
+    return tuple(dict.fromkeys((min(route), max(route)) for route in routes))
 
 
-def both(links: Iterable[Way]) -> tuple[Way, ...]:
+def both(links: Iterable[Route]) -> tuple[Route, ...]:
     """Both directions of each pair."""
-    return tuple(way for a, b in links for way in ((a, b), (b, a)))
+    return tuple(route for a, b in links for route in ((a, b), (b, a)))
 
 
-def of(names: Sequence[str], struck: Iterable[Way], nodes: Iterable[str]) -> LinkSelection:
+def of(names: Sequence[str], affected: Iterable[Route], nodes: Iterable[str]) -> LinkSelection:
     """Build a LinkSelection in which these ways are affected."""
-    chosen = tuple(dict.fromkeys(struck))
-    free = tuple(way for way in itertools.permutations(names, 2) if way not in set(chosen))
+    chosen = tuple(dict.fromkeys(affected))
+    free = tuple(route for route in itertools.permutations(names, 2) if route not in set(chosen))
     return LinkSelection(chosen, free, tuple(dict.fromkeys(nodes)))
 
 
@@ -76,7 +76,9 @@ def between(context: FaultContext, spec: FaultSpec) -> LinkSelection:
     """Both directions between the groups; a single group is separated from all other nodes."""
     groups = groups_of(context, spec)
     pairs = itertools.combinations(_opposed(context, groups), 2)
-    return of(context.names, both(way for pair in pairs for way in itertools.product(*pair)), _fewer(groups))
+    return of(
+        context.names, both(route for pair in pairs for route in itertools.product(*pair)), _fewer(groups)
+    )
 
 
 def towards(context: FaultContext, spec: FaultSpec) -> LinkSelection:
@@ -124,7 +126,7 @@ def shaped(context: FaultContext, spec: FaultSpec, shape: str) -> LinkSelection:
     least, separated = SHAPES[shape]
     if (count := len(context.names)) < least:
         raise BadConfig(f"{spec}: a {shape} needs {least} nodes or more, not {count}")
-    names = context.chance.sample(context.names, count)
+    names = context.rng.sample(context.names, count)
     pairs = itertools.combinations(range(count), 2)
     links = [(names[a], names[b]) for a, b in pairs if separated(a, b, count)]
     return of(
@@ -132,10 +134,10 @@ def shaped(context: FaultContext, spec: FaultSpec, shape: str) -> LinkSelection:
     )
 
 
-def shown(ways: Sequence[Way], most: int = 4) -> str:
+def shown(routes: Sequence[Route], most: int = 4) -> str:
     """Format ways for a message: `node1-node2` for both directions, `node1→node2` for one."""
-    links = once(ways)
-    have = set(ways)
+    links = once(routes)
+    have = set(routes)
     texts = [
         f"{a}-{b}" if {(a, b), (b, a)} <= have else f"{a}→{b}" if (a, b) in have else f"{b}→{a}"
         for a, b in links

@@ -27,7 +27,7 @@ from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.drivers.process.proxy_control import CONNECTED, RESET, TIMED_OUT, Dial, Pipe
 from laila.lab.faults import packet_rules
 from laila.lab.faults.base import FaultContext, at_once
-from laila.lab.faults.link_selection import Way
+from laila.lab.faults.link_selection import Route
 from laila.lab.faults.packet_rules import IN, OUT, Addresses, Match
 from laila.lab.remote.fault_agent import PROBE_PORTS
 
@@ -70,11 +70,11 @@ class PacketControl:
         self._context = context
         self._fault = fault
         self._touched: set[str] = set()
-        self._kept: dict[Way, tuple[AgentClient, int]] = {}
+        self._kept: dict[Route, tuple[AgentClient, int]] = {}
         self._sinks: dict[str, tuple[AgentClient, int]] = {}
         self._ips: dict[str, list[str]] = {}
-        self._good: dict[Way, str] = {}
-        self._ways: set[Way] = set()
+        self._good: dict[Route, str] = {}
+        self._routes: set[Route] = set()
         self._last_addresses: dict[str, Addresses] = {}
         self._seen_ips: set[str] = set()
         self._rules: dict[str, tuple[AgentClient, list[str]]] = {}
@@ -84,22 +84,22 @@ class PacketControl:
         self._replaced: list[Counter[str]] = []
         """The counters of earlier rules."""
 
-    def impose(self, ways: Sequence[Way], effect: Effect) -> None:
+    def impose(self, routes: Sequence[Route], effect: Effect) -> None:
         """Apply an effect to these ways, under the fault's name. After restarts, call it again: it replaces the rules
         that are out of date. Raises LabError.
         """
-        nodes = self._alive(name for way in ways for name in way)
+        nodes = self._alive(name for route in routes for name in route)
         self._touched = self._touched | nodes  # a new set, because another thread may be counting
         agents = at_once(nodes, self._context.agent)  # before anything is changed
         addresses = self._expected_addresses(nodes)
         self._ips |= {name: list(addresses[name].ips) for name in nodes}
-        self._ways.update(ways)
+        self._routes.update(routes)
 
         def change(node: str) -> None:
             if effect.once:
-                matches = self._open_connections(node, ways, addresses)
+                matches = self._open_connections(node, routes, addresses)
             else:
-                matches = packet_rules.at_node(node, ways, effect.ends, addresses)
+                matches = packet_rules.at_node(node, routes, effect.ends, addresses)
             rules = [rule for match in matches for rule in match.rules(effect.rule, effect.tcp_flags)]
             agent, installed = self._rules.get(node, (None, []))
             if rules == (installed if agent is agents[node] else []):
@@ -145,33 +145,33 @@ class PacketControl:
         """How many packets or connections the fault has affected so far."""
         return sum(int(one["packets"]) for one in self._each("counters").values())
 
-    def traffic(self) -> Counter[Way]:
+    def traffic(self) -> Counter[Route]:
         """How many of the system's own packets or connections have met the fault so far, on each way."""
         at_once(self._alive(self._touched), self._read_counters)
         total = sum((*self._replaced, *self._counters.values()), Counter[str]())
-        return Counter({way: total[packet_rules.label(way)] for way in self._ways})
+        return Counter({route: total[packet_rules.label(route)] for route in self._routes})
 
     # -- measuring
 
-    def dial(self, way: Way, patience: float, trips: int = 1, nbytes: int = 0) -> Dial:
+    def dial(self, route: Route, patience: float, trips: int = 1, nbytes: int = 0) -> Dial:
         """Open a connection, and measure the mean of so many round trips, each with `nbytes` more bytes on the way
         there. The far end need not run: then what is sent meets a fault, and nothing else. Each address of the far end
         is tried until one answers.
         """
         result = Dial("it has no address")
-        for host in self._addresses(way):
-            answer = self._ask(way, "probe", patience, trips + 1, host=host, trips=trips, bytes=nbytes)
+        for host in self._addresses(route):
+            answer = self._ask(route, "probe", patience, trips + 1, host=host, trips=trips, bytes=nbytes)
             if answer["outcome"] == CONNECTED:
-                self._good[way] = host
+                self._good[route] = host
                 return Dial(CONNECTED, statistics.fmean(answer["trips"]))
             result = Dial(answer["outcome"])
         return result
 
-    def arrived(self, way: Way, count: int) -> float:
+    def arrived(self, route: Route, count: int) -> float:
         """Send `count` messages one way, without answers. Returns the share that arrived, 0 to 1."""
         tag = secrets.token_hex(4)
-        self._ask(way, "burst", count / 1000, tag=tag, count=count)
-        far, seen, changed = self._context.agent(way[1]), -1, time.monotonic()
+        self._ask(route, "burst", count / 1000, tag=tag, count=count)
+        far, seen, changed = self._context.agent(route[1]), -1, time.monotonic()
         while time.monotonic() - changed < 0.3:  # until nothing has arrived for 0.3 s
             now = int(far.must("sink", tag=tag)["arrived"])
             if now != seen:
@@ -181,19 +181,19 @@ class PacketControl:
             time.sleep(0.02)
         return seen / count
 
-    def talk(self, way: Way, patience: float) -> str:
+    def talk(self, route: Route, patience: float) -> str:
         """Send a byte there and back on a connection that is kept until it is reset, or on a new one. Returns
         `answered`, or the failure.
         """
-        if way not in self._kept:
-            self._kept[way] = self._context.agent(way[0]), 1 + secrets.randbits(48)
-        agent, connection = self._kept[way]
-        words = {"within": patience, "trips": 1, "connection": connection, **self._target(way)}
+        if route not in self._kept:
+            self._kept[route] = self._context.agent(route[0]), 1 + secrets.randbits(48)
+        agent, connection = self._kept[route]
+        words = {"within": patience, "trips": 1, "connection": connection, **self._target(route)}
         answer = agent.call("probe", timeout=2 * patience + _MARGIN, **words)
         gone = f"{CONNECTED}, then {RESET}"  # without an outcome the agent has ended, and its connections too
         said, _, then = str(answer.result.get("outcome", gone)).partition(", then ")
         if said != CONNECTED or then == RESET:
-            del self._kept[way]
+            del self._kept[route]
         return (then or ANSWERED) if said == CONNECTED else "not connected"
 
     def end(self) -> None:
@@ -222,40 +222,40 @@ class PacketControl:
         """The nodes that have a network now."""
         return {name for name in names if self._context.driver.reached(name)}
 
-    def _addresses(self, way: Way) -> list[str]:
+    def _addresses(self, route: Route) -> list[str]:
         """The addresses of the far end, the last known ones if it does not run. First comes the one that answered
         before, then those in a subnet of the near end.
         """
-        if self._alive(way[1:]):
-            self._ips[way[1]] = list(self._context.driver.ips(way[1]))
-        near = self._context.driver.subnets(way[0])
+        if self._alive(route[1:]):
+            self._ips[route[1]] = list(self._context.driver.ips(route[1]))
+        near = self._context.driver.subnets(route[0])
         return sorted(
-            self._ips.get(way[1], ()),
-            key=lambda one: (one != self._good.get(way), not any(ip_address(one) in net for net in near)),
+            self._ips.get(route[1], ()),
+            key=lambda one: (one != self._good.get(route), not any(ip_address(one) in net for net in near)),
         )
 
-    def _target(self, way: Way) -> dict[str, Any]:
-        agent, port = self._sinks.get(way[1], (None, PROBE_PORTS[0]))
-        if self._alive(way[1:]) and agent is not (now := self._context.agent(way[1])):
+    def _target(self, route: Route) -> dict[str, Any]:
+        agent, port = self._sinks.get(route[1], (None, PROBE_PORTS[0]))
+        if self._alive(route[1:]) and agent is not (now := self._context.agent(route[1])):
             port = int(now.must("sink")["port"])
-            self._sinks[way[1]] = now, port
-        return {"host": next(iter(self._addresses(way))), "port": port}
+            self._sinks[route[1]] = now, port
+        return {"host": next(iter(self._addresses(route))), "port": port}
 
-    def _ask(self, way: Way, op: str, patience: float, times: int = 2, **words: Any) -> dict[str, Any]:
+    def _ask(self, route: Route, op: str, patience: float, times: int = 2, **words: Any) -> dict[str, Any]:
         """Run an operation of the near end's agent against the sink of the far end."""
-        aim = {**self._target(way), **words}
-        return self._context.agent(way[0]).must(
+        aim = {**self._target(route), **words}
+        return self._context.agent(route[0]).must(
             op, timeout=times * patience + _MARGIN, within=patience, **aim
         )
 
     def _open_connections(
-        self, node: str, ways: Sequence[Way], addresses: Mapping[str, Addresses]
+        self, node: str, routes: Sequence[Route], addresses: Mapping[str, Addresses]
     ) -> list[Match]:
         """Match each TCP connection of these ways that is open at the node now, and no later one, by both ports."""
         connections = self._context.agent(node).must("connections")["connections"]
         return [
             match
-            for peer in [source for source, target in ways if target == node]
+            for peer in [source for source, target in routes if target == node]
             for _, port, ip, peer_port in connections
             if packet_rules.leads_to(addresses[node], addresses[peer], ip, peer_port)
             for match in packet_rules.of_connection((node, peer), port, ip, peer_port)
@@ -273,13 +273,13 @@ class ProxyControl:
         self._fault = fault
         self._met: int | None = 0
         """The connections that were affected; None while the rule counts them."""
-        self._traffic = Counter[Way]()
+        self._traffic = Counter[Route]()
         """The system's connections that earlier rules have affected."""
-        self._pipes: dict[Way, Pipe] = {}
+        self._pipes: dict[Route, Pipe] = {}
 
-    def impose(self, ways: Sequence[Way], effect: Effect) -> None:
+    def impose(self, routes: Sequence[Route], effect: Effect) -> None:
         self._traffic = self.traffic()
-        self._links.rule(self._fault, ways, until=self._until, **effect.links)
+        self._links.rule(self._fault, routes, until=self._until, **effect.links)
         self._met = None
         if effect.once:
             self._traffic = self.traffic()
@@ -295,37 +295,39 @@ class ProxyControl:
     def hits(self) -> int:
         return self._links.connections(self._fault) if self._met is None else self._met
 
-    def traffic(self) -> Counter[Way]:
+    def traffic(self) -> Counter[Route]:
         return self._traffic + self._links.traffic(self._fault) if self._met is None else self._traffic
 
     # -- measuring
 
-    def dial(self, way: Way, patience: float, trips: int = 1, nbytes: int = 0) -> Dial:
+    def dial(self, route: Route, patience: float, trips: int = 1, nbytes: int = 0) -> Dial:
         """See PacketControl.dial. Each round trip has a connection of its own."""
         seconds = []
         for _ in range(trips):
-            dial = self._links.probe(*way, nbytes=nbytes, timeout=patience)
+            dial = self._links.probe(*route, nbytes=nbytes, timeout=patience)
             if not dial.ok:
                 return dial
             seconds.append(dial.seconds)
         return Dial(CONNECTED, statistics.fmean(seconds))
 
-    def arrived(self, way: Way, count: int) -> float:
+    def arrived(self, route: Route, count: int) -> float:
         """Send one message: a carried connection loses no part of it, so all of it arrives or nothing."""
-        return float(self._links.flow(*way, timeout=1.0))
+        return float(self._links.flow(*route, timeout=1.0))
 
-    def talk(self, way: Way, patience: float) -> str:
+    def talk(self, route: Route, patience: float) -> str:
         try:
-            pipe = self._pipes[way] = self._pipes.get(way) or self._links.pipe(*way, time.monotonic() + 2.0)
+            pipe = self._pipes[route] = self._pipes.get(route) or self._links.pipe(
+                *route, time.monotonic() + 2.0
+            )
         except OSError:
             return "not connected"
         try:
-            for sender in way:
+            for sender in route:
                 pipe.carry(sender, time.monotonic() + patience)
         except TimeoutError:
             return TIMED_OUT
         except OSError:
-            self._pipes.pop(way).close()
+            self._pipes.pop(route).close()
             return RESET
         return ANSWERED
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from laila.lab.drivers.base import Driver, Interface, PublishedPort
-from laila.lab.faults.link_selection import Way
+from laila.lab.faults.link_selection import Route
 from laila.lab.remote.fault_agent import PROBE_PORTS
 
 IN, OUT = "in", "out"
@@ -37,7 +37,7 @@ class Addresses:
 class Match:
     """Some packets of a way, as the arguments of iptables in the network of one of its ends."""
 
-    way: Way
+    route: Route
     addresses: str
     protocol: str = ""
     """`tcp` or `udp`; empty for all protocols."""
@@ -51,7 +51,7 @@ class Match:
         if tcp_flags and self.protocol == "udp":
             return []
         protocol = "tcp" if tcp_flags else self.protocol
-        count = f"{_NOT_A_PROBE} -m comment --comment {label(self.way)}"
+        count = f"{_NOT_A_PROBE} -m comment --comment {label(self.route)}"
         parts = [(one, count) for one in ([protocol] if protocol else ["tcp", "udp"])] + [(protocol, action)]
         return [
             " ".join(filter(None, (self.addresses, one and f"-p {one}", self.ports, tcp_flags, last)))
@@ -59,27 +59,27 @@ class Match:
         ]
 
 
-def label(way: Way) -> str:
+def label(route: Route) -> str:
     """The name under which agents count the system's packets on a way."""
-    return "_".join(way)
+    return "_".join(route)
 
 
 def at_node(
-    node: str, ways: Sequence[Way], ends: Collection[str], addresses: Mapping[str, Addresses]
+    node: str, routes: Sequence[Route], ends: Collection[str], addresses: Mapping[str, Addresses]
 ) -> list[Match]:
     """The packets of these ways that a node's rules must match. `ends` says where direct packets are matched: where
     they arrive (IN), where they leave (OUT), or both.
     """
     found = []
-    for way in (way for way in ways if node in way):
-        end, option, peer = (OUT, "-d", way[1]) if node == way[0] else (IN, "-s", way[0])
+    for route in (route for route in routes if node in route):
+        end, option, peer = (OUT, "-d", route[1]) if node == route[0] else (IN, "-s", route[0])
         if end in ends:
-            found += [Match(way, f"{option} {ip}") for ip in addresses[peer].ips]
-        found += _through_host(way, end, addresses[node], addresses[peer])
+            found += [Match(route, f"{option} {ip}") for ip in addresses[peer].ips]
+        found += _through_host(route, end, addresses[node], addresses[peer])
     return found
 
 
-def _through_host(way: Way, end: str, node: Addresses, peer: Addresses) -> list[Match]:
+def _through_host(route: Route, end: str, node: Addresses, peer: Addresses) -> list[Match]:
     """The packets of a way on connections that `node` opens to the published ports of `peer`, where they arrive at
     `node` (IN) or leave it (OUT).
     """
@@ -96,13 +96,13 @@ def _through_host(way: Way, end: str, node: Addresses, peer: Addresses) -> list[
             yield f"{own} {interface.address.ip} ! {remote} {interface.address.network}"
 
     return [
-        Match(way, host, port.protocol, f"{port_option} {port.number}")
+        Match(route, host, port.protocol, f"{port_option} {port.number}")
         for port in peer.published
         for host in hosts(port)
     ]
 
 
-def of_connection(ends: Way, port: int, remote_ip: str, remote_port: int) -> list[Match]:
+def of_connection(ends: Route, port: int, remote_ip: str, remote_port: int) -> list[Match]:
     """The packets of one TCP connection in both directions, in the network of the first of its `ends`."""
     return [
         Match(ends[::-1], f"-s {remote_ip}", "tcp", f"--sport {remote_port} --dport {port}"),

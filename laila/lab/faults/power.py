@@ -92,7 +92,9 @@ class PowerLoss(ProcessFault, kind="power-loss"):
         if not self._disks:
             raise FaultHadNoEffect(f"{self.spec}: no disk can lose power: {'; '.join(self._spared)}")
         said = (f"Not struck by the power loss: {text}" for text in self._spared)
-        self.context.spared += [text for text in said if text not in self.context.spared]
+        self.context.unaffected_volumes += [
+            text for text in said if text not in self.context.unaffected_volumes
+        ]
 
     def _place(self, storage: Storage) -> Path:
         return self.driver.outside(storage.node, storage.path)

@@ -38,7 +38,7 @@ class ProcessFault(NodeFault):
         self._ports: dict[str, PeerProbe] = {}
         self._were: dict[str, str] = {}
 
-    def _look(self, name: str) -> Any:
+    def _measure_before(self, name: str) -> Any:
         """Record the process and the port."""
         self.driver.need(name, self.needed, self.kind)
         self._were[name] = incarnation(self.driver, name)
@@ -54,18 +54,18 @@ class ProcessFault(NodeFault):
 
         A system loses only its last writes: PostgreSQL without `synchronous_commit` those of 0 to 200 ms.
         """
-        self.context.hurry(True)
+        self.context.set_full_speed(True)
         try:
             time.sleep(_HURRY)
             for name in self.nodes:
-                self.context.dying(name)
+                self.context.before_kill(name)
             yield
         finally:
-            self.context.hurry(False)
+            self.context.set_full_speed(False)
 
     def _kill(self, name: str) -> None:
         self.driver.kill(name)
-        self.context.left(name)
+        self.context.close_clients(name)
 
     def _must_be(self, state: NodeState, name: str) -> None:
         if (now := self.driver.state(name)) is not state:
@@ -110,7 +110,7 @@ class ProcessFault(NodeFault):
     def heal(self) -> None:
         super().heal()
         for name in self.facts.get("nodes", ()):
-            self.context.ready(name)
+            self.context.wait_ready(name)
 
     @classmethod
     def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
@@ -126,7 +126,7 @@ class Kill(ProcessFault, kind="kill"):
     breaks_clients = sudden = True
     needed = ALIVE
 
-    def _strike_all(self) -> None:
+    def _inject_all(self) -> None:
         with self._under_load():
             for name in self.nodes:
                 self._kill(name)
@@ -147,7 +147,7 @@ class Pause(ProcessFault, kind="pause"):
     silences = True
     capability = FaultCapability.PAUSE
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         self.driver.pause(name)
 
     def _proof(self, name: str) -> str:
@@ -155,9 +155,9 @@ class Pause(ProcessFault, kind="pause"):
         self._must_be(NodeState.PAUSED, name)
         return f"{name} is paused; {self._unanswered(name)}"
 
-    def _strike_again(self, name: str) -> bool:
+    def _reinject(self, name: str) -> bool:
         if self.driver.state(name) is NodeState.RUNNING:
-            self._strike(name)
+            self._inject_into(name)
         return True
 
     def prove_again(self, masked: Mapping[str, str]) -> str:
@@ -203,7 +203,7 @@ class Restart(ProcessFault, kind="restart"):
         super().inject()
         start_fallen(self.driver, self.nodes)
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         self._codes[name] = self.driver.stop(name, self.grace)
 
     def _proof(self, name: str) -> str:
@@ -258,15 +258,15 @@ class PodFault(ProcessFault):
 
     def inject(self) -> None:
         """Replace the pods one after another."""
-        self._before = {name: self._look(name) for name in self.nodes}
+        self._before = {name: self._measure_before(name) for name in self.nodes}
         self.remember(nodes=list(self.nodes))
         for name in self.nodes:
-            self.context.left(name)
+            self.context.close_clients(name)
             getattr(self.driver.placement, self.act)(name)
             start_fallen(self.driver, (name,))
 
-    def _look(self, name: str) -> Pod:
-        super()._look(name)
+    def _measure_before(self, name: str) -> Pod:
+        super()._measure_before(name)
         pod: Pod | None = self.driver.placement.pod(name)
         if pod is None:
             raise LabError(f"{self.spec}: {name} has no pod")
@@ -327,7 +327,7 @@ class Drain(PodFault, kind="drain"):
         until the machines are open again, and the remaining pods stay.
         """
         placement = self.driver.placement
-        self._closed = tuple(dict.fromkeys(self._look(name).machine for name in self.nodes))
+        self._closed = tuple(dict.fromkeys(self._measure_before(name).machine for name in self.nodes))
         there = {name: placement.pod(name) for name in self.context.names}
         self.nodes = tuple(
             name
@@ -336,12 +336,12 @@ class Drain(PodFault, kind="drain"):
             and pod.machine in self._closed
             and (name in self.nodes or self.driver.state(name) is NodeState.RUNNING)
         )
-        self._before = {name: self._look(name) for name in self.nodes}
+        self._before = {name: self._measure_before(name) for name in self.nodes}
         self.remember(nodes=list(self.nodes), machines=list(self._closed))
         for machine in self._closed:
             placement.cordon(machine)
         for number, name in enumerate(self.nodes, 1):
-            self.context.left(name)
+            self.context.close_clients(name)
             placement.evict(name)
             if not self._found_a_machine(name):  # the disruption budget allows no other eviction now
                 self.nodes = self.nodes[:number]

@@ -57,7 +57,7 @@ class Roles:
         if role not in self._holders:
             self._answers[role] = answers = at_once(self._context.names, partial(self._ask, role))
             found = [node for node, why in answers.items() if not why]
-            self._holders[role] = self._context.chance.sample(found, len(found)) if found[1:] else found
+            self._holders[role] = self._context.rng.sample(found, len(found)) if found[1:] else found
         return self._holders[role]
 
     def need(self, role: str, spec: FaultSpec, count: int = 1, but: Collection[str] = ()) -> list[str]:
@@ -158,7 +158,7 @@ class Hook(NodeFault, kind=HOOK):
                 f"The hooks are: {', '.join(sorted(known)) or 'none yet'}; see docs/lab/faults.md"
             )
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         """Raises LabError when the hook fails."""
         timeout = timeout_of(self.context, self.spec)
         try:

@@ -19,7 +19,7 @@ from functools import partial
 
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import NodeState
-from laila.lab.faults import fault_journal, known, make
+from laila.lab.faults import fault_class, fault_journal, make
 from laila.lab.faults.base import (
     Fault,
     FaultContext,
@@ -86,22 +86,22 @@ class ScheduledFault(FaultRecord):
 
 
 @contextmanager
-def broken(
+def run_turn(
     context: FaultContext,
     specs: Sequence[FaultSpec],
-    struck: Callable[[ScheduledFault], None] = lambda record: None,
+    on_inject: Callable[[ScheduledFault], None] = lambda record: None,
     duration: float = 0.0,
-    worked: Callable[[Sequence[ScheduledFault]], None] = lambda records: None,
+    before_heal: Callable[[Sequence[ScheduledFault]], None] = lambda records: None,
 ) -> Iterator[list[ScheduledFault]]:
     """Run a turn. The block runs after its first faults and hooks; the rest of the turn follows the block.
 
-    `struck` is called for each fault as soon as its nodes are known, also when it could not be injected. `duration`:
-    seconds of faults without `for`. `worked` is called with faults before they are healed, and may wait. All faults are
-    healed, even after an error. Raises FaultHadNoEffect, NotHealed, Unrecovered when an event does not come, and
-    LabError when a hook fails or something could not be undone.
+    `on_inject` is called for each fault as soon as its nodes are known, also when it could not be injected. `duration`:
+    seconds of faults without `for`. `before_heal` is called with faults before they are healed, and may wait. All
+    faults are healed, even after an error. Raises FaultHadNoEffect, NotHealed, Unrecovered when an event does not come,
+    and LabError when a hook fails or something could not be undone.
     """
     watch = RestartWatch(context.driver, context.names)
-    turn = _Turn(context, struck, duration, worked, Roles(context), watch)
+    turn = _Turn(context, on_inject, duration, before_heal, Roles(context), watch)
     try:
         with watch.watching():
             turn.begin([spec for spec in specs if spec.timing.when != HEALED])
@@ -138,9 +138,9 @@ class _Wait:
 @dataclass(slots=True)
 class _Turn:
     context: FaultContext
-    struck: Callable[[ScheduledFault], None]
+    on_inject: Callable[[ScheduledFault], None]
     duration: float
-    worked: Callable[[Sequence[ScheduledFault]], None]
+    before_heal: Callable[[Sequence[ScheduledFault]], None]
     roles: Roles
     watch: RestartWatch
     records: list[ScheduledFault] = field(default_factory=list)
@@ -220,7 +220,7 @@ class _Turn:
             role = wait.event.removeprefix(NEW)
             if found := sorted(nodes - wait.known):
                 text = f"{found[0]} had the role {role} within {now - wait.since:.1f} s"
-                self.context.tell(f"{wait.spec}: {text}")
+                self.context.progress(f"{wait.spec}: {text}")
                 if wait.record is not None:
                     wait.record.proof += f"; {text}"
                 wait.event, wait.since = "", now
@@ -241,7 +241,7 @@ class _Turn:
     def _rank(self, wait: _Wait, taken: Sequence[FaultSpec], node: str) -> tuple[bool, bool, float]:
         """The order of the nodes that have a role: a deposed leader may still claim it beside its successor."""
         busy = node in self._affected or any(node in group for spec in taken for group in spec.groups)
-        return node in wait.known, busy, self.context.last_struck.get(node, -math.inf)
+        return node in wait.known, busy, self.context.last_injected.get(node, -math.inf)
 
     def _inject(self, due: Sequence[_Wait]) -> float:
         """Inject faults together, and prove them. Returns the time from which all of them had an effect.
@@ -258,11 +258,11 @@ class _Turn:
                 specs.append(self.roles.resolved(wait.spec, partial(self._rank, wait, specs)))
         ends = [self._until(wait) for wait in waits]
         for place, (end, spec) in enumerate(zip(ends, specs, strict=True)):
-            end.record = self._strike(str(end.spec), spec, specs[place + 1 :])
+            end.record = self._inject_one(str(end.spec), spec, specs[place + 1 :])
         since = time.monotonic()
         for end, record in zip(ends, self.records[len(self.records) - len(ends) :], strict=True):
             record.proof = record.fault.prove()
-            self.context.tell(f"{record.spec}: {record.proof}")
+            self.context.progress(f"{record.spec}: {record.proof}")
             end.since, timing = since, end.spec.timing
             if timing.lasts or timing.until or timing.repeat > 1 or end.spec.kind == HOOK:
                 self._waits.append(end)
@@ -273,25 +273,25 @@ class _Turn:
         seconds = timing.lasts or (0.0 if spec.kind == HOOK else self.duration)
         return _Wait(spec, before.times - 1, seconds, timing.until, self._known(spec, timing.until))
 
-    def _dying(self, following: Sequence[FaultSpec], paused: list[str], node: str) -> None:
+    def _before_kill(self, following: Sequence[FaultSpec], paused: list[str], node: str) -> None:
         """Let a node die at a moment at which it has the files that a fault right after the kill is to damage."""
         for spec in following:
-            kind, named = known(spec), any({node, ALL} & set(group) for group in spec.groups)
+            kind, named = fault_class(spec), any({node, ALL} & set(group) for group in spec.groups)
             if issubclass(kind, Damage) and named and self.context.driver.state(node) is NodeState.RUNNING:
                 paused.append(node)
                 kind(self.context, spec).pause_with_files(node)
-        self.context.dying(node)
+        self.context.before_kill(node)
 
-    def _strike(self, text: str, spec: FaultSpec, following: Sequence[FaultSpec]) -> ScheduledFault:
+    def _inject_one(self, text: str, spec: FaultSpec, following: Sequence[FaultSpec]) -> ScheduledFault:
         paused: list[str] = []
-        dying = partial(self._dying, following, paused)
-        fault = make(replace(self.context, ready=self._started.append, dying=dying), spec)
+        before_kill = partial(self._before_kill, following, paused)
+        fault = make(replace(self.context, wait_ready=self._started.append, before_kill=before_kill), spec)
         follower = Follower(fault, start_ids(self.context.driver, self.context.names))
         record = ScheduledFault(
             text, fault.kind, fault.nodes, fault=fault, follower=follower, watch=self.watch
         )
         self.records.append(record)
-        self.context.tell(f"{text} strikes {', '.join(fault.nodes)}")
+        self.context.progress(f"{text} strikes {', '.join(fault.nodes)}")
         record.injecting = time.monotonic()
         try:
             record.entry = fault_journal.inject(fault)
@@ -299,8 +299,8 @@ class _Turn:
         finally:  # some faults choose their nodes only then
             record.nodes = fault.nodes
             record.idle = fault.nodes if fault.breaks_clients or fault.silences else ()
-            self.context.last_struck |= dict.fromkeys(fault.nodes * (spec.kind != HOOK), record.injecting)
-            self.struck(record)
+            self.context.last_injected |= dict.fromkeys(fault.nodes * (spec.kind != HOOK), record.injecting)
+            self.on_inject(record)
             for node in paused:  # the kill may have been interrupted
                 resume_if_paused(self.context.driver, node)
         record.injected = time.monotonic()
@@ -321,7 +321,7 @@ class _Turn:
             time.sleep(self.duration or self.context.driver.topology.durations[0])
             records = [record for record in records if not record.healing]
         if faults := [record for record in records if record.kind != HOOK]:
-            self.worked(faults)
+            self.before_heal(faults)
         for record in faults:
             record.prove_again()
             record.count_traffic()
@@ -356,13 +356,13 @@ class _Turn:
         it is started once more.
         """
         try:
-            self.context.ready(node)
+            self.context.wait_ready(node)
         except LailaError:
             healed = [one for one in self.records if one.healing and isinstance(one.fault, NodeFault)]
             hindered = any(name == node for one in healed for name, _ in one.follower.gaps)
             if not (hindered and start_fallen(self.context.driver, [node])):
                 raise
-            self.context.ready(node)
+            self.context.wait_ready(node)
 
 
 def _attempt(step: Callable[[], None], troubles: list[LailaError]) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, plain, short, shortened
 from laila.lab.history import edn
-from laila.lab.workloads.protocol import misfit
+from laila.lab.workloads.protocol import validation_error
 
 Event = tuple[int, Any]
 """The position of an event in the text, in characters, and its map."""
@@ -183,7 +183,7 @@ def _operation(pair: _Pair, functions: Mapping[str, str], keys: dict[str, Any] |
         pair.outcome,
         pair.error,
     )
-    if wrong := misfit(op):
+    if wrong := validation_error(op):
         raise ValueError(wrong)
     return op
 

@@ -192,7 +192,7 @@ def _text(found: Sequence[Judgement], untested: int, nemesis: Sequence[tuple[int
     bad = [one for one in found if one.verdict is not Verdict.OK or one.excuses]
     for one in bad[:LISTED]:
         said = one.why or one.reason or one.excuses
-        first = f" (the first of {one.faults:,} contradictions)" if one.faults > 1 else ""
+        first = f" (the first of {one.violations:,} contradictions)" if one.violations > 1 else ""
         lines.append(f"{f'key {one.name}: ' if by_key and one.name else ''}{said}{first}")
         if before := [event for event in nemesis if one.why and event[0] < one.why.offender.end]:
             lines.append(

@@ -22,7 +22,7 @@ from laila.lab.checkers.operations import INVOKED, Op, without_collector
 from laila.lab.checkers.verdict import Judgement, Verdict, conclude, worst_first
 from laila.lab.history.record import END, OLDER, WORKLOAD, older_operations
 from laila.lab.workloads import make
-from laila.lab.workloads.protocol import misfit
+from laila.lab.workloads.protocol import validation_error
 
 CHECK = "readable history"
 AT_ONCE = 200
@@ -120,7 +120,7 @@ def _keep(record: Any, saved: SavedHistory) -> None:
         if op.value is not None and op.op in _QUERIES:
             raise ValueError(f"a {op.op} has no value; its answer belongs in result")
         # reads and writes may have any value; not asking saves a second in a million operations
-        if op.op not in ("read", "write") and (wrong := misfit(op)):
+        if op.op not in ("read", "write") and (wrong := validation_error(op)):
             raise ValueError(wrong)
         saved.options.setdefault(workload, {})
         saved.ops[workload].append(op)
@@ -145,7 +145,7 @@ def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
         judge = make(workload, **saved.options[workload])
     except BadConfig as error:
         return [conclude(CHECK, workload, len(ops), reason=str(error))]
-    if others := {op.op for op in ops}.difference(judge.ops, judge.also):
+    if others := {op.op for op in ops}.difference(judge.ops, judge.optional_ops):
         return [conclude(CHECK, workload, len(ops), reason=f"{workload} has no operation {min(others)}")]
     return judge.judge(ops)
 
@@ -163,7 +163,7 @@ def doubted(one: Judgement, because: str) -> Judgement:
     if one.why is None:
         return one
     reason = f"{because}: {one.why.kind}: {one.why.text}"
-    return replace(one, verdict=Verdict.UNKNOWN, why=None, loss=None, faults=0, reason=reason)
+    return replace(one, verdict=Verdict.UNKNOWN, why=None, loss=None, violations=0, reason=reason)
 
 
 def _damage(damaged: list[tuple[int, str]]) -> list[Judgement]:

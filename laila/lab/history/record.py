@@ -126,19 +126,19 @@ def older_operations(record: Mapping[str, Any]) -> list[Op]:
     return ops
 
 
-class Told:
+class HistorySummary:
     """The part of a history that is kept in memory."""
 
     def __init__(self) -> None:
         self.events: list[dict[str, Any]] = []
         self.counts: Counter[str] = Counter()
-        self.through: Sample[Invoked] = Sample(DRAWN)
+        self.succeeded: Sample[Invoked] = Sample(DRAWN)
         """Successful operations."""
-        self.others: Sample[Invoked] = Sample(DRAWN // 2)
+        self.unsuccessful: Sample[Invoked] = Sample(DRAWN // 2)
         """Operations that failed, or whose outcome is unknown."""
         self.errors = ErrorCounts()
 
-    def take(self, record: dict[str, Any]) -> None:
+    def add_record(self, record: dict[str, Any]) -> None:
         """Add one line of a history. Raises KeyError when it lacks a field of its kind."""
         what = record["what"]
         if what == STEP:
@@ -160,12 +160,12 @@ class Told:
         self._add((workload, op))
 
     def _add(self, one: Invoked) -> None:
-        (self.through if one[1].outcome == OK else self.others).add(one)
+        (self.succeeded if one[1].outcome == OK else self.unsuccessful).add(one)
         if one[1].outcome != OK:
             self.errors.add(one[1])
 
 
-class History(Told, Closable):
+class History(HistorySummary, Closable):
     """The history of a running run, written to a file. Append-only, thread-safe, a context manager."""
 
     def __init__(self, path: Path) -> None:
@@ -224,7 +224,7 @@ class History(Told, Closable):
         line = _line(record)
         with self._lock:
             if self._write(line):
-                self.take(record)
+                self.add_record(record)
                 if flush:
                     self._file.flush()
 

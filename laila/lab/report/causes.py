@@ -34,7 +34,7 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
     A judgement with a later loss is also in the group of that loss, where it counts once.
     """
     illegal = [one for one in judgements if one.get("why")]
-    illegal += [{**one, "why": one["loss"], "faults": 1} for one in illegal if one.get("loss")]
+    illegal += [{**one, "why": one["loss"], "violations": 1} for one in illegal if one.get("loss")]
     groups: dict[tuple[str, str], list[Record]] = {}
     for one in sorted(illegal, key=lambda one: _times(one["why"])[2]):
         groups.setdefault((one["check"], one["why"].get("anomaly") or one["why"]["kind"]), []).append(one)
@@ -43,7 +43,7 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
 
 def headline(group: Sequence[Record]) -> str:
     """Return a cause in one line: its kind, the time and the node of its first bad operation, and its count."""
-    why, count = group[0]["why"], sum(one["faults"] for one in group)
+    why, count = group[0]["why"], sum(one["violations"] for one in group)
     text = f"{why.get('title', why['kind'])} at {_times(why)[2]:.2f} s through {_offender(why)['node']}"
     names = f" on {len(group)} names" if len(group) > 1 else ""
     return text + (f", the first of {count:,} contradictions{names}" if count > 1 else "")
@@ -78,7 +78,7 @@ def find(
                 "headline": headline(group),
                 "check": first["check"],
                 "names": [one["name"] for one in group],
-                "count": sum(one["faults"] for one in group),
+                "count": sum(one["violations"] for one in group),
                 "why": why,
                 "at": at,
                 "node": node,

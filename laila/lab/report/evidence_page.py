@@ -19,7 +19,7 @@ from laila.lab import idle_links
 from laila.lab.checkers.locks import ACQUIRE, tenures
 from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, in_words, short, shortened
 from laila.lab.history import client_errors
-from laila.lab.history.record import Invoked, Told
+from laila.lab.history.record import HistorySummary, Invoked
 from laila.lab.report import causes
 from laila.lab.report.result import RunResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
@@ -91,10 +91,10 @@ Facts = Mapping[str, Any]
 
 def page_data(run: SavedRun) -> dict[str, Any]:
     """All data that the page draws. Times are seconds since the run began."""
-    result, events, environment = run.result, run.told.events, run.environment
+    result, events, environment = run.result, run.history.events, run.environment
     end = max([result.seconds, *(event["t"] for event in events)])
     struck = faults(result.facts, events, end)
-    ops = operations(run.told)
+    ops = operations(run.history)
     stranger = str((environment.get("topology") or {}).get("stranger", {}).get("name", "stranger"))
     named = [*result.nodes, *(event["node"] for event in events if event.get("node") == stranger)]
     named += [node for fault in struck for node in fault["nodes"]] + ops["tables"]["node"]
@@ -154,7 +154,7 @@ def _group(check: str, verdict: str, judged: Sequence[Mapping[str, Any]]) -> dic
         "names": names[:NAMES],
         "more": max(0, len(names) - NAMES),
         "operations": sum(one["operations"] for one in judged),
-        "faults": sum(one["faults"] for one in judged),
+        "violations": sum(one["violations"] for one in judged),
         "said": next((one["reason"] for one in judged if one["reason"]), ""),
     }
 
@@ -184,12 +184,12 @@ def not_shown(result: RunResult, environment: Mapping[str, Any]) -> list[dict[st
 
 def faults(facts: Facts, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
     """The faults in the order of time. A fault that was still open at the end of the run has no proof."""
-    found = list(facts.get("bites", ()))
+    found = list(facts.get("faults", ()))
     open_ones: dict[tuple[str, str], dict[str, Any]] = {}
     for event in events:
         node, spec, at = str(event.get("node", "")), str(event["text"]), event["t"]
         if event["what"] == "fault" and not any(_same(one, node, at) for one in found):
-            times = {"from": at, "bitten": at, "to": end, "healed": end}
+            times = {"from": at, "injected": at, "to": end, "healed": end}
             proofs = {"proof": "", "proof_of_healing": ""}
             open_ones[node, spec] = {"spec": spec, "nodes": [node], **times, **proofs}
         elif event["what"] == "heal":
@@ -216,7 +216,7 @@ def _same(record: Mapping[str, Any], node: str, at: float) -> bool:
 def causes_of(run: SavedRun) -> list[dict[str, Any]]:
     """The causes of a run's illegal histories, as `causes.find` gives them."""
     result = run.result
-    struck = faults(result.facts, run.told.events, result.seconds)
+    struck = faults(result.facts, run.history.events, result.seconds)
     return causes.find(result.facts.get("judgements", ()), struck, result.started, run.path / "logs")
 
 
@@ -374,13 +374,13 @@ def _spans(marks: Iterable[tuple[float, str]], end: float) -> list[dict[str, Any
 # -- operations ---------------------------------------------------------------------------------------------
 
 
-def operations(told: Told) -> dict[str, Any]:
+def operations(told: HistorySummary) -> dict[str, Any]:
     """The page's data: `columns` of all operations in memory, and how many operations there were."""
     holds = _holds(told)
     return {
-        **columns([*told.through.kept, *told.others.kept, *holds]),
-        "seen": told.through.seen + told.others.seen + len(holds),
-        "every": {OK: told.through.every, "others": told.others.every},
+        **columns([*told.succeeded.kept, *told.unsuccessful.kept, *holds]),
+        "seen": told.succeeded.seen + told.unsuccessful.seen + len(holds),
+        "every": {OK: told.succeeded.every, "others": told.unsuccessful.every},
     }
 
 
@@ -422,10 +422,10 @@ def _answer(op: Op) -> str:
     return op.error[:SHOWN] if not op.ok else "" if op.op == "txn" else said(op.result)
 
 
-def _holds(told: Told) -> list[Invoked]:
+def _holds(told: HistorySummary) -> list[Invoked]:
     """The holds of locks, from an answer to the next release. A sample of the operations does not show them."""
-    kept = [*told.through.kept, *told.others.kept]
-    locked = {workload for workload, op in kept if op.op == ACQUIRE and told.through.every == 1}
+    kept = [*told.succeeded.kept, *told.unsuccessful.kept]
+    locked = {workload for workload, op in kept if op.op == ACQUIRE and told.succeeded.every == 1}
     return [
         (workload, Op(one.client, one.acquired.node, "hold", key, None, one.token, one.got, one.until))
         for workload in locked

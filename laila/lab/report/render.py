@@ -146,7 +146,7 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
         )
         name = " ".join(filter(None, (one["check"], str(one["name"]))))
         group = ".".join(filter(None, (prefix, "judgements", one.get("workload"))))
-        more: tuple[str, ...] = (f"{judged}, {one['faults']} contradictions",) if why else ()
+        more: tuple[str, ...] = (f"{judged}, {one['violations']} contradictions",) if why else ()
         yield _case(group, name, one["verdict"], text, more, 0.0)
     verdict = result.verdict.value
     more = (*result.errors.splitlines()[1:], result.command)

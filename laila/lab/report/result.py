@@ -104,7 +104,7 @@ class RunResult:
         """The sentence for a trial alone."""
         judged = self.facts["judgements"]
         checks = ", ".join(dict.fromkeys(str(one["check"]) for one in judged))
-        broken = counted(str(one["what"]) for one in self.facts.get("bites", ()))
+        broken = counted(str(one["what"]) for one in self.facts.get("faults", ()))
         operations = sum(int(one["operations"]) for one in judged)
         during = f"while it was broken ({broken})" if broken else "with nothing broken"
         return f"{operations:,} operations through {len(self.nodes)} nodes {during} were answered correctly: {checks}."

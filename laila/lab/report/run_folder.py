@@ -22,7 +22,7 @@ from laila.common.tables import build
 from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver
 from laila.lab.history import read as saved_history
-from laila.lab.history.record import Told
+from laila.lab.history.record import HistorySummary
 from laila.lab.report.result import RunResult, StepResult
 
 HISTORY, RESULT, ENVIRONMENT = "history.jsonl", "result.json", "environment.json"
@@ -91,7 +91,7 @@ class SavedRun:
 
     path: Path
     result: RunResult
-    told: Told
+    history: HistorySummary
     environment: Mapping[str, Any]
     interrupted: bool = False
     """Whether the folder has no result, because the run was killed."""
@@ -107,11 +107,11 @@ def read(folder: str | Path, *, history: bool = True) -> SavedRun:
         raise BadConfig(f"{path} is no folder of a run: it has no {HISTORY}")
     environment = _json(path / ENVIRONMENT) or {}
     found = _json(path / RESULT)
-    told = Told()
+    told = HistorySummary()
     wanted = (line for line in lines(path) if history or found is None or not line.startswith(_OPERATION))
     for _, record, _ in saved_history.parsed(wanted):
         with contextlib.suppress(KeyError, TypeError, ValueError):  # a damaged line
-            told.take(record)
+            told.add_record(record)
     if found is None:
         result = _interrupted(path, told, environment)
     else:
@@ -152,13 +152,13 @@ def _json(path: Path) -> dict[str, Any] | None:
     return found
 
 
-def _interrupted(path: Path, told: Told, environment: Mapping[str, Any]) -> RunResult:
+def _interrupted(path: Path, told: HistorySummary, environment: Mapping[str, Any]) -> RunResult:
     """A result for an interrupted run, made from its history and environment."""
     topology = environment.get("topology") or {}
     nodes = [str(node["name"]) for node in topology.get("nodes", ())]
     begun = [event["text"] for event in told.events if event["what"] == "step"]
     ended = max((float(event["t"]) for event in told.events), default=0.0)
-    kept = [*told.through.kept, *told.others.kept]
+    kept = [*told.succeeded.kept, *told.unsuccessful.kept]
     ended = max([ended, *(op.start for _, op in kept)])
     where = f"during {begun[-1]!r}" if begun else "before its first step"
     detail = f"the run was killed {where}, {ended:.1f} s after it began; it left no result"

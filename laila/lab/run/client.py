@@ -29,7 +29,7 @@ from laila.lab.client_connection import BAD_ANSWER, DEAD, MARGIN, Outcome, Remot
 from laila.lab.history.client_errors import in_code
 from laila.lab.run.defects import Defects
 from laila.lab.workloads import protocol
-from laila.lab.workloads.base import Invocation, Script, Who, Workload
+from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,7 +238,7 @@ class ObjectClient(Client):
             self._holds_lock = invocation.op == "acquire" and said.outcome == OK
         if said.outcome != OK:
             return ClientResult(said.outcome, error=str(said.error))
-        return _succeeded(invocation, protocol.given, said.value)
+        return _succeeded(invocation, protocol.result_from_value, said.value)
 
 
 def _answer_all(
@@ -317,8 +317,8 @@ class ClientProcess:
     """One client of one workload. `start` opens its program; `sink` gets every operation when it ends."""
 
     workload: Workload
-    who: Who
-    start: Callable[[Workload, Who], Client]
+    client_id: ClientId
+    start: Callable[[Workload, ClientId], Client]
     sink: Callable[[Workload, Op], None]
     troubles: list[Trouble]
     lies: list[str]
@@ -350,24 +350,26 @@ class ClientProcess:
 
     def run(self) -> None:
         """Play the script until `over` is set."""
-        chance = random.Random(f"{self.seed} {self.workload.name} {self.who.name}")  # noqa: S311  repeatable on purpose
+        rng = random.Random(f"{self.seed} {self.workload.name} {self.client_id.name}")  # noqa: S311  repeatable on purpose
         incarnation = 0
         while not self.over.is_set():
-            name = f"{self.who.name}#{incarnation}" if incarnation else self.who.name
-            who = replace(self.who, name=name, incarnation=incarnation)
+            name = f"{self.client_id.name}#{incarnation}" if incarnation else self.client_id.name
+            client_id = replace(self.client_id, name=name, incarnation=incarnation)
             if client := self._client():
-                client.serve(self._play(self.workload.script(who, chance), who, chance))
+                client.serve(self._play(self.workload.script(client_id, rng), client_id, rng))
                 incarnation += 1
-            self.over.wait(AFTER_AN_ERROR * chance.uniform(0.5, 1.5))
+            self.over.wait(AFTER_AN_ERROR * rng.uniform(0.5, 1.5))
 
-    def once(self, part: Callable[[Who], Script], name: str, within: float) -> bool:
+    def once(self, part: Callable[[ClientId], Script], name: str, within: float) -> bool:
         """Play the opening or the closing, again from its beginning until all its operations succeed. Returns False
         when they did not within `within` seconds. Raises LabError for a client with a defect.
         """
         deadline, turn = time.monotonic() + within, 0
         while time.monotonic() < deadline:
-            who = replace(self.who, name=f"{self.who.name}:{name}{turn or ''}")
-            if (client := self._client()) and client.serve(self._play(part(who), who, None, deadline)):
+            client_id = replace(self.client_id, name=f"{self.client_id.name}:{name}{turn or ''}")
+            if (client := self._client()) and client.serve(
+                self._play(part(client_id), client_id, None, deadline)
+            ):
                 return True
             self.defects.check(wait=False)
             turn += 1
@@ -385,31 +387,31 @@ class ClientProcess:
         """Its client, started again if necessary; None when that is not possible now."""
         if self._invoker is not None and self._invoker.gone:
             self.close()
-        if self._invoker is None and self.alive(self.who.node):
+        if self._invoker is None and self.alive(self.client_id.node):
             began = time.monotonic()
             try:
                 self._worked = math.inf
-                self._invoker = self.start(self.workload, self.who)
+                self._invoker = self.start(self.workload, self.client_id)
                 self.workload.offered = self._invoker.offers or self.workload.ops
             except LailaError as error:
                 self._trouble(began, str(error))
         return self._invoker
 
     def _play(
-        self, script: Script, who: Who, chance: random.Random | None, deadline: float = math.inf
+        self, script: Script, client_id: ClientId, rng: random.Random | None, deadline: float = math.inf
     ) -> Requests[bool]:
-        """Play a script. Returns False after an unknown outcome. In an opening and a closing (without `chance`) every
+        """Play a script. Returns False after an unknown outcome. In an opening and a closing (without `rng`) every
         operation must succeed: one that fails is repeated until the deadline.
         """
         try:
             invocation, refused = next(script), False
-            while chance is None or not self.over.is_set():
+            while rng is None or not self.over.is_set():
                 self._pause(invocation.pause, refused)
-                op = yield from self._ask(invocation, who)
+                op = yield from self._ask(invocation, client_id)
                 if op.outcome == UNKNOWN:
                     return False
                 refused = not op.ok
-                if chance is None and refused:
+                if rng is None and refused:
                     if time.monotonic() > deadline or in_code(op.error):
                         return False
                     time.sleep(AFTER_AN_ERROR)
@@ -418,7 +420,7 @@ class ClientProcess:
         except StopIteration:
             return True
         except Exception as error:  # of a script or of the history: this client has shown nothing
-            self.lies.append(f"{who.name} could not go on: {type(error).__name__}: {error}")
+            self.lies.append(f"{client_id.name} could not go on: {type(error).__name__}: {error}")
             return False
         finally:
             script.close()
@@ -428,12 +430,12 @@ class ClientProcess:
     def _pause(self, seconds: float, refused: bool) -> None:
         if refused:
             seconds = max(seconds, AFTER_A_REFUSAL)
-        elif self.workload.hurried and seconds <= BRIEF:
+        elif self.workload.full_speed and seconds <= BRIEF:
             return
         if seconds:
             (time.sleep if self.over.is_set() else self.over.wait)(seconds)
 
-    def _ask(self, invocation: Invocation, who: Who) -> Requests[Op]:
+    def _ask(self, invocation: Invocation, client_id: ClientId) -> Requests[Op]:
         if invocation.op == "release":
             self.holding = ""
         self.writing = invocation.op in protocol.CHANGES
@@ -442,24 +444,24 @@ class ClientProcess:
         ended = time.monotonic()
         self.writing = False
         if told.lie:
-            self.lies.append(f"{who.name}: {told.died or told.lie}")
+            self.lies.append(f"{client_id.name}: {told.died or told.lie}")
         elif told.died:
             self._trouble(started, f"{told.died} (asked for {invocation.op})")
         end = math.inf if told.outcome == UNKNOWN else round(ended - self.began, 6)
-        what = (who.name, who.node, invocation.op, invocation.key, invocation.value, told.value)
+        what = (client_id.name, client_id.node, invocation.op, invocation.key, invocation.value, told.value)
         op = Op(*what, round(started - self.began, 6), end, told.outcome, told.error)
         if op.op == "acquire" and op.ok and op.value is None:
             self.holding = op.key
         if op.outcome != UNKNOWN:
             self._worked = min(self._worked, ended)
         if not told.died:
-            self.defects.worked((self.who.name, ""))
+            self.defects.worked((self.client_id.name, ""))
         if op.ok:
             self.served = started
             self.defects.worked((self.workload.name, op.op))
         elif told.lie or in_code(told.error):
             self.defects.failed(
-                (self.workload.name, op.op), f"{op.op} by {who.name}: {told.died or told.error}"
+                (self.workload.name, op.op), f"{op.op} by {client_id.name}: {told.died or told.error}"
             )
         self.refusal = "" if op.ok or told.died or told.lie else told.error or "refused without a reason"
         self.queues = op.op == "acquire" and op.outcome == FAIL
@@ -467,7 +469,7 @@ class ClientProcess:
         return op
 
     def _trouble(self, began: float, text: str) -> None:
-        ended, text = time.monotonic(), f"{self.who.name}: {text}"
-        self.troubles.append(Trouble(self.who.node, began, ended, text, self._worked))
-        if self.alive(self.who.node):  # else the end of the node explains it
-            self.defects.failed((self.who.name, ""), text)
+        ended, text = time.monotonic(), f"{self.client_id.name}: {text}"
+        self.troubles.append(Trouble(self.client_id.node, began, ended, text, self._worked))
+        if self.alive(self.client_id.node):  # else the end of the node explains it
+            self.defects.failed((self.client_id.name, ""), text)

@@ -16,7 +16,7 @@ from laila.lab.drivers.base import Driver
 from laila.lab.run.client import ProgramClient
 from laila.lab.topology import STORE, Topology
 from laila.lab.workloads import parse
-from laila.lab.workloads.base import Who, Workload
+from laila.lab.workloads.base import ClientId, Workload
 
 LEAST_REPLICAS = 3
 PLACE = "lab-trial"
@@ -125,14 +125,16 @@ class Programs:
     _guard: threading.Lock = field(default_factory=threading.Lock)
     _closed: bool = False
 
-    def start(self, subjects: Mapping[str, str], workload: Workload, who: Who) -> ProgramClient:
+    def start(self, subjects: Mapping[str, str], workload: Workload, client_id: ClientId) -> ProgramClient:
         """Return the program that does a workload's operations for this client. `subjects` maps workloads to subjects;
         an empty one is the topology's own client. Raises as `at` does.
         """
         subject, within = subjects[workload.name], max(HELLO, self.ready_within / 2)
         if subject in ("", "locks"):
-            return self.at(who.node, subject, who.number, "" if subject else workload.name, within)
-        return self.at(who.node, subject, within=within)
+            return self.at(
+                client_id.node, subject, client_id.number, "" if subject else workload.name, within
+            )
+        return self.at(client_id.node, subject, within=within)
 
     def at(
         self, node: str, subject: str, number: int = 0, part: str = "", within: float = START

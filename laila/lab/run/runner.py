@@ -83,7 +83,7 @@ def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Pa
     plan = order.plan
     with _registered(plan.topology, order.choice, "check") as (driver, unused):
         if plan.trial is not None:
-            trials.well_written(driver, plan.trial)
+            trials.validate_spec(driver, plan.trial)
         folder = run_folder.make(order.out, driver.run.run_id)
         with History(folder / HISTORY) as history:
             context = CheckContext(driver, history, progress, seed=order.seed, thresholds=order.thresholds)

@@ -25,7 +25,7 @@ from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.client_connection import MARGIN
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultRecord, NotServed, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Schedule
-from laila.lab.faults.turns import broken
+from laila.lab.faults.turns import run_turn
 from laila.lab.history.client_errors import in_code
 from laila.lab.history.record import History
 from laila.lab.polling import PollingLock, in_threads
@@ -34,7 +34,7 @@ from laila.lab.run.client import Client, ClientProcess, Trouble
 from laila.lab.run.defects import Defects
 from laila.lab.run.exits import ExitWatch
 from laila.lab.workloads import protocol
-from laila.lab.workloads.base import Who, Workload
+from laila.lab.workloads.base import ClientId, Workload
 
 PATIENCE = 60.0
 _REFUSALS = 20.0
@@ -75,7 +75,9 @@ class Plan:
     hold: tuple[float, float] = (1.0, 3.0)
     """Range of the duration of faults without `for`; the seed chooses from it."""
     during: Callable[[], object] | None = None
-    """Called once while the clients work, before the first turn. It may break things by hand: see `Trial.struck`."""
+    """Called once while the clients work, before the first turn. It may break things by hand: see
+    `Trial.fault_injected`.
+    """
     least: int = 10
     """Operations of each workload that must be begun before, between and after faults."""
     least_broken: int = 3
@@ -93,7 +95,7 @@ class Trial:
     plan: Plan
     context: FaultContext
     history: History
-    start: Callable[[Workload, Who], Client]
+    start: Callable[[Workload, ClientId], Client]
     exits: ExitWatch
     settled: Callable[[], None] = lambda: None
     alive: Callable[[str], bool] = lambda node: True
@@ -123,7 +125,7 @@ class Trial:
         try:
             with self.exits.watching():
                 self._open()
-                with in_threads({one.who.name: one.run for one in self._players}, self._over):
+                with in_threads({one.client_id.name: one.run for one in self._players}, self._over):
                     self._break_things()
                     for record in self.lasting:  # faults by hand that outlast the trial
                         record.prove_again()
@@ -145,7 +147,7 @@ class Trial:
         """The faults and the judgements, for the report."""
         faults = [one.to_dict(self.history.began) for one in self.records if one.proof]
         return {
-            "bites": faults,
+            "faults": faults,
             idle_links.FACT: idle_links.find(faults),
             "judgements": [one.to_dict() for one in self.judgements],
             "trial_operations": {
@@ -153,7 +155,7 @@ class Trial:
             },
         }
 
-    def struck(self, record: FaultRecord) -> None:
+    def fault_injected(self, record: FaultRecord) -> None:
         """Add a fault, also one that others inject and heal. Until its `healed` is set, clients need not be served."""
         self.records.append(record)
         self._event("fault", record.spec, record, record.injecting)
@@ -173,16 +175,24 @@ class Trial:
 
     def holders(self) -> dict[str, tuple[str, int]]:
         """The clients that hold a lock alone now: name to the node and the pid there."""
-        return {one.who.name: (one.who.node, one.pid) for one in self._players if one.holding and one.pid}
+        return {
+            one.client_id.name: (one.client_id.node, one.pid)
+            for one in self._players
+            if one.holding and one.pid
+        }
 
     def writers(self) -> dict[str, tuple[str, int]]:
         """The clients that wait for the answer to a change, in the same form."""
-        return {one.who.name: (one.who.node, one.pid) for one in self._players if one.writing and one.pid}
+        return {
+            one.client_id.name: (one.client_id.node, one.pid)
+            for one in self._players
+            if one.writing and one.pid
+        }
 
     def hurry(self, on: bool) -> None:
         """Let all clients work without pauses, or with their pauses again."""
         for workload in self.plan.workloads:
-            workload.hurried = on
+            workload.full_speed = on
 
     # -- clients
 
@@ -190,8 +200,12 @@ class Trial:
         nodes, plan = self.context.names, self.plan
         common = (self._defects, self.alive, plan.seed, self.history.began, plan.timeout, self._over)
         for workload, node, number in itertools.product(plan.workloads, nodes, range(plan.clients)):
-            who = Who(f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes)
-            yield ClientProcess(workload, who, self.start, self._sink, self.troubles, self.lies, *common)
+            client_id = ClientId(
+                f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes
+            )
+            yield ClientProcess(
+                workload, client_id, self.start, self._sink, self.troubles, self.lies, *common
+            )
 
     def _sink(self, workload: Workload, op: Op) -> None:
         with self._lock:
@@ -202,19 +216,19 @@ class Trial:
     def _able(self) -> list[ClientProcess]:
         """The clients whose nodes no fault has ended or paused."""
         idle = self.idle()
-        return [player for player in self._players if player.who.node not in idle]
+        return [player for player in self._players if player.client_id.node not in idle]
 
     def _open(self) -> None:
         """Run the opening of each workload on one client."""
         affected = {node for record in self.lasting for node in record.nodes}
-        players = sorted(self._able(), key=lambda player: player.who.node in affected)
+        players = sorted(self._able(), key=lambda player: player.client_id.node in affected)
         first = {player.workload.name: player for player in reversed(players)}
         for name, player in first.items():
-            self.context.tell(f"{name}: clients begin")
-            if not player.once(player.workload.opening, "opening", self.plan.patience):
+            self.context.progress(f"{name}: clients begin")
+            if not player.once(player.workload.setup, "opening", self.plan.patience):
                 why = f": {player.refusal}" if player.refusal else ""
                 raise LabError(
-                    f"the workload {name} could not begin on {player.who.node}{why}{self._last_trouble()}"
+                    f"the workload {name} could not begin on {player.client_id.node}{why}{self._last_trouble()}"
                 )
 
     def _end(self) -> None:
@@ -223,12 +237,12 @@ class Trial:
         """
         if self._stuck is not None and not isinstance(self._stuck, Unrecovered):
             return
-        self.context.tell("final reads")
+        self.context.progress("final reads")
         players, hopeless = self._able(), bool(self._stuck or self.lasting)
         within = _BRIEFLY if hopeless else self.plan.patience
         pool = ThreadPoolExecutor(len(players) or 1)
         try:
-            read = pool.map(lambda one: one.once(one.workload.closing, "closing", within), players)
+            read = pool.map(lambda one: one.once(one.workload.finish, "closing", within), players)
             failed = [player for player, done in zip(players, read, strict=True) if not done]
         finally:
             pool.shutdown(wait=False)  # what an interrupted run made is removed at once
@@ -236,7 +250,7 @@ class Trial:
             self._raise_if_refused(failed, within)
             raise LabError(
                 f"{len(failed)} clients could not make their final reads within {within:g} s: "
-                f"{', '.join(sorted(one.who.name for one in failed)[:4])}{self._last_trouble()}"
+                f"{', '.join(sorted(one.client_id.name for one in failed)[:4])}{self._last_trouble()}"
             )
         if not hopeless and not self.lasting:
             self.exits.settle(self.plan.patience)
@@ -246,9 +260,9 @@ class Trial:
 
     def _break_things(self) -> None:
         plan = self.plan
-        chance = random.Random(f"{plan.seed} turns")  # noqa: S311  repeatable on purpose
+        rng = random.Random(f"{plan.seed} turns")  # noqa: S311  repeatable on purpose
         began = time.monotonic()
-        self.context.tell("undisturbed work")
+        self.context.progress("undisturbed work")
         self._enough("before any fault", began)
         time.sleep(plan.calm)
         done = 0
@@ -258,7 +272,7 @@ class Trial:
                 self._recover("the actions by hand", ())
             while plan.turns and (done < len(plan.turns) or time.monotonic() - began < plan.seconds):
                 self.exits.settle(plan.patience)
-                self._turn(plan.turns[done % len(plan.turns)], chance.uniform(*plan.hold))
+                self._turn(plan.turns[done % len(plan.turns)], rng.uniform(*plan.hold))
                 done += 1
             time.sleep(max(0.0, began + plan.seconds - time.monotonic() - plan.settle))
             self._settle()
@@ -274,7 +288,7 @@ class Trial:
         """Let the clients work for the settling time, because a node may die of its own recovery. The time begins again
         when a policy restarts a node. Raises Unrecovered when a node stays down, or exits again and again.
         """
-        self.context.tell("the system settles")
+        self.context.progress("the system settles")
         for _ in range(_SETTLE_ATTEMPTS):
             since = time.monotonic()
             time.sleep(self.plan.settle)
@@ -290,7 +304,7 @@ class Trial:
         """Run one turn, and wait for operations during each fault and after the last. `hold`: seconds of a fault
         without `for`. Raises as `broken`, `_enough` and `settled` do.
         """
-        with broken(self.context, specs, self.struck, hold, self._worked) as records:
+        with run_turn(self.context, specs, self.fault_injected, hold, self._worked) as records:
             pass
         last = max(record.healed for record in records)
         self._recover(_kinds(records), [record for record in records if record.healed == last])
@@ -367,10 +381,10 @@ class Trial:
                 if self.records and player.refusal and not player.queues:
                     first_refusal, patience = min(first_refusal, now), min(patience, _REFUSALS)
                     late = late or now > first_refusal + patience
-                if late or self.exits.down(player.who.node):
+                if late or self.exits.down(player.client_id.node):
                     self._raise_if_refused([player], patience)
                     raise NotServed(
-                        f"{phase}: {player.who.name} completed no operation in {patience:g} s with nothing broken"
+                        f"{phase}: {player.client_id.name} completed no operation in {patience:g} s with nothing broken"
                         f"{self._last_trouble()}"
                     )
                 time.sleep(0.05)
@@ -423,8 +437,8 @@ class Trial:
 
     def _raise_if_refused(self, players: Sequence[ClientProcess], seconds: float) -> None:
         """Raises Unrecovered when the system does not serve these clients, unless only they themselves do not work."""
-        self._need_running([one.who.node for one in players])
-        refusals = [(one.who.name, one.refusal) for one in players if one.refusal]
+        self._need_running([one.client_id.node for one in players])
+        refusals = [(one.client_id.name, one.refusal) for one in players if one.refusal]
         if not refusals:
             return
         name, text = refusals[0]

@@ -30,7 +30,7 @@ from laila.lab.run.exits import ExitWatch
 from laila.lab.run.steps import CheckContext, CheckFailed, Step, Unsupported
 from laila.lab.run.trial import PATIENCE, SETTLE, Plan, Trial
 from laila.lab.topology import Topology
-from laila.lab.workloads.base import Keyed, Who, Workload
+from laila.lab.workloads.base import ClientId, Keyed, Workload
 from laila.selfcheck.steps.links import all_up
 
 ALL = "all"
@@ -121,7 +121,7 @@ class TrialOptions:
             return None
         turns = () if self.faults == "none" else schedule(self.faults)
         for spec in (spec for turn in turns for spec in turn):
-            faults.known(spec)
+            faults.fault_class(spec)
         return turns
 
     def candidates(self) -> Schedule:
@@ -189,7 +189,7 @@ def play(
     context: CheckContext,
     order: TrialOptions,
     made: tuple[Workload, ...],
-    start: Callable[[Workload, Who], Client],
+    start: Callable[[Workload, ClientId], Client],
     around: Callable[[Trial], AbstractContextManager[None]] = lambda trial: nullcontext(),
 ) -> str:
     """Play a trial on running nodes, and return a summary. `context.facts` holds all results, even if this raises.
@@ -197,19 +197,21 @@ def play(
     The trial runs inside the context manager that `around` makes for it.
     """
     fault_context = replace(_fault_context(context), roles=order.roles, hooks=order.hooks)
-    plan = _plan(context, order, made, fault_context.chance)
+    plan = _plan(context, order, made, fault_context.rng)
     trial = Trial(
         plan,
         fault_context,
         context.history,
         start,
-        ExitWatch(context.driver, context.away.__contains__, partial(_ends, context), fault_context.ready),
+        ExitWatch(
+            context.driver, context.away.__contains__, partial(_ends, context), fault_context.wait_ready
+        ),
         settled=partial(all_up, context, context.thresholds.heal_within, " after all faults were healed"),
         alive=lambda node: node not in context.away and context.runs(node),
     )
     fault_context.holders, fault_context.writers = trial.holders, trial.writers
     fault_context.idle = trial.idle
-    fault_context.hurry, context.facts["spared"] = trial.hurry, fault_context.spared
+    fault_context.set_full_speed, context.facts["spared"] = trial.hurry, fault_context.unaffected_volumes
     context.judged = trial.judgements
     try:
         with around(trial):
@@ -223,18 +225,16 @@ def play(
         raise LabError(text) from error
     finally:
         context.facts |= trial.facts()
-        fault_context.dismiss()
+        fault_context.close_agents()
     return _told(context, trial)
 
 
-def _plan(
-    context: CheckContext, order: TrialOptions, made: tuple[Workload, ...], chance: random.Random
-) -> Plan:
+def _plan(context: CheckContext, order: TrialOptions, made: tuple[Workload, ...], rng: random.Random) -> Plan:
     found = ahead(context.driver, order, [one.name for one in made])
     context.facts[SKIPPED] = dict(found.skipped)
     turns = list(found.turns)
     if order.schedule() is None:
-        chance.shuffle(turns)
+        rng.shuffle(turns)
     thresholds = context.thresholds
     least = LEAST_PEERING if any(one.name == "peering" for one in made) else 0.0
     return Plan(
@@ -294,11 +294,11 @@ def _fault_context(context: CheckContext) -> FaultContext:
             context.join(node)
         context.away.discard(node)
 
-    chance = random.Random(context.random.randrange(1 << 31))  # noqa: S311  repeatable on purpose
+    rng = random.Random(context.random.randrange(1 << 31))  # noqa: S311  repeatable on purpose
     within = context.thresholds.heal_within
     left, dying = partial(_ends, context), partial(_ends, context, leave=False)
     return FaultContext(
-        context.driver, context.names, chance, ready, left, dying, context.tell, within=within
+        context.driver, context.names, rng, ready, left, dying, context.tell, proof_timeout=within
     )
 
 
@@ -316,7 +316,7 @@ class Ahead:
     """Faults without a target on any machine, and faults that are used only on request."""
 
 
-def well_written(driver: Driver, order: TrialOptions) -> None:
+def validate_spec(driver: Driver, order: TrialOptions) -> None:
     """Raise BadConfig for a fault with a node, an option or a value that these nodes do not have.
 
     This needs no prepared driver.
@@ -324,26 +324,26 @@ def well_written(driver: Driver, order: TrialOptions) -> None:
     asked = order.schedule()
     if asked == () and order.faults != "none":
         raise BadConfig("no fault is named; to break nothing say none")
-    chance = random.Random(0)  # noqa: S311  not used
-    context = FaultContext(driver, driver.topology.names, chance, roles=order.roles, hooks=order.hooks)
+    rng = random.Random(0)  # noqa: S311  not used
+    context = FaultContext(driver, driver.topology.names, rng, roles=order.roles, hooks=order.hooks)
     for spec in (spec for turn in asked or () for spec in turn):
-        faults.well_written(context, spec)
+        faults.validate_spec(context, spec)
 
 
 def ahead(driver: Driver, order: TrialOptions, played: Collection[str]) -> Ahead:
     """Return the possible faults of a trial with these workloads, on a prepared driver.
 
-    Raises BadConfig as `well_written` does. Raises LabError when a fault that was requested by name is impossible, and
+    Raises BadConfig as `validate_spec` does. Raises LabError when a fault that was requested by name is impossible, and
     when all faults of `all` are.
     """
-    well_written(driver, order)
+    validate_spec(driver, order)
     turns = order.candidates()
     idle: dict[str, str] = {}
     skipped: dict[str, str] = {}
     for spec in (spec for turn in turns for spec in turn):
         if reason := _idle(spec, driver, played) or (order.faults == ALL and _unasked(spec, driver)):
             idle[str(spec)] = reason
-        elif reason := faults.known(spec).hindrance(driver, spec):
+        elif reason := faults.fault_class(spec).hindrance(driver, spec):
             skipped[str(spec)] = reason
     without = idle | skipped
     if order.schedule() and without:
@@ -368,7 +368,7 @@ def _idle(spec: FaultSpec, driver: Driver, played: Collection[str]) -> str:
     """Return why the fault has no target; empty when it has one, or when that is not known."""
     if spec.kind == "kill-holder" and "lock" not in played and set(played) <= set(workloads.WORKLOADS):
         return f"none of the workloads has locks ({', '.join(played)}); add lock"
-    kind = faults.known(spec)
+    kind = faults.fault_class(spec)
     if issubclass(kind, NetworkFault):
         return kind.no_links(driver)
     return kind.hindrance(driver, spec) if issubclass(kind, Damage) else ""
@@ -376,7 +376,7 @@ def _idle(spec: FaultSpec, driver: Driver, played: Collection[str]) -> str:
 
 def _unasked(spec: FaultSpec, driver: Driver) -> str:
     """Return why `all` does not include the fault, on any machine; empty when it does."""
-    kind = faults.known(spec)
+    kind = faults.fault_class(spec)
     if issubclass(kind, PodFault) and not driver.capabilities.pods:
         return f"nodes of the {driver.name} driver are not pods"
     if issubclass(kind, Drain):

@@ -52,10 +52,10 @@ def parse(words: Iterable[str]) -> dict[str, tuple[str, dict[str, str]]]:
     found: dict[str, tuple[str, dict[str, str]]] = {}
     for word in words:
         head, *parts = word.split(":")
-        name, _, subject = head.partition("=")
+        name, _, client_kind = head.partition("=")
         if wrong := [part for part in parts if "=" not in part]:
             raise BadConfig(f"write an option of a workload as {name}:OPTION=VALUE, not {wrong[0]!r}")
-        asked = subject, dict(part.split("=", 1) for part in parts)
+        asked = client_kind, dict(part.split("=", 1) for part in parts)
         if found.setdefault(name, asked) != asked:
             raise BadConfig(
                 f"the workload {name} is named twice; a trial runs it once, with one set of options"

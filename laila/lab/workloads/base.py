@@ -21,20 +21,20 @@ from laila.lab.checkers.verdict import Judgement
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
-    """A request for one operation. `words` are further fields of the request, beside `op`, `key` and `value`."""
+    """A request for one operation. `fields` are further fields of the request, beside `op`, `key` and `value`."""
 
     op: str
     key: str
     value: Any = None
     timeout: float = 0.0
     """Seconds; 0 means the run's default."""
-    words: Mapping[str, Any] = field(default_factory=dict)
+    fields: Mapping[str, Any] = field(default_factory=dict)
     pause: float = 0.0
     """Seconds to wait before the request, to set the pace. The wait is no part of the operation."""
 
 
 @dataclass(frozen=True, slots=True)
-class Who:
+class ClientId:
     """One logical client: the `number`th beside `node`. `clients` says how many there are of them in all."""
 
     name: str
@@ -60,22 +60,22 @@ class Workload(abc.ABC):
     name: ClassVar[str]
     summary: ClassVar[str]
     ops: ClassVar[tuple[str, ...]]
-    also: ClassVar[tuple[str, ...]] = ()
+    optional_ops: ClassVar[tuple[str, ...]] = ()
     """Optional operations, used if the client offers them."""
     offered: Collection[str] | None = None
     """The operations that the client offers; None: not known yet, so all are assumed."""
-    hurried = False
+    full_speed = False
     """A node is about to die. Clients skip brief pauses, and a script may prefer changes: only those can be lost."""
 
-    def opening(self, who: Who) -> Script:
+    def setup(self, client_id: ClientId) -> Script:
         """Run once, by one client, before the others begin: create initial data. Empty by default."""
         yield from ()
 
     @abc.abstractmethod
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         """The operations of this client during the run, with and without faults."""
 
-    def closing(self, who: Who) -> Script:
+    def finish(self, client_id: ClientId) -> Script:
         """Run once by every client, after all faults are healed: final reads. Empty by default."""
         yield from ()
 

@@ -25,12 +25,12 @@ from laila.lab.checkers.locks import SHARED
 from laila.lab.checkers.operations import Op
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.checkers.wing_gong import Bounds
-from laila.lab.workloads.base import Invocation, Keyed, Script, Who, Workload
+from laila.lab.workloads.base import ClientId, Invocation, Keyed, Script, Workload
 
 
-def unique(who: Who, turn: int) -> str:
+def unique(client_id: ClientId, turn: int) -> str:
     """A unique text for this client and turn."""
-    return f"{who.name}.{who.incarnation}.{turn}"
+    return f"{client_id.name}.{client_id.incarnation}.{turn}"
 
 
 _LIMITS: Mapping[str, tuple[float, float]] = {
@@ -71,11 +71,11 @@ class Names(Limited, Keyed):
     def names(self) -> list[str]:
         return [f"{self.prefix}{self.name}-{number}" for number in range(self.keys)]
 
-    def opening(self, who: Who) -> Script:
+    def setup(self, client_id: ClientId) -> Script:
         for key in self.names:
-            yield Invocation("write", key, self.value(f"{unique(who, 0)}-opening-{key}"))
+            yield Invocation("write", key, self.value(f"{unique(client_id, 0)}-opening-{key}"))
 
-    def closing(self, who: Who) -> Script:
+    def finish(self, client_id: ClientId) -> Script:
         for key in self.names:
             yield Invocation("read", key)
 
@@ -106,18 +106,18 @@ class Register(Names):
     def value(self, text: str) -> str:
         return integrity.sealed(f"{text}:")
 
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         names, turn, served = self.names, 0, False
         while True:
-            key, pause = chance.choice(names), chance.uniform(0, self.pause)
-            if chance.random() < self.ratio or (self.hurried and served):
+            key, pause = rng.choice(names), rng.uniform(0, self.pause)
+            if rng.random() < self.ratio or (self.full_speed and served):
                 turn += 1
-                value = integrity.sealed(unique(who, turn) + ":" + "x" * chance.randint(0, self.size))
+                value = integrity.sealed(unique(client_id, turn) + ":" + "x" * rng.randint(0, self.size))
                 done = yield Invocation("write", key, value, pause=pause)
             else:
                 done = yield Invocation("read", key, pause=pause)
             if done.ok and not served:
-                yield from self.closing(who)  # reads all names
+                yield from self.finish(client_id)  # reads all names
             elif done.ok and done.op == "write":
                 yield from self._watch(done)
             served = done.ok
@@ -126,7 +126,7 @@ class Register(Names):
         """Read for as long as a slow write took: else all clients would soon wait for writes, and none would read."""
         last, until = write, write.end + (write.end - write.start) - _QUICK
         for key in itertools.islice(itertools.cycle(self.names), self.watch):
-            if last.end >= until or self.hurried:
+            if last.end >= until or self.full_speed:
                 return
             last = yield Invocation("read", key, pause=self.pause / 2)
 
@@ -159,19 +159,19 @@ class Swap(Names):
         if self.writes + self.swaps >= 1:
             raise BadConfig("cas needs shares of writes and swaps that leave something for reads")
 
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         known: dict[str, Any] = {}
         names, turn = self.names, 0
         while True:
-            key, dice = chance.choice(names), chance.random()
-            pause = chance.uniform(0, self.pause)
+            key, dice = rng.choice(names), rng.random()
+            pause = rng.uniform(0, self.pause)
             turn += 1
             if dice < self.writes:
-                done = yield Invocation("write", key, unique(who, turn), pause=pause)
+                done = yield Invocation("write", key, unique(client_id, turn), pause=pause)
                 if done.ok:
                     known[key] = done.value
             elif dice < self.writes + self.swaps and known.get(key) is not None:
-                done = yield Invocation("cas", key, [known[key], unique(who, turn)], pause=pause)
+                done = yield Invocation("cas", key, [known[key], unique(client_id, turn)], pause=pause)
                 if done.ok and done.result is True:
                     known[key] = done.value[1]
                 else:
@@ -218,29 +218,29 @@ class LockWorkload(Limited, Keyed):
     name: ClassVar[str] = "lock"
     summary: ClassVar[str] = "locks exclude each other, fencing tokens rise, and nothing is lost under them"
     ops: ClassVar[tuple[str, ...]] = ("acquire", "release")
-    also: ClassVar[tuple[str, ...]] = ("read", "write")
+    optional_ops: ClassVar[tuple[str, ...]] = ("read", "write")
 
-    def script(self, who: Who, chance: random.Random) -> Script:
-        counting = self.counter and self.offers(*self.also)
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
+        counting = self.counter and self.offers(*self.optional_ops)
         turn = 0
         while True:
             turn += 1
-            key = f"{self.prefix}lock-{chance.randrange(self.keys)}"
-            kind = SHARED if chance.random() < self.shared else None
-            words = {"wait": self.wait, **({SHARED: True} if kind else {})}
-            pause, hold = chance.uniform(0, self.pause), chance.uniform(0, self.hold)
+            key = f"{self.prefix}lock-{rng.randrange(self.keys)}"
+            kind = SHARED if rng.random() < self.shared else None
+            fields = {"wait": self.wait, **({SHARED: True} if kind else {})}
+            pause, hold = rng.uniform(0, self.pause), rng.uniform(0, self.hold)
             # 5 s more than the wait, so that the answer arrives in time
-            got = yield Invocation("acquire", key, kind, self.wait + 5.0, words, pause)
+            got = yield Invocation("acquire", key, kind, self.wait + 5.0, fields, pause)
             if got.ok:
                 if counting and kind:
                     yield Invocation("read", f"{key}-counter")
                 elif counting:
-                    yield from _count(f"{key}-counter", unique(who, turn), got.result, hold / 2)
+                    yield from _count(f"{key}-counter", unique(client_id, turn), got.result, hold / 2)
                 yield Invocation("release", key, pause=hold / 2 if counting else hold)
 
-    def closing(self, who: Who) -> Script:
+    def finish(self, client_id: ClientId) -> Script:
         """Read the counters. No client holds a lock to write them any more."""
-        for number in range(self.keys if self.counter and self.offers(*self.also) else 0):
+        for number in range(self.keys if self.counter and self.offers(*self.optional_ops) else 0):
             yield Invocation("read", f"{self.prefix}lock-{number}-counter")
 
     def needs_more(self, ops: Sequence[Op]) -> bool:
@@ -256,7 +256,7 @@ def _count(key: str, mark: str, token: Any, pause: float) -> Script:
     read = yield Invocation("read", key)
     if read.ok:
         value = f"{_number(read.result) + 1}:{mark}"
-        yield Invocation("write", key, value, words={"token": token}, pause=pause)
+        yield Invocation("write", key, value, fields={"token": token}, pause=pause)
 
 
 def _number(value: Any) -> int:
@@ -285,27 +285,27 @@ class GrowSet(Limited, Keyed):
     name: ClassVar[str] = "set"
     summary: ClassVar[str] = "every client lists each acknowledged addition, and no removed element"
     ops: ClassVar[tuple[str, ...]] = ("add", "list")
-    also: ClassVar[tuple[str, ...]] = ("remove",)
+    optional_ops: ClassVar[tuple[str, ...]] = ("remove",)
     what: ClassVar[str] = "elements"
     noun: ClassVar[str] = "element"
 
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         added, size, key = 0, 0, self.prefix + self.what
         mine: list[str] = []
         while True:
-            pause = chance.uniform(0, max(self.pause, (size / 6000) ** 2))  # up to 1 s with 6,000 elements
-            if added >= self.most or chance.random() >= self.ratio:
+            pause = rng.uniform(0, max(self.pause, (size / 6000) ** 2))  # up to 1 s with 6,000 elements
+            if added >= self.most or rng.random() >= self.ratio:
                 told = yield Invocation("list", key, pause=pause)
                 size = len(told.result) if told.ok else size
-            elif mine and self.offers(*self.also) and chance.random() < self.removals:
-                yield Invocation("remove", key, mine.pop(chance.randrange(len(mine))), pause=pause)
+            elif mine and self.offers(*self.optional_ops) and rng.random() < self.removals:
+                yield Invocation("remove", key, mine.pop(rng.randrange(len(mine))), pause=pause)
             else:
                 added += 1
-                told = yield Invocation("add", key, f"{self.noun}-{unique(who, added)}", pause=pause)
+                told = yield Invocation("add", key, f"{self.noun}-{unique(client_id, added)}", pause=pause)
                 if told.ok:
                     mine.append(told.value)
 
-    def closing(self, who: Who) -> Script:
+    def finish(self, client_id: ClientId) -> Script:
         yield Invocation("list", self.prefix + self.what)
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
@@ -342,19 +342,19 @@ class Sessions(Limited, Keyed):
     summary: ClassVar[str] = "no client reads backwards (monotonic reads), and each reads its own writes"
     ops: ClassVar[tuple[str, ...]] = ("read", "write")
 
-    def script(self, who: Who, chance: random.Random) -> Script:
-        own = f"{self.prefix}session-{who.node}"
-        number = who.incarnation * STEP
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
+        own = f"{self.prefix}session-{client_id.node}"
+        number = client_id.incarnation * STEP
         while True:
-            pause = chance.uniform(0, self.pause)
-            if who.number == 0 and chance.random() < self.ratio:
+            pause = rng.uniform(0, self.pause)
+            if client_id.number == 0 and rng.random() < self.ratio:
                 number += 1
                 yield Invocation("write", own, number, pause=pause)
             else:
-                yield Invocation("read", f"{self.prefix}session-{chance.choice(who.nodes)}", pause=pause)
+                yield Invocation("read", f"{self.prefix}session-{rng.choice(client_id.nodes)}", pause=pause)
 
-    def closing(self, who: Who) -> Script:
-        for node in who.nodes:
+    def finish(self, client_id: ClientId) -> Script:
+        for node in client_id.nodes:
             yield Invocation("read", f"{self.prefix}session-{node}")
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
@@ -391,12 +391,12 @@ class Peering(Limited):
         if self.grace < 2 * self.every:
             raise BadConfig("peering needs a grace of twice every or more")
 
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         while True:
-            yield Invocation("peers", peering.DURING, pause=self.every * chance.uniform(0.75, 1.25))
+            yield Invocation("peers", peering.DURING, pause=self.every * rng.uniform(0.75, 1.25))
 
-    def closing(self, who: Who) -> Script:
-        others = {node for node in who.nodes if node != who.node}
+    def finish(self, client_id: ClientId) -> Script:
+        others = {node for node in client_id.nodes if node != client_id.node}
         yield from _ask_until(
             Invocation("peers", peering.CLOSING),
             lambda seen: seen.ok and others <= set(seen.result),
@@ -431,20 +431,20 @@ class Convergence(Limited, Keyed):
         super().__post_init__()
         self._last: dict[str, Any] = {}
 
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         turn = 0
         while True:
             turn += 1
-            key = f"{self.prefix}converge-{chance.randrange(self.keys)}"
-            yield Invocation("write", key, unique(who, turn), pause=chance.uniform(0, self.pause))
+            key = f"{self.prefix}converge-{rng.randrange(self.keys)}"
+            yield Invocation("write", key, unique(client_id, turn), pause=rng.uniform(0, self.pause))
 
-    def closing(self, who: Who) -> Script:
+    def finish(self, client_id: ClientId) -> Script:
         """Ask for digests until all nodes are equal. The clients share their last answers, so all of them stop then."""
 
         def equal(told: Op) -> bool:
             if told.ok:
-                self._last[who.node] = told.result
-            last = [self._last.get(node) for node in who.nodes]
+                self._last[client_id.node] = told.result
+            last = [self._last.get(node) for node in client_id.nodes]
             return all(one is not None and one == last[0] for one in last)
 
         yield from _ask_until(Invocation("digest", "all"), equal, self.every, self.within)

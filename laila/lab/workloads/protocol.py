@@ -102,7 +102,7 @@ def request(invocation: Invocation) -> dict[str, Any]:
     words = {"key": invocation.key, "value": invocation.value}
     if invocation.op == "cas":
         words["old"], words["new"] = invocation.value
-    return {**{name: words[name] for name in _WORDS[invocation.op]}, **invocation.words}
+    return {**{name: words[name] for name in _WORDS[invocation.op]}, **invocation.fields}
 
 
 def result(op: str, answer: Any, asked: Any = None) -> Any:
@@ -127,7 +127,7 @@ def result(op: str, answer: Any, asked: Any = None) -> Any:
     return sorted(answer[name]) if op == "peers" else answer[name]
 
 
-def given(op: str, value: Any, asked: Any = None) -> Any:
+def result_from_value(op: str, value: Any, asked: Any = None) -> Any:
     """The value for `Op.result`, from the plain value that a Python client returns. It is a copy, so later changes have
     no effect.
 
@@ -149,7 +149,7 @@ def kind(op: Op) -> str:
     return "append" if any(step[0] == "append" for step in op.value) else "read"
 
 
-def misfit(op: Op) -> str:
+def validation_error(op: Op) -> str:
     """The error in the value or result of a saved operation, on which checkers rely; empty when there is none."""
     if op.op not in _WORDS:
         return f"there is no operation {op.op!r}"

@@ -10,7 +10,7 @@ from typing import ClassVar
 from laila.lab.checkers import queues
 from laila.lab.checkers.operations import Op, plain
 from laila.lab.checkers.verdict import Judgement
-from laila.lab.workloads.base import Invocation, Keyed, Script, Who
+from laila.lab.workloads.base import ClientId, Invocation, Keyed, Script
 from laila.lab.workloads.builtin import Limited, unique
 
 _AGAIN = 0.1
@@ -43,25 +43,25 @@ class MessageQueue(Limited, Keyed):
         self._acknowledged: set[Hashable] = set()
         self._delivered: set[Hashable] = set()
 
-    def opening(self, who: Who) -> Script:
+    def setup(self, client_id: ClientId) -> Script:
         for turn in range(BACKLOG):
-            message = f"{unique(who, turn)}-opening"
+            message = f"{unique(client_id, turn)}-opening"
             yield Invocation("enqueue", self.prefix + self.name, message)
             self._acknowledged.add(message)  # an opening goes on only after a success
 
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         key, turn = self.prefix + self.name, 0
         while True:
-            pause, turn = chance.uniform(0, self.pause), turn + 1
-            if chance.random() < self.ratio:
-                done = yield Invocation("enqueue", key, unique(who, turn), pause=pause)
+            pause, turn = rng.uniform(0, self.pause), turn + 1
+            if rng.random() < self.ratio:
+                done = yield Invocation("enqueue", key, unique(client_id, turn), pause=pause)
                 if done.ok:
                     self._acknowledged.add(done.value)
             else:
                 done = yield Invocation("dequeue", key, pause=pause)
                 self._delivered.add(plain(done.result))
 
-    def closing(self, who: Who) -> Script:
+    def finish(self, client_id: ClientId) -> Script:
         """Dequeue until the queue is empty and no message is missing, or no missing one came for `within` seconds."""
         done = progress = yield Invocation("dequeue", self.prefix + self.name)
         while True:

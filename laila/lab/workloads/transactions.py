@@ -13,7 +13,7 @@ from laila.lab.checkers import bank, transactions
 from laila.lab.checkers.dependencies import LEVELS
 from laila.lab.checkers.operations import UNKNOWN, Op, plain
 from laila.lab.checkers.verdict import Judgement
-from laila.lab.workloads.base import Invocation, Keyed, Script, Who
+from laila.lab.workloads.base import ClientId, Invocation, Keyed, Script
 from laila.lab.workloads.builtin import Limited
 
 _AT_ONCE = 16
@@ -64,12 +64,12 @@ class Transactions(Limited, Keyed):
         self._unanswered: dict[tuple[str, Hashable], list[tuple[str, Hashable]]] = {}
         """For the key and element of each append without an answer, all appends of its transaction."""
 
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         while True:
-            steps = [self._step(chance) for _ in range(chance.randint(1, self.steps))]
+            steps = [self._step(rng) for _ in range(rng.randint(1, self.steps))]
             appends = [(key, element) for what, key, element in steps if what == "append"]
             self._unanswered.update(dict.fromkeys(appends, appends))
-            done = yield Invocation("txn", transactions.DURING, steps, pause=chance.uniform(0, self.pause))
+            done = yield Invocation("txn", transactions.DURING, steps, pause=rng.uniform(0, self.pause))
             for append in appends if done.outcome != UNKNOWN else ():
                 del self._unanswered[append]
             if done.ok:
@@ -82,8 +82,8 @@ class Transactions(Limited, Keyed):
             for element in elements if what == "r" and elements else ():
                 yield from self._unanswered.get((key, plain(element)), ())
 
-    def _step(self, chance: random.Random) -> list[Any]:
-        place, appends = chance.randrange(self.keys), chance.random() < self.ratio
+    def _step(self, rng: random.Random) -> list[Any]:
+        place, appends = rng.randrange(self.keys), rng.random() < self.ratio
         with self._lock:
             count = self._appends[place] = self._appends.get(place, 0) + appends
             full, element = divmod(max(count - 1, 0), self.length)
@@ -91,9 +91,9 @@ class Transactions(Limited, Keyed):
             self._due.setdefault(key, set())
         return ["append", key, element + 1] if appends else ["r", key, None]
 
-    def closing(self, who: Who) -> Script:
+    def finish(self, client_id: ClientId) -> Script:
         """Read all lists through each node. Read again those that lack an append: most levels allow stale reads."""
-        keys, pause, since = [] if who.number else list(self._due), 0.0, None
+        keys, pause, since = [] if client_id.number else list(self._due), 0.0, None
         while keys:
             for at in range(0, len(keys), _AT_ONCE):
                 steps = [["r", key, None] for key in keys[at : at + _AT_ONCE]]
@@ -125,21 +125,21 @@ class Bank(Limited, Keyed):
     summary: ClassVar[str] = "transfers between accounts keep the total, and overdraw no account"
     ops: ClassVar[tuple[str, ...]] = ("open", "transfer", "balances")
 
-    def opening(self, who: Who) -> Script:
+    def setup(self, client_id: ClientId) -> Script:
         each, rest = divmod(self.total, self.accounts)
         yield Invocation("open", self.prefix + self.name, [each + (n < rest) for n in range(self.accounts)])
 
-    def script(self, who: Who, chance: random.Random) -> Script:
+    def script(self, client_id: ClientId, rng: random.Random) -> Script:
         while True:
-            pause = chance.uniform(0, self.pause)
-            if chance.random() < self.ratio:
-                payer, payee = chance.sample(range(self.accounts), 2)
-                transfer = {"from": payer, "to": payee, "amount": chance.randint(1, self.amount)}
+            pause = rng.uniform(0, self.pause)
+            if rng.random() < self.ratio:
+                payer, payee = rng.sample(range(self.accounts), 2)
+                transfer = {"from": payer, "to": payee, "amount": rng.randint(1, self.amount)}
                 yield Invocation("transfer", self.prefix + self.name, transfer, pause=pause)
             else:
                 yield Invocation("balances", self.prefix + self.name, pause=pause)
 
-    def closing(self, who: Who) -> Script:
+    def finish(self, client_id: ClientId) -> Script:
         yield Invocation("balances", self.prefix + self.name)
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:

@@ -100,9 +100,9 @@ class Files(ClientBase):
 
     def create(self, words: Words, timeout: float) -> dict[str, Any]:
         """Publish a version with a new text, at most about 4 KiB long, by `store.create`; returns its print."""
-        chance = random.Random(_number(words, "seed"))  # noqa: S311  repeatable on purpose
-        piece = f"{uuid.uuid4().hex} {chance.getrandbits(64):016x} "
-        content = piece * chance.randint(1, 2 * FILLER // len(piece))
+        rng = random.Random(_number(words, "seed"))  # noqa: S311  repeatable on purpose
+        piece = f"{uuid.uuid4().hex} {rng.getrandbits(64):016x} "
+        content = piece * rng.randint(1, 2 * FILLER // len(piece))
         path = self._store(words).create(text(words, "name"), content)
         return {"print": _print_of(content), "path": os.path.relpath(path, self.root)}
 

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.clock_faults import ClockSkew
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.faults.turns import broken
+from laila.lab.faults.turns import run_turn
 from laila.lab.run.steps import CheckContext, Unsupported, remaining
 
 JUMP = 86_400
@@ -36,12 +36,12 @@ def clocks_do_not_count(context: CheckContext) -> str:
         context.driver,
         context.names,
         context.random,
-        tell=context.tell,
-        within=context.thresholds.heal_within,
+        progress=context.tell,
+        proof_timeout=context.thresholds.heal_within,
     )
     before = _register(context, "before", LONG)
     _judge(context, before.values(), (), "before the jump")
-    with broken(fault_context, jumps) as turns:
+    with run_turn(fault_context, jumps) as turns:
         for turn in turns:
             context.history.event("note", turn.proof, node=turn.nodes[0])
         _judge(

@@ -85,15 +85,15 @@ class Load:
 
     def _work(self, number: int, client: str, owners: Sequence[str]) -> None:
         """One write, then one read of something that was acknowledged before, again and again."""
-        chance = random.Random(f"{client} {number}")  # noqa: S311  repeatable on purpose
+        rng = random.Random(f"{client} {number}")  # noqa: S311  repeatable on purpose
         mine: list[Op] = []
         while not self._over.wait(self.rest):
-            value = {"kind": "small", "seed": chance.randrange(1 << 48)}
+            value = {"kind": "small", "seed": rng.randrange(1 << 48)}
             entry = {"nickname": f"load-{client}-{number}-{value['seed']}", "value": value}
-            written = self._do(client, chance.choice(owners), "memorize", entries=[entry])
+            written = self._do(client, rng.choice(owners), "memorize", entries=[entry])
             if written.ok:
                 mine.append(written)
-            known = chance.choice(mine) if mine else written
+            known = rng.choice(mine) if mine else written
             read = self._do(client, known.node, "remember", known, ids=[known.key]) if mine else written
             if not (written.ok and read.ok):
                 time.sleep(0.05)  # its node is down: try again, but do not use all of the CPU

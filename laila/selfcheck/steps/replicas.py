@@ -44,9 +44,9 @@ def store_at(context: CheckContext, node: str, number: int = 0) -> ProgramClient
     return context.programs.at(node, "replicas", number, part=str(len(context.names)))
 
 
-def _new_value(chance: random.Random, unique: str) -> str:
+def _new_value(rng: random.Random, unique: str) -> str:
     """Return a unique value of any length."""
-    return f"{unique} {chance.getrandbits(32):08x} {'x' * chance.randrange(_LONGEST)}"
+    return f"{unique} {rng.getrandbits(32):08x} {'x' * rng.randrange(_LONGEST)}"
 
 
 def digests_of_all(context: CheckContext) -> Digests:
@@ -316,14 +316,14 @@ def _save_everywhere(
 
 def _hurt(context: CheckContext, surgeon: ProgramClient, name: str, file: str) -> None:
     """Damage a file as `_CASES` says."""
-    chance = context.random
+    rng = context.random
     if name in (_FLIPPED, _CUT):
         told = context.must(surgeon, "sections", path=file)
         begin, end = next(marks for what, *marks in told["sections"] if what == "the content")
         if name == _FLIPPED:
-            context.must(surgeon, "flip", path=file, at=chance.randrange(begin, end), bit=chance.randrange(8))
+            context.must(surgeon, "flip", path=file, at=rng.randrange(begin, end), bit=rng.randrange(8))
         else:
-            context.must(surgeon, "cut", path=file, size=chance.randrange(1, told["size"]))
+            context.must(surgeon, "cut", path=file, size=rng.randrange(1, told["size"]))
     elif name == _REMOVED:
         context.must(surgeon, "remove", path=file)
     else:

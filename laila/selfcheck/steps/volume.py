@@ -19,7 +19,7 @@ from laila.lab.client_connection import Outcome
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.faults.turns import broken
+from laila.lab.faults.turns import run_turn
 from laila.lab.run.client import ProgramClient
 from laila.lab.run.steps import CheckContext, Unsupported
 from laila.lab.topology import VolumeSpec
@@ -172,9 +172,13 @@ def full_loses_nothing(context: CheckContext) -> str:
     first = kept.create(programs[0])
     context.fail_on(kept.not_loaded(first), f"{missed} before")
     fault_context = FaultContext(
-        context.driver, names, context.random, tell=context.tell, within=context.thresholds.heal_within
+        context.driver,
+        names,
+        context.random,
+        progress=context.tell,
+        proof_timeout=context.thresholds.heal_within,
     )
-    with broken(fault_context, [FaultSpec("disk-full", {"volume": spec.name})]) as turns:
+    with run_turn(fault_context, [FaultSpec("disk-full", {"volume": spec.name})]) as turns:
         refused, wrong = kept.refused(lambda outcome: outcome.reason in _FULL)
         context.fail_on(wrong, "a create on a full volume was not refused as it should be")
         context.fail_on(kept.not_loaded(first), f"{missed} while it is full")

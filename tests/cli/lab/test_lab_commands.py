@@ -228,7 +228,7 @@ def test_what_falls_away_is_said_before_the_run_and_counted(
     assert said.index(skipped[0]) < prepared, said
     idle = [line for line in said if line.startswith("left out: kill-holder: ")]
     assert len(idle) == (asked == "all")
-    assert [record["what"] for record in done.facts["bites"]] == ["reset"]
+    assert [record["what"] for record in done.facts["faults"]] == ["reset"]
     assert states(done)["cannot"] == "skipped"
     assert evidence(done, "cannot").startswith("loss: ")
     assert {key for key, state in states(done).items() if state != "ok"} == {"cannot"}, done
@@ -257,7 +257,7 @@ def test_all_are_those_that_can_be_done_and_each_other_one_is_named() -> None:
 
 def test_a_schedule_without_a_fault_is_an_error() -> None:
     with pytest.raises(BadConfig, match="no fault is named"):
-        trials.well_written(unprepared(replicated()), TrialOptions(faults=""))
+        trials.validate_spec(unprepared(replicated()), TrialOptions(faults=""))
 
 
 def test_what_is_badly_written_is_refused_before_it_is_played_too() -> None:
@@ -507,7 +507,7 @@ def test_workloads_and_clients_are_as_they_were_asked_for(ran: dict[str, Any]) -
         "judge-set",
     ]
     assert "--workloads register,set --clients 2 --seed 7" in ran["command"]
-    assert [record["what"] for record in ran["facts"]["bites"]] == ["reset"]
+    assert [record["what"] for record in ran["facts"]["faults"]] == ["reset"]
 
 
 def test_a_check_says_what_its_driver_does_not_show(ran: dict[str, Any]) -> None:

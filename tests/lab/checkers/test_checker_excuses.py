@@ -23,7 +23,7 @@ from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.client import ClientResult, ObjectClient
-from laila.lab.workloads.base import Invocation, Who
+from laila.lab.workloads.base import ClientId, Invocation
 from laila.testing import Lab, Node, ok
 from tests.support.compose_projects import IMAGE, need_engine
 from tests.support.histories import done, kind_of, read, refused, seeded, swap, write
@@ -111,12 +111,12 @@ def queue_run(
 
     The first `takes` dequeues during the outage time out, and take a message. All others end at once with `error`.
     """
-    workload, chance = workloads.make("queue", within=1), seeded(seed)
-    who, held, ops, now = Who("n/0", "n", 0, 1, ("n",)), list[str](), list[Op](), 0.0
+    workload, rng = workloads.make("queue", within=1), seeded(seed)
+    client_id, held, ops, now = ClientId("n/0", "n", 0, 1, ("n",)), list[str](), list[Op](), 0.0
     for script, count in (
-        (workload.opening(who), 99),
-        (workload.script(who, chance), 400),
-        (workload.closing(who), 999),
+        (workload.setup(client_id), 99),
+        (workload.script(client_id, rng), 400),
+        (workload.finish(client_id), 999),
     ):
         with suppress(StopIteration):
             asked = next(script)
@@ -262,8 +262,8 @@ def test_sessions_on_a_store_that_keeps_nothing_are_unknown() -> None:
 
 @pytest.mark.parametrize(("value", "kind"), [(77, atomic.PHANTOM), ("first", swaps.READ_WRONG)])
 def test_timeouts_do_not_hide_a_value_that_cannot_be_there(value: Any, kind: str) -> None:
-    chance = seeded(1)
-    ops = [write("first", -2, -1), *(swap(*chance.sample(range(5), 2), True, 0, None) for _ in range(30))]
+    rng = seeded(1)
+    ops = [write("first", -2, -1), *(swap(*rng.sample(range(5), 2), True, 0, None) for _ in range(30))]
     for at in range(1, 40):
         ops += [
             write(at % 5, at, at + 0.5),
@@ -281,11 +281,14 @@ def test_an_unanswered_removal_is_an_excuse() -> None:
 
 
 def test_final_reads_wait_for_the_rest_of_an_unanswered_transaction_and_report_its_loss() -> None:
-    workload, who = workloads.make("transactions", keys=2, ratio=0.7), Who("n/0", "n", 0, 2, ("n",))
+    workload, client_id = (
+        workloads.make("transactions", keys=2, ratio=0.7),
+        ClientId("n/0", "n", 0, 2, ("n",)),
+    )
 
     def first(wanted: Callable[[list[list[Any]]], bool]) -> tuple[Any, list[list[Any]]]:
         """Return a script and its first such transaction. The store refuses all before it."""
-        steps = next(script := workload.script(who, seeded(1))).value
+        steps = next(script := workload.script(client_id, seeded(1))).value
         while not wanted(steps):
             steps = script.send(refused("txn", 0, 0, value=steps)).value
         return script, steps
@@ -304,7 +307,7 @@ def test_final_reads_wait_for_the_rest_of_an_unanswered_transaction_and_report_i
     ops = [done("txn", 0, None, value=half), answer(steps, 1, transactions.DURING)]
     reader.send(ops[-1])
     with suppress(StopIteration):
-        asked = next(closing_script := workload.closing(who))
+        asked = next(closing_script := workload.finish(client_id))
         while True:
             ops.append(answer(asked.value, len(ops), asked.key))
             asked = closing_script.send(ops[-1])

@@ -44,22 +44,22 @@ RIGHT = [
 ]
 
 
-def some_holds(chance: random.Random, size: int) -> list[Op]:
+def some_holds(rng: random.Random, size: int) -> list[Op]:
     """Small and crowded; the tokens mostly rise with time, and some clients are never heard of again."""
     ops: list[Op] = []
     for number in range(size):
-        client, start = f"node1/{number}", chance.randrange(14)
-        got = start + chance.randrange(4)
-        if chance.random() < 0.1:
+        client, start = f"node1/{number}", rng.randrange(14)
+        got = start + rng.randrange(4)
+        if rng.random() < 0.1:
             ops.append(acquire(start, None, client))
             continue
-        token = max(1, got + chance.choice((0, 0, 0, 0, 1, -1)) * chance.randrange(4))
+        token = max(1, got + rng.choice((0, 0, 0, 0, 1, -1)) * rng.randrange(4))
         ops.append(acquire(start, got, client, token))
-        gave, dice = got + chance.randrange(3), chance.random()
+        gave, dice = got + rng.randrange(3), rng.random()
         if dice < 0.15:
             ops.append(release(gave, None, client))
         elif dice < 0.9:
-            ops.append(release(gave, gave + chance.randrange(3), client))
+            ops.append(release(gave, gave + rng.randrange(3), client))
     return ops
 
 
@@ -67,10 +67,10 @@ def some_holds(chance: random.Random, size: int) -> list[Op]:
 
 
 def test_holds_and_tokens_agree_with_the_search_and_with_trying_every_order() -> None:
-    chance = seeded(1)
+    rng = seeded(1)
     right = wrong = 0
     for _ in range(2000):
-        ops = some_holds(chance, chance.randrange(2, 5))
+        ops = some_holds(rng, rng.randrange(2, 5))
         (taken,) = tenures(ops).values()
         by_times = not (locks.overlaps(taken.tenures) or locks.unrisen(taken.tenures))
         by_search = locks.decide(locks.calls_of(taken, leased=False)).verdict is Verdict.OK
@@ -98,13 +98,13 @@ def _as_calls(ops: list[Op]) -> list[Op]:
 
 
 def test_a_long_contended_history_is_right_and_one_hold_too_many_is_found() -> None:
-    chance = seeded(2)
+    rng = seeded(2)
     ops: list[Op] = []
     now = 0.0
     for token in range(1, 4001):
         client = f"node{token % 6}/{token % 6}"
-        got, gave = now + chance.random(), now + 1 + chance.random()
-        ops += held(max(now - 3 * chance.random(), 0.0), got, gave, f"{client}#{token}", token)
+        got, gave = now + rng.random(), now + 1 + rng.random()
+        ops += held(max(now - 3 * rng.random(), 0.0), got, gave, f"{client}#{token}", token)
         now = gave + 0.1
     assert kind_of(judged(ops)) == "ok"
     late = next(op for op in ops if op.op == "release" and op.start > now / 2)
@@ -154,7 +154,7 @@ def test_two_holders_are_named_with_the_time_for_which_both_had_it() -> None:
 def test_holders_and_tokens_are_named_in_plain_words(second: list[Op], kind: str, words: str) -> None:
     found = judged(held(0, 1, 3, "node1/0", 75), second)
     assert found.why is not None
-    assert (found.why.kind, found.why.text[: len(words)], found.faults) == (kind, words, 1)
+    assert (found.why.kind, found.why.text[: len(words)], found.violations) == (kind, words, 1)
 
 
 @pytest.mark.parametrize("token", [1, 0, 2])

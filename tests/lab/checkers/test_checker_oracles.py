@@ -48,11 +48,11 @@ ELSEWHERE = {
 
 
 def draw(
-    chance: random.Random, op: str, start: int, client: str = "n/0", value: Any = None, result: Any = None
+    rng: random.Random, op: str, start: int, client: str = "n/0", value: Any = None, result: Any = None
 ) -> Op:
     """An operation of up to three seconds. Three in ten are refused or unanswered."""
-    outcome = chance.choices((OK, UNKNOWN, FAIL), (7, 2, 1))[0]
-    end = math.inf if outcome == UNKNOWN else start + chance.randrange(4)
+    outcome = rng.choices((OK, UNKNOWN, FAIL), (7, 2, 1))[0]
+    end = math.inf if outcome == UNKNOWN else start + rng.randrange(4)
     node = client.partition("/")[0]
     return Op(client, node, op, "x", value, result if outcome == OK else None, start, end, outcome)
 
@@ -64,15 +64,13 @@ def answered(ops: Sequence[Op], kind: str) -> list[Op]:
 # -- sets
 
 
-def set_history(chance: random.Random) -> list[Op]:
-    ops = [draw(chance, "add", chance.randrange(4), value=element) for element in "ab"]
-    for _ in range(chance.randrange(4)):
-        ops.append(draw(chance, "remove", chance.randrange(10), value=chance.choice("aab")))
-    for start in chance.choices(range(12), k=chance.randint(1, 4)):
-        shown = [
-            element for element, share in (("a", 0.5), ("b", 0.9), ("c", 0.01)) if chance.random() < share
-        ]
-        ops.append(draw(chance, "list", start, result=shown))
+def set_history(rng: random.Random) -> list[Op]:
+    ops = [draw(rng, "add", rng.randrange(4), value=element) for element in "ab"]
+    for _ in range(rng.randrange(4)):
+        ops.append(draw(rng, "remove", rng.randrange(10), value=rng.choice("aab")))
+    for start in rng.choices(range(12), k=rng.randint(1, 4)):
+        shown = [element for element, share in (("a", 0.5), ("b", 0.9), ("c", 0.01)) if rng.random() < share]
+        ops.append(draw(rng, "list", start, result=shown))
     return ops
 
 
@@ -98,15 +96,15 @@ def set_is_legal(ops: Sequence[Op]) -> bool:
 # -- sessions
 
 
-def session_history(chance: random.Random) -> list[Op]:
+def session_history(rng: random.Random) -> list[Op]:
     ops = []
     for number in range(1, 5):
-        write = draw(chance, "write", 3 * number - 3, f"w/{sum(op.outcome == UNKNOWN for op in ops)}", number)
-        ops.append(replace(write, end=math.inf, outcome=UNKNOWN) if chance.random() < 0.3 else write)
-    for client, since in ((ops[-1].client, 13), ("r/0", chance.randrange(8)), ("r/1", 8)):
-        for start in range(since, since + 4 * chance.randrange(4), 4):
-            value = chance.choice([op.value for op in ops[:4] if op.start <= start + 1][-3:] * 5 + [None])
-            ops.append(draw(chance, "read", start, client, result=value))
+        write = draw(rng, "write", 3 * number - 3, f"w/{sum(op.outcome == UNKNOWN for op in ops)}", number)
+        ops.append(replace(write, end=math.inf, outcome=UNKNOWN) if rng.random() < 0.3 else write)
+    for client, since in ((ops[-1].client, 13), ("r/0", rng.randrange(8)), ("r/1", 8)):
+        for start in range(since, since + 4 * rng.randrange(4), 4):
+            value = rng.choice([op.value for op in ops[:4] if op.start <= start + 1][-3:] * 5 + [None])
+            ops.append(draw(rng, "read", start, client, result=value))
     return ops
 
 
@@ -128,13 +126,11 @@ def session_is_legal(ops: Sequence[Op]) -> bool:
 # -- queues
 
 
-def queue_history(chance: random.Random) -> list[Op]:
+def queue_history(rng: random.Random) -> list[Op]:
     """It ends with a dequeue that finds the queue empty, long after all others."""
-    ops = [draw(chance, "enqueue", chance.randrange(5), value=message) for message in "abc"]
-    for message in chance.sample("abcabcz", chance.randint(0, 1)) + chance.sample(
-        "abc", chance.randint(1, 3)
-    ):
-        ops.append(draw(chance, "dequeue", chance.randrange(2, 10), result=message))
+    ops = [draw(rng, "enqueue", rng.randrange(5), value=message) for message in "abc"]
+    for message in rng.sample("abcabcz", rng.randint(0, 1)) + rng.sample("abc", rng.randint(1, 3)):
+        ops.append(draw(rng, "dequeue", rng.randrange(2, 10), result=message))
     return [*ops, Op("n/0", "n", "dequeue", "x", None, None, 20, 21)]
 
 
@@ -158,17 +154,17 @@ def queue_is_legal(ops: Sequence[Op], redelivery: bool = False) -> bool:
 # -- locks
 
 
-def lock_history(chance: random.Random) -> list[Op]:
+def lock_history(rng: random.Random) -> list[Op]:
     """Holds of one client each, some of them shared. The tokens mostly rise with time."""
     ops = []
-    for number in range(chance.randint(2, 4)):
-        client, start = f"n/{number}", chance.randrange(20)
-        got = start + chance.randrange(3) + number / 10
-        gave = got + chance.randint(1, 3) + 0.05
-        token = start + chance.choice((0, 0, 0, -4))
-        kind = locks.SHARED if chance.random() < 0.3 else None
+    for number in range(rng.randint(2, 4)):
+        client, start = f"n/{number}", rng.randrange(20)
+        got = start + rng.randrange(3) + number / 10
+        gave = got + rng.randint(1, 3) + 0.05
+        token = start + rng.choice((0, 0, 0, -4))
+        kind = locks.SHARED if rng.random() < 0.3 else None
         ops.append(Op(client, "n", "acquire", "x", kind, token + 10, start, got))
-        ops.append(Op(client, "n", "release", "x", kind, None, gave, gave + chance.randrange(3)))
+        ops.append(Op(client, "n", "release", "x", kind, None, gave, gave + rng.randrange(3)))
     return ops
 
 
@@ -189,16 +185,16 @@ def lock_is_legal(ops: Sequence[Op]) -> bool:
     return some_order(ops, (frozenset(), 0), effect)
 
 
-def counter_history(chance: random.Random) -> list[Op]:
+def counter_history(rng: random.Random) -> list[Op]:
     """Each holder reads one of the last values and writes its own. Its number is its token."""
     ops: list[Op] = []
-    for number in range(1, chance.randint(3, 5)):
-        client, start = f"n/{number}", 6 * number + chance.randrange(4)
+    for number in range(1, rng.randint(3, 5)):
+        client, start = f"n/{number}", 6 * number + rng.randrange(4)
         values = [None, *(op.value for op in ops if op.op == "write")]
-        found = chance.choice(values[-1:] * 3 + values[-3:])
+        found = rng.choice(values[-1:] * 3 + values[-3:])
         ops.append(Op(client, "n", "acquire", "lock", None, number, start, start))
         ops.append(Op(client, "n", "read", "x", None, found, start + 1, start + 2))
-        ops.append(draw(chance, "write", start + 3, client, number))
+        ops.append(draw(rng, "write", start + 3, client, number))
     return ops
 
 
@@ -219,17 +215,17 @@ def counter_is_legal(ops: Sequence[Op], fenced: bool = False) -> bool:
 # -- checkers without an order
 
 
-def bank_history(chance: random.Random) -> list[Op]:
+def bank_history(rng: random.Random) -> list[Op]:
     answers = [[2, 2], [1, 3], [4, 0]] * 3 + [[], [], [], [5, -1], [2, 1], [4]]
     return [
         draw(
-            chance,
+            rng,
             "balances",
-            chance.randrange(9),
-            chance.choice(("a/0", "b/0")),
-            result=chance.choice(answers),
+            rng.randrange(9),
+            rng.choice(("a/0", "b/0")),
+            result=rng.choice(answers),
         )
-        for _ in range(chance.randint(1, 5))
+        for _ in range(rng.randint(1, 5))
     ]
 
 
@@ -246,24 +242,22 @@ def bank_is_legal(ops: Sequence[Op]) -> bool:
     )
 
 
-def integrity_history(chance: random.Random) -> list[Op]:
+def integrity_history(rng: random.Random) -> list[Op]:
     good = integrity.sealed("a~b")
     values = [good] * 6 + [None, None, 7, good[:-1], good[1:], good.upper(), [good]]
-    return [
-        draw(chance, "read", start, result=chance.choice(values)) for start in range(chance.randint(1, 3))
-    ]
+    return [draw(rng, "read", start, result=rng.choice(values)) for start in range(rng.randint(1, 3))]
 
 
 def integrity_is_legal(ops: Sequence[Op]) -> bool:
     return all(op.result in (None, f"a~b~{zlib.crc32(b'a~b'):08x}") for op in answered(ops, "read"))
 
 
-def convergence_history(chance: random.Random) -> list[Op]:
+def convergence_history(rng: random.Random) -> list[Op]:
     """Two nodes are asked for longer than the four seconds that they have. Each answers the last question."""
     ops = []
     for node, start in itertools.product("ab", range(0, 10, 2)):
-        digests = {"k": "old" if chance.random() < 0.6 - start / 16 else "new"}
-        op = draw(chance, "digest", start, f"{node}/0", result=digests)
+        digests = {"k": "old" if rng.random() < 0.6 - start / 16 else "new"}
+        op = draw(rng, "digest", start, f"{node}/0", result=digests)
         ops.append(op if start < 8 else replace(op, outcome=OK, result=digests, end=start))
     return ops
 
@@ -272,16 +266,16 @@ def convergence_is_legal(ops: Sequence[Op]) -> bool:
     return len({op.result["k"] for op in answered(ops, "digest") if op.start > 4}) == 1
 
 
-def peering_history(chance: random.Random) -> list[Op]:
+def peering_history(rng: random.Random) -> list[Op]:
     """Two nodes are asked once a second. Each changes its answer now and then."""
     ops = []
     for node, other in ("ab", "ba"):
         up = True
         for at in range(10):
-            up ^= chance.random() < (0.12 if up else 0.25)
+            up ^= rng.random() < (0.12 if up else 0.25)
             key = peering.CLOSING if at == 9 else peering.DURING
             op = Op(f"{node}/0", node, "peers", key, None, [other] * up, at, at)
-            ops.append(op if at == 9 or chance.random() < 0.9 else replace(op, outcome=FAIL, result=None))
+            ops.append(op if at == 9 or rng.random() < 0.9 else replace(op, outcome=FAIL, result=None))
     return ops
 
 

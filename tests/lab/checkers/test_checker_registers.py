@@ -69,35 +69,35 @@ def searched(operations: Sequence[Op]) -> bool:
     return possible(frozenset(range(len(items))), None)
 
 
-def some_history(chance: random.Random, size: int) -> list[Op]:
+def some_history(rng: random.Random, size: int) -> list[Op]:
     """Small, crowded, often nearly right: reads prefer values of writes that are near."""
     operations: list[Op] = []
     values: list[str | None] = [None]
     for number in range(size):
-        began = chance.randrange(12)
-        ended = began + chance.randrange(6)
-        if chance.random() < 0.45:
+        began = rng.randrange(12)
+        ended = began + rng.randrange(6)
+        if rng.random() < 0.45:
             value = f"v{number}"
             values.append(value)
-            operations.append(write(value, began, None if chance.random() < 0.2 else ended))
+            operations.append(write(value, began, None if rng.random() < 0.2 else ended))
         else:
-            operations.append(read(chance.choice(values[-3:]), began, ended))
+            operations.append(read(rng.choice(values[-3:]), began, ended))
     return operations
 
 
-def atomic_history(chance: random.Random, size: int) -> list[Op]:
+def atomic_history(rng: random.Random, size: int) -> list[Op]:
     """What a real register would answer: each operation done at one instant, and seen as lasting around it."""
     operations: list[Op] = []
     value: str | None = None
     for number in range(size):
         instant = number * 1.0
-        began, ended = instant - chance.random() * 4, instant + chance.random() * 4
-        if chance.random() < 0.4:
+        began, ended = instant - rng.random() * 4, instant + rng.random() * 4
+        if rng.random() < 0.4:
             value = f"v{number}"
-            operations.append(write(value, began, None if chance.random() < 0.15 else ended))
+            operations.append(write(value, began, None if rng.random() < 0.15 else ended))
         else:
             operations.append(read(value, began, ended))
-    chance.shuffle(operations)
+    rng.shuffle(operations)
     return operations
 
 
@@ -105,10 +105,10 @@ def atomic_history(chance: random.Random, size: int) -> list[Op]:
 
 
 def test_it_agrees_with_the_search_on_thousands_of_small_histories() -> None:
-    chance = seeded(20)
+    rng = seeded(20)
     right = wrong = 0
     for _ in range(6000):
-        operations = some_history(chance, chance.randrange(2, 9))
+        operations = some_history(rng, rng.randrange(2, 9))
         expected = searched(operations)
         assert fine(*operations) == expected, operations
         right, wrong = right + expected, wrong + (not expected)
@@ -130,10 +130,10 @@ def test_what_a_real_register_answers_is_right(seed: int, size: int) -> None:
 
 def test_every_explanation_is_wrong_by_itself_and_small() -> None:
     """Nothing but the operations of the explanation (and the writes of its reads, left open) is illegal already."""
-    chance = seeded(3)
+    rng = seeded(3)
     sizes = []
     for _ in range(4000):
-        operations = some_history(chance, 8)
+        operations = some_history(rng, 8)
         why = judged(*operations).why
         if why is None:
             continue
@@ -213,7 +213,7 @@ def test_each_wrong_read_is_counted_once() -> None:
     """However many values came between; and the right reads after a wrong one do not count."""
     between = (write("b", 2, 3), read("b", 4, 5), write("c", 6, 7), read("c", 8, 9), write("d", 10, 11))
     later = (read("a", 20, 21), read("d", 22, 23), read("a", 24, 25), read("d", 26, 27), read("z", 28, 29))
-    assert judged(write("a", 0, 1), *between, *later).faults == 3
+    assert judged(write("a", 0, 1), *between, *later).violations == 3
 
 
 def test_an_unacknowledged_write_may_take_effect_late_or_never() -> None:

@@ -49,12 +49,12 @@ def test_one_wrong_read_among_a_hundred_thousand_operations_is_found(where: floa
 
 def test_a_register_that_answers_anything_is_explained_in_few_words() -> None:
     """Nearly every read contradicts others: all are counted, and the smallest is told."""
-    chance = seeded(2)
-    ops = real_register(chance, 20_000)
+    rng = seeded(2)
+    ops = real_register(rng, 20_000)
     values = [op.value for op in ops if op.op == "write" and op.outcome == OK]
-    wild = [replace(op, result=chance.choice(values)) if op.op == "read" else op for op in ops]
+    wild = [replace(op, result=rng.choice(values)) if op.op == "read" else op for op in ops]
     found = atomic.judge(wild, "x")
-    assert found.faults > 5000
+    assert found.violations > 5000
     assert found.why is not None
     assert len(found.why.operations) <= 2
 
@@ -65,7 +65,7 @@ def test_one_value_that_is_read_by_everybody_forever_is_explained() -> None:
     ops += [done("write", 2 + n, 2.5 + n, value=f"v{n}") for n in range(20_000)]
     ops += [read("first", 2 + n / 5, 2.1 + n / 5) for n in range(100_000)]
     found = atomic.judge(ops, "x")
-    assert found.faults >= 19_999
+    assert found.violations >= 19_999
     assert found.why is not None
     assert (found.why.kind, len(found.why.operations)) == (atomic.STALE, 3)
 
@@ -106,4 +106,4 @@ def test_thousands_of_elements_and_hundreds_of_lists_are_judged() -> None:
     assert kind_of(sets.judge([*adds, *lists, final], "x")) == "ok"
     without = replace(final, result=final.result[:2500] + final.result[2501:])
     found = sets.judge([*adds, *lists, without], "x")
-    assert (kind_of(found), found.faults) == (sets.LOST, 1)
+    assert (kind_of(found), found.violations) == (sets.LOST, 1)

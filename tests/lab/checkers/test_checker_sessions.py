@@ -90,11 +90,11 @@ def test_what_shows_nothing_is_unknown() -> None:
 
 
 def test_a_value_that_fits_its_checksum_is_whole_and_every_flipped_bit_is_seen() -> None:
-    chance = seeded(1)
+    rng = seeded(1)
     value = integrity.sealed("node1/register/0.0.17:xxxxxxxx")
     assert integrity.whole(value)
     for _ in range(300):
-        at, bit = chance.randrange(len(value)), 1 << chance.randrange(7)
+        at, bit = rng.randrange(len(value)), 1 << rng.randrange(7)
         assert not integrity.whole(value[:at] + chr(ord(value[at]) ^ bit) + value[at + 1 :])
     for cut in range(len(value)):
         assert not integrity.whole(value[:cut])
@@ -109,7 +109,7 @@ def test_the_first_damaged_value_is_named_and_all_are_counted() -> None:
     bad = [read("a~00000000", 6, 7), read("a~0000", 4, 5)]
     found = integrity.judge([*good, *bad])
     assert found.why is not None
-    assert (found.why.kind, found.faults, found.why.offender) == (integrity.DAMAGED, 2, bad[1])
+    assert (found.why.kind, found.violations, found.why.offender) == (integrity.DAMAGED, 2, bad[1])
     assert "a~0000" in found.why.text
 
 

@@ -28,18 +28,18 @@ def judged(*ops: Op) -> Judgement:
 
 def real_set(seed: int, size: int) -> list[Op]:
     """What a real set answers: each operation is done at one instant, and seen as lasting around it."""
-    chance = seeded(seed)
+    rng = seeded(seed)
     ops: list[Op] = []
     there: list[str] = []
     for number in range(size):
-        start, end = number - chance.random() * 4, number + chance.random() * 4
-        if chance.random() < 0.6:
-            known = chance.random() < 0.9
-            if known or chance.random() < 0.5:
+        start, end = number - rng.random() * 4, number + rng.random() * 4
+        if rng.random() < 0.6:
+            known = rng.random() < 0.9
+            if known or rng.random() < 0.5:
                 there.append(f"e{number}")
             ops.append(add(f"e{number}", start, end if known else None))
         else:
-            shown = chance.sample(there, len(there))
+            shown = rng.sample(there, len(there))
             ops.append(done("list", start, end, "node2/0", result=shown))
     return ops
 
@@ -61,7 +61,7 @@ def test_one_acknowledged_element_that_is_dropped_from_a_later_list_is_found(see
     dropped = seeded(seed).choice(everything.result)
     found = judged(*ops, replace(everything, result=[one for one in everything.result if one != dropped]))
     assert found.why is not None
-    assert found.faults == 1
+    assert found.violations == 1
     assert f"lacks agent {dropped}," in found.why.text
     assert found.why.kind == (sets.LOST if dropped in sure else sets.GONE)
 
@@ -69,7 +69,7 @@ def test_one_acknowledged_element_that_is_dropped_from_a_later_list_is_found(see
 def test_an_element_that_is_lost_is_named_with_who_lacks_it() -> None:
     found = judged(add("a", 0, 1), add("b", 2, 3), listed("a", 4, 5), listed("a", 6, 7, "node3/0"))
     assert found.why is not None
-    assert (found.why.kind, found.faults) == (sets.LOST, 1)
+    assert (found.why.kind, found.violations) == (sets.LOST, 1)
     assert found.why.text == (
         "the list of 1 by node2/0 (4.0000 to 5.0000 s) lacks agent b, and it began after the addition of b by node1/0 "
         "(2.0000 to 3.0000 s) was acknowledged"
@@ -110,7 +110,7 @@ def test_a_set_that_forgets_everything_is_counted_and_told_in_one_sentence() -> 
     adds = [add(f"e{n}", n, n + 0.5) for n in range(500)]
     lists = [done("list", 600 + n, 600.5 + n, "node2/0", result=[]) for n in range(200)]
     found = judged(*adds, *lists)
-    assert found.faults == 500, "each element counts once"
+    assert found.violations == 500, "each element counts once"
     assert found.why is not None
     assert "lacks agent e0" in found.why.text
 
@@ -146,4 +146,4 @@ def test_elements_of_any_kind_are_told_apart() -> None:
     assert kind_of(judged(*adds, all_of_them)) == "ok"
     for missing in range(len(elements)):
         rest = elements[:missing] + elements[missing + 1 :]
-        assert judged(*adds, replace(all_of_them, result=rest)).faults == 1
+        assert judged(*adds, replace(all_of_them, result=rest)).violations == 1

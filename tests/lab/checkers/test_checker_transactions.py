@@ -19,7 +19,7 @@ from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.transactions import DIVERGED, G1A, G1B, LOST_UPDATE, judge
 from laila.lab.checkers.verdict import Verdict, worst
 from laila.lab.report import evidence_page
-from laila.lab.workloads.base import Who
+from laila.lab.workloads.base import ClientId
 from tests.support.effort import amount
 from tests.support.histories import kind_of, seeded
 
@@ -76,46 +76,46 @@ def may_read(op: Op, level: str, states: Sequence[State]) -> bool:
     return any(all(fits(readable)) for readable in choices)
 
 
-def some_transactions(chance: random.Random) -> list[Op]:
+def some_transactions(rng: random.Random) -> list[Op]:
     """Two to five transactions that are nearly right. Half of the histories end with a read of everything."""
-    keys, numbers, states, ops = "xyz"[: chance.randint(2, 3)], itertools.count(1), [{}], []
-    for number in range(chance.randint(2, 5)):
-        outcome = chance.choices((OK, UNKNOWN, FAIL), (8, 1, 1))[0]
-        snapshot, after, steps = chance.choice(states[-3:]), dict(states[-1]), []
-        for key in chance.choices(keys, k=chance.randint(1, 3)):
-            if chance.random() < 0.45:
+    keys, numbers, states, ops = "xyz"[: rng.randint(2, 3)], itertools.count(1), [{}], []
+    for number in range(rng.randint(2, 5)):
+        outcome = rng.choices((OK, UNKNOWN, FAIL), (8, 1, 1))[0]
+        snapshot, after, steps = rng.choice(states[-3:]), dict(states[-1]), []
+        for key in rng.choices(keys, k=rng.randint(1, 3)):
+            if rng.random() < 0.45:
                 steps.append(["append", key, next(numbers)])
                 after[key] = [*after.get(key, []), steps[-1][2]]
             else:
-                source = chance.choice(states) if chance.random() < 0.2 else snapshot
+                source = rng.choice(states) if rng.random() < 0.2 else snapshot
                 steps.append(
                     ["r", key, (source if after.get(key) == states[-1].get(key) else after).get(key, [])]
                 )
-        if chance.random() < {OK: 0.97, UNKNOWN: 0.5, FAIL: 0.1}[outcome]:
+        if rng.random() < {OK: 0.97, UNKNOWN: 0.5, FAIL: 0.1}[outcome]:
             states.append(after)
-        ops.append((steps, number - chance.random() * 2, number + chance.random(), outcome))
-    if chance.random() < 0.5:
+        ops.append((steps, number - rng.random() * 2, number + rng.random(), outcome))
+    if rng.random() < 0.5:
         ops.append(([["r", key, states[-1].get(key, [])] for key in keys], 9, 10, OK))
     reads = [step for steps, *_ in ops for step in steps if step[0] == "r"]
-    if chance.random() < 0.3:  # one list has another order, for all its readers
+    if rng.random() < 0.3:  # one list has another order, for all its readers
         whole = states[-1].get("x", [])
-        states[-1]["x"] = chance.sample(whole, len(whole))
+        states[-1]["x"] = rng.sample(whole, len(whole))
         for step in reads:
             step[2] = states[-1]["x"][: len(step[2])] if step[1] == "x" else step[2]
-    if reads and chance.random() < 0.5:
-        step = chance.choice(reads)
+    if reads and rng.random() < 0.5:
+        step = rng.choice(reads)
         whole = states[-1].get(step[1], [])
-        step[2] = chance.choice((whole[:1], whole[:-1], whole, step[2][::-1], step[2][1:], whole * 2))
+        step[2] = rng.choice((whole[:1], whole[:-1], whole, step[2][::-1], step[2][1:], whole * 2))
     return [txn(*op) for op in ops]
 
 
-def unread_appends(chance: random.Random) -> list[Op]:
+def unread_appends(rng: random.Random) -> list[Op]:
     """Three to five transactions that find some lists empty and append to others, which nobody reads later."""
     ops = []
-    for number in range(chance.randint(3, 5)):
-        reads = [["r", key, []] for key in chance.sample("uvwxyz", chance.randint(0, 2))]
-        appends = [["append", key, number] for key in chance.sample("uvwxyz", chance.randint(1, 2))]
-        ops.append(txn(reads + appends, 0, chance.randint(1, 9)))
+    for number in range(rng.randint(3, 5)):
+        reads = [["r", key, []] for key in rng.sample("uvwxyz", rng.randint(0, 2))]
+        appends = [["append", key, number] for key in rng.sample("uvwxyz", rng.randint(1, 2))]
+        ops.append(txn(reads + appends, 0, rng.randint(1, 9)))
     return ops
 
 
@@ -156,8 +156,8 @@ def test_a_search_for_that_order_which_gives_up_is_unknown(monkeypatch: pytest.M
 
 def test_components_and_cycles_are_those_of_a_search_through_all_paths() -> None:
     for seed in range(300):
-        chance, nodes = seeded(seed), range(8)
-        graph = {a: [b for b in chance.sample(nodes, chance.randint(0, 3)) if b != a] for a in nodes}
+        rng, nodes = seeded(seed), range(8)
+        graph = {a: [b for b in rng.sample(nodes, rng.randint(0, 3)) if b != a] for a in nodes}
         far = {(a, b): 1 if b in graph[a] else math.inf for a in nodes for b in nodes}
         for via, a, b in itertools.product(nodes, repeat=3):
             far[a, b] = min(far[a, b], far[a, via] + far[via, b])
@@ -204,19 +204,19 @@ def steps_of(
 
 def played(store: str, count: int = 400) -> list[Op]:
     """The workload with four clients on such a store. One answer in fifty is lost."""
-    chance, lists, ops, running = seeded(store), defaultdict(list), [], {}
+    rng, lists, ops, running = seeded(store), defaultdict(list), [], {}
     workload = workloads.make("transactions")
-    scripts = [workload.script(Who(f"n/{number}", "n", number, 4, ("n",)), chance) for number in range(4)]
+    scripts = [workload.script(ClientId(f"n/{number}", "n", number, 4, ("n",)), rng) for number in range(4)]
     asked = [next(script) for script in scripts]
     for now in itertools.count():
         if len(ops) >= count and not running:
             return ops
-        client = chance.randrange(4) if len(ops) < count else min(running)
+        client = rng.randrange(4) if len(ops) < count else min(running)
         start, steps = running.setdefault(client, (now, steps_of(store, lists, asked[client].value)))
         try:
             next(steps)
         except StopIteration as end:
-            outcome = UNKNOWN if chance.random() < 0.02 else OK if end.value else FAIL
+            outcome = UNKNOWN if rng.random() < 0.02 else OK if end.value else FAIL
             ops.append(txn(end.value or asked[client].value, start, now, outcome, f"n/{client}"))
             asked[client] = scripts[client].send(ops[-1])
             del running[client]

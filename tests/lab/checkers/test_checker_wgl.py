@@ -43,10 +43,10 @@ def decided(ops: list[Op]) -> SearchResult:
 
 
 def test_it_agrees_with_trying_every_order_of_reads_writes_and_swaps() -> None:
-    chance = seeded(1)
+    rng = seeded(1)
     right = wrong = 0
     for _ in range(2500):
-        ops = some_swaps(chance, chance.randrange(2, 8))
+        ops = some_swaps(rng, rng.randrange(2, 8))
         expected = some_order(ops, None, of_register)
         assert (decided(ops).verdict is Verdict.OK) == expected, ops
         right, wrong = right + expected, wrong + (not expected)
@@ -54,10 +54,10 @@ def test_it_agrees_with_trying_every_order_of_reads_writes_and_swaps() -> None:
 
 
 def test_it_agrees_with_trying_every_order_where_little_is_known() -> None:
-    chance = seeded(9)
+    rng = seeded(9)
     found = set()
     for _ in range(2000):
-        ops = some_swaps(chance, chance.randrange(4, 9), unknown=0.6)
+        ops = some_swaps(rng, rng.randrange(4, 9), unknown=0.6)
         expected = some_order(ops, None, of_register)
         assert (decided(ops).verdict is Verdict.OK) == expected, ops
         found.add(expected)
@@ -84,10 +84,10 @@ def test_it_agrees_with_trying_every_order_whatever_the_seed(seed: int, size: in
 
 def test_it_agrees_with_the_zones_on_five_thousand_small_histories() -> None:
     """Two judges that have nothing in common but the question."""
-    chance = seeded(2)
+    rng = seeded(2)
     right = wrong = 0
     for _ in range(5000):
-        ops = some_register(chance, chance.randrange(2, 10))
+        ops = some_register(rng, rng.randrange(2, 10))
         by_zones = atomic.judge(ops, "x").verdict is not Verdict.ILLEGAL
         assert (decided(ops).verdict is Verdict.OK) == by_zones, ops
         right, wrong = right + by_zones, wrong + (not by_zones)
@@ -105,10 +105,10 @@ def test_what_a_real_register_answers_is_right(seed: int, size: int) -> None:
 
 def test_every_explanation_is_wrong_by_itself_and_each_of_its_operations_is_needed() -> None:
     """Whatever else happened is left open: it may have been at any time, or never."""
-    chance = seeded(3)
+    rng = seeded(3)
     sizes = []
     for _ in range(1500):
-        ops = some_swaps(chance, 8)
+        ops = some_swaps(rng, 8)
         why = judged(*ops).why
         if why is None or why.kind in (atomic.PHANTOM, atomic.REFUSED):
             continue
@@ -219,13 +219,13 @@ def test_what_shows_nothing_is_unknown() -> None:
 # -- never away ---------------------------------------------------------------------------------------------
 
 
-def hostile(size: int, chance: random.Random) -> list[Op]:
+def hostile(size: int, rng: random.Random) -> list[Op]:
     """Swaps among few values, all at once: an order is a walk along all of them. There is none, and to know it nearly
     all walks must be tried.
     """
     ops = [write("v0", 0, 1)]
     for number in range(size):
-        old, new = chance.sample(range(6), 2)
+        old, new = rng.sample(range(6), 2)
         ops.append(swap(f"v{old}", f"v{new}", True, 2, 10, f"node1/{number}"))
     return ops
 

@@ -14,7 +14,7 @@ from laila.lab import faults
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.linux import disks
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultSpec
-from laila.lab.faults.turns import broken
+from laila.lab.faults.turns import run_turn
 from tests.support.compose_projects import IMAGE, need_engine, running, write
 
 
@@ -93,13 +93,13 @@ def test_every_volume_loses_power_or_is_named(tmp_path: Path) -> None:
             with (driver.outside("db", place) / "synced").open("wb", buffering=0) as file:
                 file.write(b"kept")
                 os.fsync(file.fileno())
-        with broken(context, [FaultSpec.parse("power-loss")], lambda turn: None) as (turn,):
-            struck, *spared = turn.proof.split("; not struck: ")
-        assert all(f"volume.{name}" in struck for name in ("data", "both", "laila-lab-db-1"))
+        with run_turn(context, [FaultSpec.parse("power-loss")], lambda turn: None) as (turn,):
+            affected, *spared = turn.proof.split("; not struck: ")
+        assert all(f"volume.{name}" in affected for name in ("data", "both", "laila-lab-db-1"))
         assert spared == [
             "/here of db is a path of this machine; mount a named volume instead",
             "/logs of db is also mounted by backup, whose power stays on",
             "/ of web is the container's own file system, and it writes to no volume",
         ]
-        assert context.spared == [f"Not struck by the power loss: {text}" for text in spared]
+        assert context.unaffected_volumes == [f"Not struck by the power loss: {text}" for text in spared]
         assert driver.exec("db", ["cat", "/data/synced", "/wal/synced", "/both/synced"]).stdout == b"kept" * 3

@@ -169,7 +169,7 @@ def test_the_job_does_not_take_an_address_that_a_partition_blocks(start_job: Sta
             assert get(lab.nodes["a"], "")
             lab.nodes["b"].start()
             assert get(lab.nodes["b"], "")
-        print(json.dumps([sum(one.traffic.values()) for one in lab.manual.struck]))
+        print(json.dumps([sum(one.traffic.values()) for one in lab.manual.injected]))
         """
     assert run(start_job(), program) == [0], "the job's packets are not the system's"
 

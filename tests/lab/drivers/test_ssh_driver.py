@@ -279,7 +279,7 @@ class TestSshFaults(FaultConformance):
             wait_until(lambda: client.gone, "its client to be gone")
             assert time.monotonic() - lost < 120
             assert driver.state("node2") is NodeState.RUNNING
-        context.dismiss()
+        context.close_agents()
         client.close()
         wait_until(lambda: self.works(driver, "node1"), "node1 to be reached again")
         assert driver.state("node1") is NodeState.RUNNING
@@ -302,7 +302,7 @@ class TestSshFaults(FaultConformance):
             newcomer.prepare()
         agent.must("clear", fault="own")
         socket.create_connection((address.host, address.port), 3.0).close()
-        context.dismiss()
+        context.close_agents()
 
     def test_removal_undoes_what_killed_agents_left(self, hosts: Machines) -> None:
         with on(hosts.topology(2)) as driver:
@@ -310,7 +310,7 @@ class TestSshFaults(FaultConformance):
             context = fault_holder.context_of(driver, 1)
             context.agent("node1").must("filter", fault="forgotten", rules=["-s 192.0.2.1 -j DROP"])
             self.kill_agents(driver)
-            context.dismiss()
+            context.close_agents()
             assert chains(hosts.each[0]) == ["LAILA-forgotten"]
             assert driver.remove() == []
             assert chains(hosts.each[0]) == []
@@ -463,7 +463,7 @@ class TestOtherUsers:
             assert chains(machine) == ["LAILA-sudo"]
             assert "laila-lab-gone" in machine.run("cat", "/proc/mounts")
             self.kill_agent(machine)
-            context.dismiss()
+            context.close_agents()
             assert driver.exec("node2", ["id", "-un"]).stdout == b"lab\n"
             assert driver.remove() == []
             assert chains(machine) == []
@@ -506,7 +506,7 @@ class TestOtherUsers:
             context = fault_holder.context_of(driver, 1)
             context.agent("node1").must("filter", fault="tilde", rules=["-s 192.0.2.1 -j DROP"])
             assert chains(machine) == ["LAILA-tilde"]
-            context.dismiss()
+            context.close_agents()
 
 
 @contextmanager

@@ -89,7 +89,7 @@ class TestClocksOfProcesses(ClockFaults):
 
     def test_a_jump_that_is_too_small_to_be_seen_is_no_bite(self, driver: Driver) -> None:
         fault = self.fault(driver, "clock:seconds=0.000001@node1")
-        fault.context.within = 0.5
+        fault.context.proof_timeout = 0.5
         entry = fault_journal.inject(fault)
         with pytest.raises(FaultHadNoEffect, match="the clock of node1 to show it"):
             fault.prove()

@@ -48,8 +48,8 @@ class DamageFaults(FaultConformance):
     @pytest.fixture(autouse=True)
     def originals(self, driver: Driver, _healthy: None) -> Iterator[dict[str, bytes]]:
         """Files that nobody but the test cares for, on every node; what a fault kept of them is gone afterwards."""
-        chance = random.Random(SEED)  # noqa: S311  a seed that is told
-        bytes_of = {ONE: chance.randbytes(5000), TWO: chance.randbytes(70_000)}
+        rng = random.Random(SEED)  # noqa: S311  a seed that is told
+        bytes_of = {ONE: rng.randbytes(5000), TWO: rng.randbytes(70_000)}
         for node in driver.topology.names:
             assert driver.exec(node, ["mkdir", "-p", f"{driver.state_path(node)}/probe"]).code == 0
             for path, data in bytes_of.items():
@@ -121,7 +121,7 @@ class DamageFaults(FaultConformance):
 
     def test_what_never_changes_cannot_be_rolled_back(self, driver: Driver) -> None:
         fault = self.fault(driver, f"rollback:files={ONE}:after=0@node1")
-        fault.context.within = 0.5
+        fault.context.proof_timeout = 0.5
         with pytest.raises(
             FaultHadNoEffect, match="waited 0.5 s for 1 of the 1 files probe/one.bin of node1 to change"
         ):

@@ -45,7 +45,7 @@ class TestDiskFaultsOfProcesses(FaultConformance):
         return replace(replicated(2), state_mib=32)
 
 
-CHANCE = random.Random(1)  # noqa: S311  repeatable on purpose
+RNG = random.Random(1)  # noqa: S311  repeatable on purpose
 
 
 def made(shape: Topology) -> Driver:
@@ -75,7 +75,7 @@ def volumes() -> Iterator[FaultContext]:
         driver.prepare()
         for name in driver.topology.names:
             driver.start(name)
-        yield FaultContext(driver, driver.topology.names, CHANCE, within=1.0)
+        yield FaultContext(driver, driver.topology.names, RNG, proof_timeout=1.0)
 
 
 def fault(context: FaultContext, text: str) -> Fault:
@@ -115,7 +115,7 @@ def test_nobody_elses_disk_is_filled(volumes: FaultContext) -> None:
         fault(volumes, "disk-full:volume=mine@node2")
     with made(replicated(2)) as plain:
         with pytest.raises(BadConfig, match=r"is on no disk of its own \(.*state_mib"):
-            fault(FaultContext(plain, ("node1", "node2"), CHANCE), "disk-full@node1")
+            fault(FaultContext(plain, ("node1", "node2"), RNG), "disk-full@node1")
         kind = faults.KINDS["disk-full"]
         assert "state_mib" in kind.hindrance(plain)
         assert kind.hindrance(plain, FaultSpec.parse("disk-full:really=1")) == ""
@@ -162,7 +162,7 @@ def test_a_full_disk_is_healed_also_when_the_node_is_down() -> None:
     with made(replace(replicated(2), state_mib=16)) as driver:
         driver.prepare()
         started(driver, "node1")
-        context = FaultContext(driver, ("node1",), CHANCE)
+        context = FaultContext(driver, ("node1",), RNG)
         one = fault(context, "disk-full")
         entry = fault_journal.inject(one)
         assert "ENOSPC" in one.prove()
@@ -178,7 +178,7 @@ def test_a_power_failure_that_was_broken_off_ends_with_a_node_that_works() -> No
     """Whatever was reached: frozen, without a disk, dead."""
     with made(replace(replicated(2), state_mib=16)) as driver:
         driver.prepare()
-        context = FaultContext(driver, ("node1",), CHANCE)
+        context = FaultContext(driver, ("node1",), RNG)
         for reached in range(4):
             if driver.state("node1") is not NodeState.RUNNING:
                 driver.start("node1")
@@ -205,7 +205,7 @@ def test_disks_that_cannot_be_are_memory_which_can_be_full_and_keeps_nothing(tmp
         assert driver.run.facts[disks.FACT]["kind"] == disks.TMPFS
         started(driver, "node1")
         assert "File exists" in driver.lever(FaultCapability.DISK)
-        context = FaultContext(driver, ("node1",), CHANCE, within=1.0)
+        context = FaultContext(driver, ("node1",), RNG, proof_timeout=1.0)
         assert "of 16384 KiB free" in goes(context, "disk-full")[1]
         for kind in ("power-loss", "slow-fsync"):
             assert "File exists" in faults.KINDS[kind].hindrance(driver)

@@ -119,8 +119,8 @@ class KillsOfHolders(FaultConformance):
         self, driver: Driver, context: FaultContext, contenders: Contenders
     ) -> None:
         told: list[str] = []
-        context.dying = lambda node: told.append(f"{node} is {driver.state(node).value}")
-        context.left = lambda node: told.append(f"{node} is {driver.state(node).value}")
+        context.before_kill = lambda node: told.append(f"{node} is {driver.state(node).value}")
+        context.close_clients = lambda node: told.append(f"{node} is {driver.state(node).value}")
         fault = faults.make(context, FaultSpec.parse("kill-holder:node=1@node1"))
         entry = fault_journal.inject(fault)
         assert told == ["node1 is running", "node1 is exited"]
@@ -255,8 +255,8 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
     def fault(
         self, driver: Driver, holders: object, spec: str = "kill-holder:within=1", within: float = 60.0
     ) -> Fault:
-        chance = random.Random(SEED)  # noqa: S311  a seed that is told
-        context = FaultContext(driver, driver.topology.names, chance, holders=holders, within=within)
+        rng = random.Random(SEED)  # noqa: S311  a seed that is told
+        context = FaultContext(driver, driver.topology.names, rng, holders=holders, proof_timeout=within)
         return faults.make(context, FaultSpec.parse(spec))
 
 

@@ -73,10 +73,10 @@ class TestShapesOfPartitions(FaultConformance):
         every = set(itertools.permutations(driver.topology.names, 2))
         with made(driver, f"partition:shape={shape}") as (fault,):
             entry = fault_journal.inject(fault)
-            struck = set(fault.sides.struck)
-            assert struck < every
+            affected = set(fault.sides.affected)
+            assert affected < every
             proof = fault.prove()
-            assert connected(driver) == every - struck
+            assert connected(driver) == every - affected
             fault_journal.heal(fault, entry)
             print(f"\n{shape}: {proof}; {fault.prove_healed()}")
         assert connected(driver) == every
@@ -138,7 +138,7 @@ def links(text: str) -> set[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(
-    ("text", "struck", "shaded"),
+    ("text", "affected", "shaded"),
     [
         ("partition@node2", "12 23 24 25", "2"),
         ("partition@node1.node2", "13 14 15 23 24 25", "12"),
@@ -150,18 +150,20 @@ def links(text: str) -> set[tuple[str, str]]:
         ("isolate@node1.node2", "12 13 14 15 23 24 25", "12"),
     ],
 )
-def test_both_ways_between_the_groups_are_struck(driver: Driver, text: str, struck: str, shaded: str) -> None:
+def test_both_ways_between_the_groups_are_struck(
+    driver: Driver, text: str, affected: str, shaded: str
+) -> None:
     found = of(driver, text)
-    assert set(found.links) == links(struck)
-    assert set(found.struck) == {way for a, b in links(struck) for way in ((a, b), (b, a))}
+    assert set(found.links) == links(affected)
+    assert set(found.affected) == {way for a, b in links(affected) for way in ((a, b), (b, a))}
     assert set(found.nodes) == {f"node{one}" for one in shaded}
     every = set(itertools.permutations(driver.topology.names, 2))
-    assert set(found.free) == every - set(found.struck)
+    assert set(found.free) == every - set(found.affected)
 
 
 def test_one_way_strikes_one_way(driver: Driver) -> None:
-    assert of(driver, "one-way@node1/node2.node3").struck == (("node1", "node2"), ("node1", "node3"))
-    assert set(of(driver, "one-way@node5").struck) == {("node5", f"node{n}") for n in range(1, 5)}
+    assert of(driver, "one-way@node1/node2.node3").affected == (("node1", "node2"), ("node1", "node3"))
+    assert set(of(driver, "one-way@node5").affected) == {("node5", f"node{n}") for n in range(1, 5)}
     assert set(of(driver, "one-way@node1/node2").free_links) == set(
         of(driver, "partition@node1/node2").free_links
     )

@@ -41,10 +41,10 @@ class LifeFaults(FaultConformance):
         """And the lab waits for a node after all of them were started."""
         told: list[str] = []
         fault = self.fault(driver, "kill@*")
-        fault.context.hurry = lambda on: told.append(f"hurry {on}")
-        fault.context.dying = lambda node: told.append(f"dying {node} {driver.state(node).value}")
-        fault.context.left = lambda node: told.append(f"left {node} {driver.state(node).value}")
-        fault.context.ready = lambda node: told.append(f"ready {node} {driver.state('node2').value}")
+        fault.context.set_full_speed = lambda on: told.append(f"hurry {on}")
+        fault.context.before_kill = lambda node: told.append(f"dying {node} {driver.state(node).value}")
+        fault.context.close_clients = lambda node: told.append(f"left {node} {driver.state(node).value}")
+        fault.context.wait_ready = lambda node: told.append(f"ready {node} {driver.state('node2').value}")
         entry = fault_journal.inject(fault)
         fault_journal.heal(fault, entry)
         assert told == [
@@ -132,7 +132,7 @@ class TestLifeOfProcesses(LifeFaults):
         going_on.join()
         assert driver.state("node1") is NodeState.RUNNING
         assert family(driver, "node1")[0] != before
-        fault_holder.context_of(driver, SEED).ready("node1")
+        fault_holder.context_of(driver, SEED).wait_ready("node1")
 
     def test_the_word_of_a_driver_is_not_enough(
         self, driver: Driver, monkeypatch: pytest.MonkeyPatch
@@ -144,7 +144,7 @@ class TestLifeOfProcesses(LifeFaults):
         )
         entry = fault_journal.inject(fault)
         assert driver.state("node1") is NodeState.PAUSED
-        fault.context.within = 1.0
+        fault.context.proof_timeout = 1.0
         with pytest.raises(FaultHadNoEffect, match="the port of node1 to stop answering"):
             fault.prove()
         fault_journal.heal(fault, entry)

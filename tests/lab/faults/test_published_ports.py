@@ -113,7 +113,7 @@ def test_a_partition_cuts_published_ports_at_every_address_of_the_host(lab: Lab)
             from_host.request("GET", "/nothing")
             assert from_host.getresponse().status == 200, "clients on the host use the same port"
     assert "; 0 of the system's own met the fault so far" in proof, "probes do not count"
-    assert lab.manual.struck[0].traffic["follower", "leader"] >= len(cut)
+    assert lab.manual.injected[0].traffic["follower", "leader"] >= len(cut)
     wait_until(lambda: all(reaches(lab, *path) for path in cut), "the paths to work again")
 
 
@@ -143,7 +143,7 @@ def test_the_probes_of_other_faults_are_not_the_systems_traffic(lab: Lab) -> Non
     with lab.fault("latency:ms=5@follower/spare"):
         for _ in range(2):  # the first connection keeps its port for a while
             wait_until(lambda: probe.silence() == "", "an answer")
-    assert lab.manual.struck[0].traffic == {("follower", "spare"): 0}
+    assert lab.manual.injected[0].traffic == {("follower", "spare"): 0}
 
 
 @pytest.mark.thorough
@@ -155,7 +155,7 @@ def test_other_faults_stop_requests_to_a_published_port(lab: Lab, spec: str) -> 
     address = published(lab, "follower")
     with lab.fault(spec):
         assert not reaches(lab, "leader", address)
-    assert lab.manual.struck[0].traffic["follower", "leader"] > 0
+    assert lab.manual.injected[0].traffic["follower", "leader"] > 0
 
 
 @pytest.mark.thorough
@@ -207,7 +207,7 @@ def test_a_connection_to_a_published_port_is_reset(lab: Lab) -> None:
         with lab.fault("reset@leader/follower"):
             program.send(b"go")
             assert next(lines) == b"ConnectionResetError"
-    assert lab.manual.struck[0].traffic["follower", "leader"] > 0
+    assert lab.manual.injected[0].traffic["follower", "leader"] > 0
 
 
 @pytest.mark.thorough
@@ -220,4 +220,4 @@ def test_a_partition_follows_a_published_port_that_changes_at_a_restart(lab: Lab
             wait_until(lambda name=name: reaches(lab, "spare", published(lab, name)), f"{name} to listen")
             assert not reaches(lab, "leader", published(lab, "follower"))
             assert not reaches(lab, "follower", published(lab, "leader"))
-    assert lab.manual.struck[0].traffic["follower", "leader"] >= 2
+    assert lab.manual.injected[0].traffic["follower", "leader"] >= 2

@@ -13,7 +13,7 @@ import pytest
 
 from laila.lab.drivers.base import FaultCapability
 from laila.lab.drivers.docker import engine
-from laila.lab.faults import known
+from laila.lab.faults import fault_class
 from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import replicated
@@ -62,13 +62,13 @@ def restart(lab: Lab, *names: str) -> None:
 
 def last_proof(lab: Lab) -> str:
     """What the report says about the first fault of the test."""
-    return str(lab.manual.struck[0].to_dict(0.0)["proof"])
+    return str(lab.manual.injected[0].to_dict(0.0)["proof"])
 
 
 def follows_a_restart(lab: Lab, text: str, node: str) -> None:
     """The fault is proven again after its node was killed and started; the block raises if it is gone."""
     spec = FaultSpec.parse(text)
-    if why := known(spec).hindrance(lab.driver, spec):
+    if why := fault_class(spec).hindrance(lab.driver, spec):
         pytest.skip(why)
     with lab.fault(text):
         restart(lab, node)
@@ -190,7 +190,7 @@ class TestContainers:
     def test_a_later_fault_does_not_spoil_the_last_proof(self, lab: Lab, text: str) -> None:
         first, _, second = text.partition("+")
         with lab.fault(first), lab.fault(second):
-            lab.manual.struck[0].prove_again()
+            lab.manual.injected[0].prove_again()
 
 
 @pytest.mark.container
@@ -204,7 +204,7 @@ def test_a_container_that_its_engine_restarts_runs_out_of_memory_again(tmp_path:
         try:
             with Lab.adopt({"db": container}, out=tmp_path) as lab:
                 with lab.fault("oom@db"):
-                    wait_until(lambda: lab.manual.struck[0].follower.gaps, "the fault to be applied again")
+                    wait_until(lambda: lab.manual.injected[0].follower.gaps, "the fault to be applied again")
                 assert "of db; at its end: db was killed by the kernel" in last_proof(lab)
         finally:
             container.remove(force=True)
@@ -236,7 +236,7 @@ class TestProcesses:
 
     def test_a_run_inside_a_fault_that_is_gone_has_no_verdict(self, lab: Lab) -> None:
         with pytest.raises(FaultHadNoEffect), lab.fault("latency:ms=20@node1"):
-            lab.driver.links.clear(lab.manual.struck[0].fault.id)
+            lab.driver.links.clear(lab.manual.injected[0].fault.id)
             lab.run("sessions")
         assert lab.runs[0].verdict == "unknown"
         assert "NOT PROVEN at its end: there is no rule" in lab.runs[0].faults[0]["proof"]

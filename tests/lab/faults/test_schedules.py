@@ -76,16 +76,16 @@ class Cluster:
         known = {"leader": self.leads, "follower": lambda name: not self.leads(name), "never": lambda name: 0}
         hooks = {"promote": lambda name: self.note(f"promote {name}"), **self.hooks}
         driver: Any = self
-        chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+        rng = random.Random(seed)  # noqa: S311  repeatable on purpose
         return FaultContext(
-            driver, self.topology.names, chance, self.ready, roles=known, hooks=hooks, idle=self.idle
+            driver, self.topology.names, rng, self.ready, roles=known, hooks=hooks, idle=self.idle
         )
 
     def play(self, text: str, seed: int = 1) -> list[turns.ScheduledFault]:
         (specs,), context = schedule(text), self.context(seed)
         for spec in specs:
-            faults.well_written(context, spec)
-        with turns.broken(context, specs, duration=DURATION) as records:
+            faults.validate_spec(context, spec)
+        with turns.run_turn(context, specs, duration=DURATION) as records:
             pass
         assert (self.since, list(self.path.glob("faults/*"))) == ({}, [])
         return records
@@ -96,7 +96,7 @@ class Cut(NodeFault, kind="cut"):
 
     driver: Any
 
-    def _strike(self, name: str) -> None:
+    def _inject_into(self, name: str) -> None:
         self.driver.since[self.kind, name] = self.driver.clock.now()
         self.driver.note(f"{self.kind} {name}")
 
@@ -124,7 +124,7 @@ class Stop(Cut, kind="stop"):
     def heal(self) -> None:
         super().heal()
         for name in self.nodes:
-            self.context.ready(name)
+            self.context.wait_ready(name)
 
 
 class Spoil(Cut, kind="spoil"):
@@ -254,7 +254,7 @@ def test_a_node_that_may_need_a_quorum_is_awaited_when_all_is_healed(
 
 
 def test_a_hook_runs_before_the_block(cluster: Cluster) -> None:
-    with turns.broken(cluster.context(), schedule("stop@node1+hook:promote@node2")[0]):
+    with turns.run_turn(cluster.context(), schedule("stop@node1+hook:promote@node2")[0]):
         assert cluster.log == ["0 stop node1", "0 promote node2"]
 
 

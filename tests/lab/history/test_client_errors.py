@@ -31,7 +31,7 @@ from laila.lab.run import defects
 from laila.lab.run.client import Client, ObjectClient, ok
 from laila.lab.run.client_programs import Programs
 from laila.lab.run.trial import Plan, Trial
-from laila.lab.workloads.base import Invocation, Who, Workload
+from laila.lab.workloads.base import ClientId, Invocation, Workload
 from laila.testing import TrialResult
 from tests.support.labs import no_exits
 
@@ -113,7 +113,7 @@ class Mistaken:
         return ok(self.data.get(op.key) if op.op == "read" else None)
 
 
-def play(tmp_path: Path, start: Callable[[Workload, Who], Client], patience: float = 600.0) -> Trial:
+def play(tmp_path: Path, start: Callable[[Workload, ClientId], Client], patience: float = 600.0) -> Trial:
     plan = Plan((workloads.make("register"),), (), seed=3, clients=1, calm=0.1, settle=0.1, patience=patience)
     context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
@@ -129,7 +129,7 @@ def test_a_mistake_in_the_code_ends_the_trial_with_its_place(tmp_path: Path, kin
     place = r"\(test_client_errors.py, line (\d+)\)"
     said = rf"^the client does not work: {kind} by east/\S+: AttributeError: .*'db' {place}$"
     with pytest.raises(LabError, match=said) as raised:
-        play(tmp_path, lambda workload, who: ObjectClient(client))
+        play(tmp_path, lambda workload, client_id: ObjectClient(client))
     number = int(re.findall(said, str(raised.value))[0])
     assert "the mistake" in Path(__file__).read_text().splitlines()[number - 1]
 
@@ -140,13 +140,13 @@ def test_a_mistake_that_passes_does_not_end_the_trial(
     """Libraries raise such errors when a connection breaks: here twice at first, and five times later."""
     monkeypatch.setattr(defects, "GRACE", 0.0)
     client = Mistaken(lambda op, asked: asked <= 2 or 15 <= asked < 20)
-    assert worst(play(tmp_path, lambda workload, who: ObjectClient(client)).judgements) is Verdict.OK
+    assert worst(play(tmp_path, lambda workload, client_id: ObjectClient(client)).judgements) is Verdict.OK
 
 
 def test_a_mistake_that_comes_later_and_stays_does_not_accuse_the_system(tmp_path: Path) -> None:
     client = Mistaken(lambda op, asked: asked > 12)
     with pytest.raises(LabError, match="AttributeError") as raised:
-        play(tmp_path, lambda workload, who: ObjectClient(client), patience=3.0)
+        play(tmp_path, lambda workload, client_id: ObjectClient(client), patience=3.0)
     assert not isinstance(raised.value, Unrecovered)
 
 
@@ -166,7 +166,7 @@ def test_a_call_that_hangs_is_one_unknown_operation_also_when_it_returns_later(t
     system = Mistaken(hangs)
     first = ObjectClient(system)
     with pytest.raises(LabError, match=r"^1 times a client did not work, .* did not come back"):
-        play(tmp_path, lambda workload, who: ObjectClient(system) if first.gone else first)
+        play(tmp_path, lambda workload, client_id: ObjectClient(system) if first.gone else first)
     threads[0].join(60)
     assert threads.count(threads[0]) == 8
     assert (tmp_path / "history.jsonl").read_text().count('"outcome":"unknown"') == 1
@@ -189,4 +189,4 @@ def test_a_program_that_cannot_start_ends_the_trial(tmp_path: Path, argv: list[s
     driver: Any = SimpleNamespace(open_client=lambda node, number: local.open(node, argv, {}))
     programs = Programs(driver, 5.0, 600.0)
     with pytest.raises(LabError, match=f"^the client does not work: east/register/0: .*({said})"):
-        play(tmp_path, lambda workload, who: programs.start({"register": ""}, workload, who))
+        play(tmp_path, lambda workload, client_id: programs.start({"register": ""}, workload, client_id))

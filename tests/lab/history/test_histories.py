@@ -258,16 +258,16 @@ def test_a_history_that_is_not_whole_accuses_nobody() -> None:
 
 
 def test_no_damage_makes_a_judge_fall() -> None:
-    chance = seeded(6)
+    rng = seeded(6)
     for file in FILES:
         if file.stem.startswith("cas-unknown"):
             continue  # takes long on purpose
         data = file.read_bytes()
         for _ in range(6):
             hurt = bytearray(data)
-            for _ in range(chance.randrange(1, 6)):
-                hurt[chance.randrange(len(hurt))] = chance.randrange(256)
-            cut = chance.randrange(1, len(hurt) + 1)
+            for _ in range(rng.randrange(1, 6)):
+                hurt[rng.randrange(len(hurt))] = rng.randrange(256)
+            cut = rng.randrange(1, len(hurt) + 1)
             found = judge_history(bytes(hurt[:cut]).split(b"\n"))
             assert found
             assert all(isinstance(one.verdict, Verdict) for one in found)

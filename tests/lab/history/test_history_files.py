@@ -221,8 +221,8 @@ def test_a_register_may_begin_with_a_value(judge: Judge) -> None:
 
 
 def test_a_search_that_is_given_up_is_unknown_also_beside_a_right_key(judge: Judge) -> None:
-    chance = seeded(5)
-    swaps = [f"cas [9 {chance.sample(range(6), 2)}]" for _ in range(40)]
+    rng = seeded(5)
+    swaps = [f"cas [9 {rng.sample(range(6), 2)}]" for _ in range(40)]
     hard = [f"{n} {kind} {swap}" for kind in ("invoke", "ok") for n, swap in enumerate(swaps)]
     short = KEYED + "; ".join(["0 ok read [7 1]", "0 invoke write [9 0]", "0 ok write [9 0]", *hard])
     code, text = judge(as_edn(short), "cas", "--search", "0.05")
@@ -328,7 +328,7 @@ def test_a_folder_is_sent_to_recheck(tmp_path: Path) -> None:
 
 
 def test_no_damage_gives_a_traceback(tmp_path: Path) -> None:
-    chance, file = seeded(11), tmp_path / "history"
+    rng, file = seeded(11), tmp_path / "history"
     texts = [
         form(short)
         for form in (as_edn, as_vector, as_log)
@@ -341,8 +341,8 @@ def test_no_damage_gives_a_traceback(tmp_path: Path) -> None:
     ]
     judged = 0
     for _ in range(600):
-        data = bytearray(chance.choice(texts).encode())
-        data[chance.randrange(len(data))] = chance.choice(b'[]{}()#_:"\\ 019nil\n\xff')
+        data = bytearray(rng.choice(texts).encode())
+        data[rng.randrange(len(data))] = rng.choice(b'[]{}()#_:"\\ 019nil\n\xff')
         file.write_bytes(data)
         for model in MODELS:
             try:

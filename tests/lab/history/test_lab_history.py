@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from laila.lab.checkers.operations import Op
 from laila.lab.client_connection import Outcome
 from laila.lab.history import record as module
-from laila.lab.history.record import History, Sample, Told
+from laila.lab.history.record import History, HistorySummary, Sample
 from laila.lab.report import run_folder
 from tests.support.waiting import wait_until
 
@@ -73,7 +73,7 @@ def test_lines_of_many_threads_stay_whole(tmp_path: Path) -> None:
         for thread in threads:
             thread.join()
     assert len({line["value"] for line in lines(path)}) == 4000
-    assert history.through.seen == 4000
+    assert history.succeeded.seen == 4000
 
 
 def test_after_the_end_nothing_is_taken_any_more(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_after_the_end_nothing_is_taken_any_more(tmp_path: Path) -> None:
     history.event("note", "too late")
     history.invoke("register", op(1))
     assert [event["text"] for event in history.events] == ["the last"]
-    assert history.through.seen == 0
+    assert history.succeeded.seen == 0
     assert len(lines(tmp_path / "history.jsonl")) == 1
 
 
@@ -108,9 +108,9 @@ def test_what_is_kept_is_bounded_and_failures_stay(tmp_path: Path, monkeypatch: 
                 "register",
                 op(number, "fail" if number % 50 == 0 else "unknown" if number % 50 == 1 else "ok"),
             )
-    assert len(history.through.kept) <= 100
-    assert (history.through.seen, history.through.every) == (960, 16)
-    assert len(history.others.kept) == 40, "each of those that did not go through"
+    assert len(history.succeeded.kept) <= 100
+    assert (history.succeeded.seen, history.succeeded.every) == (960, 16)
+    assert len(history.unsuccessful.kept) == 40, "each of those that did not go through"
     assert len(lines(tmp_path / "history.jsonl")) == 1000, "the file has all"
 
 
@@ -124,15 +124,15 @@ def test_read_back_it_is_what_was_kept(tmp_path: Path) -> None:
             history.began, history.began + 1, error="PeerLost", message="gone", executed="maybe"
         )
         history.op("remember", outcome, client="a", at="b", phase="crash")
-    again = run_folder.read(tmp_path).told
-    for name in ("events", "counts", "through", "others"):
+    again = run_folder.read(tmp_path).history
+    for name in ("events", "counts", "succeeded", "unsuccessful"):
         assert getattr(again, name) == getattr(history, name), name
 
 
 def test_a_line_that_lacks_what_its_kind_has_is_refused() -> None:
     for record in ({"what": "op"}, {"what": "up", "t": 1.0}, {"what": "invoke", "workload": "w"}, {"t": 1.0}):
         with pytest.raises(KeyError):
-            Told().take(record)
+            HistorySummary().add_record(record)
 
 
 @given(count=st.integers(0, 400), most=st.integers(1, 50))

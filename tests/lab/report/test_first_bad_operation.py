@@ -49,9 +49,9 @@ def prefix(ops: Sequence[Op], until: float) -> list[Op]:
 @pytest.mark.parametrize(("judge", "make"), [(atomic.judge, some_register), (swaps.judge, some_swaps)])
 def test_the_offender_ends_the_shortest_illegal_prefix(judge: Judge, make: Callable[..., list[Op]]) -> None:
     """Each prefix is judged by trying every order."""
-    chance, illegal = seeded(8), 0
+    rng, illegal = seeded(8), 0
     for _ in range(700):
-        ops = make(chance, 9)
+        ops = make(rng, 9)
         if (why := judge(ops, "x").why) is not None:
             ends = sorted({op.end for op in ops if op.outcome == OK})
             first = next(end for end in ends if not some_order(prefix(ops, end), None, of_register))
@@ -282,7 +282,7 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
             ops[place] = replace(op, result=copies.setdefault(op.key, op.result))
     made = run_folder(tmp_path / "run", [*ops, read("z", 9.9, 9.95, key="other")], 10.0)
     stale = [one for one in made.judgements if one.why and one.why.anomaly]
-    count, first = sum(one.faults for one in stale), min(one.why.offender.end for one in stale if one.why)
+    count, first = sum(one.violations for one in stale), min(one.why.offender.end for one in stale if one.why)
     assert (len(stale), count > 20) == (4, True)
 
     whys = evidence_page.page_data(folders.read(made.path))["whys"]

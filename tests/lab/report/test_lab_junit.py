@@ -17,7 +17,7 @@ JUDGED = {
     "name": "a",
     "verdict": "ok",
     "operations": 7,
-    "faults": 0,
+    "violations": 0,
     "reason": "",
     "why": None,
 }

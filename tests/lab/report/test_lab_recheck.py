@@ -80,7 +80,7 @@ def test_a_run_that_lied_is_found_out(bad: Made) -> None:
         for step in saved["steps"]:
             step["state"] = "ok"
         for one in saved["facts"]["judgements"]:
-            one |= {"verdict": "ok", "why": None, "faults": 0}
+            one |= {"verdict": "ok", "why": None, "violations": 0}
 
     change(bad.path / "result.json", whitewash)
     found = recheck(bad.path)

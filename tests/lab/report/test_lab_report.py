@@ -183,19 +183,19 @@ def test_a_hundred_thousand_operations_are_a_page_of_a_few_megabytes(tmp_path: P
     assert len(json.dumps(columns, separators=(",", ":"))) < 40 * len(ops)
 
 
-BITE = {
+FAULT = {
     "what": "pause",
     "spec": "pause:for=2@b",
     "nodes": ["b"],
     "from": 2.0,
-    "bitten": 2.1,
+    "injected": 2.1,
     "to": 3.0,
     "healed": 3.2,
 }
 
 
 def test_faults_are_told_whoever_did_them() -> None:
-    facts = {"bites": [{**BITE, "proof": "it stands", "proof_of_healing": "it goes"}]}
+    facts = {"faults": [{**FAULT, "proof": "it stands", "proof_of_healing": "it goes"}]}
     events = [
         {"t": 2.0, "what": "fault", "text": "pause:for=2@b", "node": "b"},
         {"t": 5.0, "what": "fault", "text": "isolate@a", "node": "a"},
@@ -209,7 +209,7 @@ def test_faults_are_told_whoever_did_them() -> None:
         "it stands",
         "it goes",
     )
-    assert (second["label"], second["nodes"], second["bitten"], second["healed"]) == (
+    assert (second["label"], second["nodes"], second["injected"], second["healed"]) == (
         "isolate",
         ["a"],
         5.0,
@@ -228,7 +228,7 @@ def judgement(name: str, verdict: str, **more: Any) -> dict[str, Any]:
         "workload": "w",
         "check": "linearizable register",
         "operations": 10,
-        "faults": 0,
+        "violations": 0,
         "reason": "",
         "why": None,
     }
@@ -239,7 +239,7 @@ def test_what_was_shown_is_told_by_check_the_worst_first() -> None:
     judged = [
         judgement("a", "ok"),
         judgement("b", "ok"),
-        judgement("c", "illegal", faults=3),
+        judgement("c", "illegal", violations=3),
         judgement("d", "unknown", reason="capped"),
     ]
     found = evidence_page.shown(result("ok", facts={"judgements": judged}))
@@ -248,7 +248,7 @@ def test_what_was_shown_is_told_by_check_the_worst_first() -> None:
         ("unknown", ["d"], 10),
         ("ok", ["a", "b"], 20),
     ]
-    assert (found[0]["faults"], found[1]["said"]) == (3, "capped")
+    assert (found[0]["violations"], found[1]["said"]) == (3, "capped")
     assert [one["check"] for one in evidence_page.shown(result("ok", "failed"))] == ["step start"], (
         "else, the steps"
     )
@@ -320,7 +320,7 @@ def test_an_interrupted_run_still_gives_a_page_that_is_unknown(tmp_path: Path) -
     assert found.interrupted
     assert found.result.verdict is RunVerdict.UNKNOWN
     assert found.result.nodes == NODES
-    assert len(found.told.through.kept) + len(found.told.others.kept) == len(made.ops) - 1
+    assert len(found.history.succeeded.kept) + len(found.history.unsuccessful.kept) == len(made.ops) - 1
     page = report.from_folder(made.path)
     assert "<h1>UNKNOWN</h1>" in page
     assert "the run was killed" in page

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from laila.lab.checkers.operations import Op
-from laila.lab.history.record import History, Told
+from laila.lab.history.record import History, HistorySummary
 from laila.lab.report import evidence_page
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
@@ -67,7 +67,7 @@ def test_bad_numbers_are_marked(facts: dict[str, Any], number: str, bad: bool) -
 
 
 def test_a_topology_without_a_shared_volume_says_nothing_of_one(tmp_path: Path) -> None:
-    data = evidence_page.page_data(SavedRun(tmp_path, result(), Told(), {}))
+    data = evidence_page.page_data(SavedRun(tmp_path, result(), HistorySummary(), {}))
     assert (data["volume"], data["damage"]) == (None, [])
     assert [tile["text"] for tile in data["tiles"]] == ["operations of clients"]
 
@@ -81,7 +81,7 @@ def result(**facts: Any) -> RunResult:
 
 
 def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:
-    judged = {"check": "set", "verdict": "ok", "name": "", "operations": 1, "faults": 0, "reason": ""}
+    judged = {"check": "set", "verdict": "ok", "name": "", "operations": 1, "violations": 0, "reason": ""}
     made = result(volume=VERDICT, judgements=[judged])
     assert made.verdict is RunVerdict.OK
     assert made.sentence.startswith("2 nodes peer with each other and share one volume")

@@ -78,7 +78,7 @@ class Ended:
 
 
 def interrupted_run(number: int, home: Path) -> Ended:
-    chance = random.Random(number)  # noqa: S311  repeatable on purpose
+    rng = random.Random(number)  # noqa: S311  repeatable on purpose
     topology, faults = FAULTS[number % len(FAULTS)]
     how = HOW[number % len(HOW)]
     words = ["check", topology, "--driver", "process", "--faults", faults, "--time", "600"]
@@ -97,10 +97,10 @@ def interrupted_run(number: int, home: Path) -> Ended:
             start_new_session=True,
         )
     if number % 2:
-        time.sleep(chance.uniform(0.0, LONGEST))
+        time.sleep(rng.uniform(0.0, LONGEST))
         process.send_signal(signal.SIGSTOP)
     else:
-        stop_with_a_fault(process, home, chance, limits="pids" in faults)
+        stop_with_a_fault(process, home, rng, limits="pids" in faults)
     alive, opened = process.poll() is None, open_faults(home)
     ids = [path.name for path in home.iterdir()]
     had = (*lines(home), *groups(ids))
@@ -117,7 +117,7 @@ def interrupted_run(number: int, home: Path) -> Ended:
 
 
 def stop_with_a_fault(
-    process: subprocess.Popen[bytes], home: Path, chance: random.Random, *, limits: bool
+    process: subprocess.Popen[bytes], home: Path, rng: random.Random, *, limits: bool
 ) -> None:
     """Let it stand still in a moment in which a fault is open: while it is done, proven, held or undone. Of `limits`
     there is a control group then.
@@ -134,7 +134,7 @@ def stop_with_a_fault(
         if opened and seen:
             return
         process.send_signal(signal.SIGCONT)
-        time.sleep(chance.uniform(0.1, 2.0) if opened else 0.1)
+        time.sleep(rng.uniform(0.1, 2.0) if opened else 0.1)
         seen = seen or opened
 
 
@@ -215,13 +215,13 @@ def test_interrupted_runs_leave_nothing(tmp_path: Path) -> None:
     with ThreadPoolExecutor(AT_ONCE) as pool:
         ended = list(pool.map(interrupted_run, range(RUNS), homes))
     assert {one.number: one.wrong for one in ended if one.wrong} == {}
-    struck = [one for one in ended if one.open]
-    assert len(struck) >= RUNS // 2
+    affected = [one for one in ended if one.open]
+    assert len(affected) >= RUNS // 2
     if len(HOW) * 2 <= RUNS:
-        assert {one.how for one in struck} == set(HOW)
-        assert any({"oom", "pids"} & {*one.open} for one in struck)
+        assert {one.how for one in affected} == set(HOW)
+        assert any({"oom", "pids"} & {*one.open} for one in affected)
         for what in ("ext4", "/sys/block/loop", "control group"):
-            assert any(what in line for one in struck for line in one.had), f"nobody had any {what}"
+            assert any(what in line for one in affected for line in one.had), f"nobody had any {what}"
     print(
         "\n"
         + "\n".join(

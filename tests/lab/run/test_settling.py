@@ -85,7 +85,9 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
         plan = Plan((workloads.make("register"),), (), seed=3, clients=1, calm=0.0, settle=SETTLE)
         context = FaultContext(nodes, nodes.topology.names, random.Random(3))  # noqa: S311  repeatable on purpose
         with History(tmp_path / "history.jsonl") as history:
-            Trial(plan, context, history, lambda workload, who: ObjectClient(nodes), ExitWatch(nodes)).run()
+            Trial(
+                plan, context, history, lambda workload, client_id: ObjectClient(nodes), ExitWatch(nodes)
+            ).run()
         return len(settled)
 
     return played

@@ -64,7 +64,7 @@ class Program(Client):
     def close(self) -> None: ...
 
 
-def strikes(made: Trial, specs: Sequence[Any], hold: float) -> None:
+def inject_fault(made: Trial, specs: Sequence[Any], hold: float) -> None:
     """Breaks nothing, and says that it did: no driver is needed."""
     began = time.monotonic()
     NOW.update(faults=NOW["faults"] + 1, broken=True)
@@ -78,7 +78,7 @@ def strikes(made: Trial, specs: Sequence[Any], hold: float) -> None:
 @pytest.fixture
 def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial]:
     """A trial with a dense schedule, whose client beside west dies, or is refused, when it is told to."""
-    monkeypatch.setattr(Trial, "_turn", strikes)
+    monkeypatch.setattr(Trial, "_turn", inject_fault)
     monkeypatch.setattr(trial, "_REFUSALS", 1.0)
     monkeypatch.setattr(trial, "_BRIEFLY", 0.5)
     NOW.update(faults=0, broken=False)
@@ -106,9 +106,9 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
                 plan,
                 context,
                 history,
-                lambda workload, who: (
+                lambda workload, client_id: (
                     Program(data, lock, dies, refused)
-                    if who.node == "west"
+                    if client_id.node == "west"
                     else Program(data, lock, lambda _: False, refused if everywhere else lambda op: False)
                 ),
                 no_exits(),

@@ -32,7 +32,7 @@ from laila.lab.run import trial as trials
 from laila.lab.run.client import Client, ClientResult, ObjectClient, ProgramClient, fail, ok, unknown
 from laila.lab.run.exits import Exit, ExitWatch
 from laila.lab.run.trial import Plan, Trial, Unrecovered
-from laila.lab.workloads.base import Invocation, Script, Who, Workload
+from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.lab.workloads.builtin import Register
 from tests.support.clock import ManualClock
 from tests.support.labs import no_exits
@@ -124,7 +124,11 @@ class Liar(Store):
 
 
 def trial(
-    tmp_path: Path, start: Callable[[Workload, Who], Client], *names: str, seconds: float = 0.5, **more: Any
+    tmp_path: Path,
+    start: Callable[[Workload, ClientId], Client],
+    *names: str,
+    seconds: float = 0.5,
+    **more: Any,
 ) -> Iterator[Trial]:
     """One without faults, which no driver is needed for."""
     made = tuple(workloads.make(name) for name in names or ("register",))
@@ -137,7 +141,7 @@ def trial(
 
 
 def play(tmp_path: Path, system: Any, *names: str, **more: Any) -> Trial:
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(system), *names, **more):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system), *names, **more):
         made.run()
     return made
 
@@ -161,7 +165,7 @@ def test_turns_are_repeated_until_the_time_is_over(
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=clock.advance))
     monkeypatch.setattr(Trial, "_enough", lambda *_: None)
     monkeypatch.setattr(Trial, "_turn", lambda _, turn, hold: (turns.append(turn), clock.advance(10)))
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), seconds=seconds):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=seconds):
         made.plan = replace(made.plan, turns=("a", "b"))
         made._break_things()
     assert "".join(turns) == expected
@@ -174,7 +178,7 @@ def test_a_system_that_answers_stale_is_illegal_with_the_operations_that_show_it
     assert bad[0].why is not None
     assert 1 <= len(bad[0].why.operations) <= 4
     assert bad[0].why.offender.op == "read"
-    assert bad[0].faults > 0
+    assert bad[0].violations > 0
 
 
 def test_what_nobody_knows_accuses_nobody(tmp_path: Path) -> None:
@@ -214,7 +218,7 @@ def test_without_pauses_or_in_a_hurry_a_client_waits_only_after_refusals(
     monkeypatch.setattr(
         "laila.lab.run.client.time", SimpleNamespace(monotonic=time.monotonic, sleep=waits.append)
     )
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(system)):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system)):
         made.plan = replace(made.plan, workloads=(Register(pause=pause),))
         made.hurry(hurry)
         client = next(made._clients())
@@ -254,8 +258,8 @@ def test_a_node_that_refuses_everything_is_named(tmp_path: Path) -> None:
     """A certain refusal is an answer, and no sign of life: nothing went through west."""
     system, dead = Store(), Refusing(lambda asked: True)
 
-    def start(workload: Workload, who: Who) -> Client:
-        return ObjectClient(dead if who.node == "west" else system)
+    def start(workload: Workload, client_id: ClientId) -> Client:
+        return ObjectClient(dead if client_id.node == "west" else system)
 
     said = r"the system does not work: 1 s with nothing broken .* west/register/0 with connection refused"
     with pytest.raises(LabError, match=said):
@@ -271,7 +275,9 @@ def test_the_time_for_refusals_counts_from_the_first_one(
 ) -> None:
     """A client that starts slowly after a fault, and is refused once, does not show a system that stays broken."""
     clock = ManualClock(0.0)
-    client = SimpleNamespace(who=Who("west/0", "west", 0, 1, NODES), served=-1.0, refusal="", queues=False)
+    client = SimpleNamespace(
+        client_id=ClientId("west/0", "west", 0, 1, NODES), served=-1.0, refusal="", queues=False
+    )
 
     def sleep(seconds: float) -> None:
         clock.advance(seconds)
@@ -279,7 +285,7 @@ def test_the_time_for_refusals_counts_from_the_first_one(
         client.served = clock.now() if clock.now() >= served_at else -1.0
 
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=sleep))
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), patience=60.0):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), patience=60.0):
         made.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.1, 0.1))
         monkeypatch.setattr(made, "_players", [client])
         with pytest.raises(Unrecovered, match="west/0 with QuorumLost") if fails_at else nullcontext():
@@ -301,14 +307,14 @@ def network_fault(kind: str, east_west: int, north_west: int) -> FaultRecord:
 
 
 def test_network_faults_that_met_only_probes_show_nothing(tmp_path: Path) -> None:
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), seconds=0.0):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=0.0):
         made.records.append(network_fault("isolate", 0, 0))
         with pytest.raises(LabError, match=r"system's own traffic \(isolate on east-west, north-west\)"):
             made.run()
 
 
 def test_links_that_were_idle_in_every_fault_of_a_kind_are_listed(tmp_path: Path) -> None:
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), seconds=0.0):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=0.0):
         made.records += [network_fault("isolate", 0, 0), network_fault("isolate", 3, 0)]
         made.records.append(network_fault("refuse", 0, 0))
         made.run()
@@ -326,7 +332,7 @@ def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path, monkeypatch
             self.traffic = {("east", "west"): next(counts)}
 
     monkeypatch.setattr(trials, "_TRAFFIC_WAIT", 60.0)
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(Store()), least_broken=0):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), least_broken=0):
         made.records.append(record := Quiet("isolate", "isolate", ("west",)))
         made._worked([record])
     assert record.traffic == {("east", "west"): 1}
@@ -351,7 +357,7 @@ def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: 
             return ok(self.turn)
 
     system = Locks()
-    for found in trial(tmp_path, lambda workload, who: ObjectClient(system), "lock", patience=30.0):
+    for found in trial(tmp_path, lambda workload, client_id: ObjectClient(system), "lock", patience=30.0):
         found.records.append(FaultRecord("pause", "pause", ("east",), 0.0, 0.0, 0.1, 0.1))
         found.run()
     assert found.judgements
@@ -369,7 +375,7 @@ def test_a_trial_goes_on_until_clients_have_waited_for_a_lock_often_enough(tmp_p
         return ok()
 
     system = SimpleNamespace(invoke=invoke)
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(system), seconds=0, patience=60.0):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system), seconds=0, patience=60.0):
         made.plan = replace(
             made.plan, workloads=(workloads.make("lock", waits=60, counter=False, pause=0.0),)
         )
@@ -381,7 +387,7 @@ def test_a_node_that_stays_down_is_no_pass_though_all_clients_work(tmp_path: Pat
     """They may talk to a gateway, or to another node."""
     west = SimpleNamespace(topology=SimpleNamespace(names=()), state=lambda node: NodeState.ABSENT)
     store = Store()
-    for made in trial(tmp_path, lambda workload, who: ObjectClient(store), seconds=0.2):
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(store), seconds=0.2):
         made.exits = ExitWatch(west, exits=[Exit(NODES[0], 0.0, "it exited by itself", final=True)])  # type: ignore[arg-type]
         with pytest.raises(Unrecovered, match="it exited by itself, and nothing restarts it"):
             made.run()
@@ -423,7 +429,7 @@ def test_client_programs_of_all_sorts(tmp_path: Path, wrong: str, said: str) -> 
     program = RemoteClient(programs.open("east", [sys.executable, str(script)], {}), "east")
     patience = 60.0 if not said else 5.0 if "sleep" in wrong else 1.5
 
-    def start(workload: Workload, who: Who) -> Client:
+    def start(workload: Workload, client_id: ClientId) -> Client:
         return ProgramClient(program)
 
     try:
@@ -506,12 +512,12 @@ def test_a_list_that_grows_after_it_was_given_is_what_it_was(tmp_path: Path) -> 
 @pytest.mark.parametrize("part", ["script", "closing"])
 def test_a_workload_that_cannot_go_on_has_shown_nothing(tmp_path: Path, part: str) -> None:
     class Falls(Register):
-        def script(self, who: Who, chance: random.Random) -> Script:
-            yield from super().script(who, chance) if part == "closing" else iter(())
+        def script(self, client_id: ClientId, rng: random.Random) -> Script:
+            yield from super().script(client_id, rng) if part == "closing" else iter(())
             raise ZeroDivisionError("of its own")
 
-        def closing(self, who: Who) -> Script:
-            yield from super().closing(who)
+        def finish(self, client_id: ClientId) -> Script:
+            yield from super().finish(client_id)
             if part == "closing":
                 raise ZeroDivisionError("of its own")
 
@@ -522,18 +528,18 @@ def test_a_workload_that_cannot_go_on_has_shown_nothing(tmp_path: Path, part: st
         History(tmp_path / "history.jsonl") as history,
         pytest.raises(LabError, match="could not go on: ZeroDivisionError: of its own"),
     ):
-        Trial(plan, context, history, lambda workload, who: ObjectClient(system), no_exits()).run()
+        Trial(plan, context, history, lambda workload, client_id: ObjectClient(system), no_exits()).run()
 
 
 def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
     """So it is on a volume that is not safe, when only workloads were asked for that need a safe one."""
-    context: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
+    context: Any = SimpleNamespace(names=NODES, progress=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(
             Plan((), (), seed=1, calm=0.0, settle=0.0),
             context,
             history,
-            lambda workload, who: ObjectClient(Store()),
+            lambda workload, client_id: ObjectClient(Store()),
             no_exits(),
         )
         trial.run()
@@ -543,12 +549,16 @@ def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
 def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
     free = threading.Event()
     reader: Any = SimpleNamespace(
-        workload=Register(), who=Who("a", "east", 0, 1, NODES), once=lambda *words: free.wait(60)
+        workload=Register(), client_id=ClientId("a", "east", 0, 1, NODES), once=lambda *words: free.wait(60)
     )
-    context: Any = SimpleNamespace(names=NODES, tell=lambda text: None)
+    context: Any = SimpleNamespace(names=NODES, progress=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(
-            Plan((), (), seed=1), context, history, lambda workload, who: ObjectClient(Store()), no_exits()
+            Plan((), (), seed=1),
+            context,
+            history,
+            lambda workload, client_id: ObjectClient(Store()),
+            no_exits(),
         )
         trial._players = [reader]
         threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()

@@ -21,14 +21,14 @@ from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.compose.driver import LocalPrograms
 from laila.lab.history.read import judge_history
 from laila.lab.run.client import Client, ObjectClient, ProgramClient
-from laila.lab.workloads.base import Who, Workload
+from laila.lab.workloads.base import ClientId, Workload
 from tests.lab.run.test_trials import trial
 from tests.locks.servers import PASSWORD, PostgresServer, RedisServer, running
 from tests.support.histories import kind_of
 
 CLIENTS = Path(__file__).parents[3] / "docs" / "examples" / "clients"
 PATIENCE = 120.0
-Start = Callable[[Workload, Who], Client]
+Start = Callable[[Workload, ClientId], Client]
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def redis() -> Iterator[RedisServer]:
 def of_postgres(server: PostgresServer, name: str, level: str) -> Start:
     make = runpy.run_path(str(CLIENTS / f"{name}_client.py"))["Client"]
     node = SimpleNamespace(address=lambda port: f"127.0.0.1:{server.port}")
-    return lambda workload, who: ObjectClient(make(node, level))
+    return lambda workload, client_id: ObjectClient(make(node, level))
 
 
 def trials(folder: Path, start: Start, name: str, **options: Any) -> Iterator[list[Judgement]]:
@@ -138,7 +138,7 @@ def test_a_redis_list_is_a_queue_unless_its_client_is_wrong(
     )
     with closing(RemoteClient(channel, "east")) as program:
         found = trials(
-            tmp_path, lambda workload, who: ProgramClient(program), "queue", within=0.2 if kind else 60
+            tmp_path, lambda workload, client_id: ProgramClient(program), "queue", within=0.2 if kind else 60
         )
         assert_finds(found, kind) if kind else assert_ok(found)
 

@@ -42,7 +42,7 @@ from laila.lab.run import trial_steps as trials
 from laila.lab.run.client_programs import chosen
 from laila.lab.topology import ClientSpec, replicated
 from laila.lab.workloads import protocol
-from laila.lab.workloads.base import Invocation, Script, Who, Workload
+from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from tests.support.histories import kind_of, seeded
 
 NODES = ("node1", "node2", "node3")
@@ -60,7 +60,7 @@ class Busy(Exception):
 class World:
     """One store, one lock service and three nodes, with a clock of their own. `wrong` names what is broken in it."""
 
-    chance: random.Random
+    rng: random.Random
     wrong: str = ""
     now: float = 0.0
     store: dict[str, Any] = field(default_factory=dict)
@@ -75,15 +75,17 @@ class World:
     def play(self, workload: Workload, seconds: float, clients: int = 2, unknown: float = 0.01) -> list[Op]:
         """Opening, work and closing, as the runner does it."""
         places = [(node, number) for node in NODES for number in range(clients)]
-        who = [Who(f"{node}/{number}", node, number, len(places), NODES) for node, number in places]
-        self._until_quiet(lambda: self._client(workload.opening(who[0]), who[0], 0.0, None))
+        client_id = [
+            ClientId(f"{node}/{number}", node, number, len(places), NODES) for node, number in places
+        ]
+        self._until_quiet(lambda: self._client(workload.setup(client_id[0]), client_id[0], 0.0, None))
         end = self.now + seconds
-        for one in who:
-            self._client(workload.script(one, self.chance), one, unknown, (workload, end))
+        for one in client_id:
+            self._client(workload.script(one, self.rng), one, unknown, (workload, end))
         self._until_quiet(lambda: None)
         self.closing = True
-        for one in who:
-            self._client(workload.closing(one), replace(one, name=f"{one.name}:closing"), 0.0, None)
+        for one in client_id:
+            self._client(workload.finish(one), replace(one, name=f"{one.name}:closing"), 0.0, None)
         self._until_quiet(lambda: None)
         return self.ops
 
@@ -96,29 +98,33 @@ class World:
     def _at(self, time: float, event: Callable[[], None]) -> None:
         heapq.heappush(self.events, (time, next(self.numbers), event))
 
-    def _client(self, script: Script, who: Who, unknown: float, again: tuple[Workload, float] | None) -> None:
+    def _client(
+        self, script: Script, client_id: ClientId, unknown: float, again: tuple[Workload, float] | None
+    ) -> None:
         def go_on(op: Op | None) -> None:
             if again is not None and self.now > again[1]:
                 return
             if op is not None and op.outcome == UNKNOWN:
                 if again is not None:
-                    following = replace(who, incarnation=who.incarnation + 1, name=f"{who.name}'")
-                    self._client(again[0].script(following, self.chance), following, unknown, again)
+                    following = replace(
+                        client_id, incarnation=client_id.incarnation + 1, name=f"{client_id.name}'"
+                    )
+                    self._client(again[0].script(following, self.rng), following, unknown, again)
                 return
             try:
                 asked = next(script) if op is None else script.send(op)
             except StopIteration:
                 return
-            start = self.now + asked.pause + self.chance.random() * 0.005
-            deadline = start + asked.words.get("wait", 0.0)
-            self._at(start + self.chance.random() * 0.01, lambda: happen(asked, start, deadline))
+            start = self.now + asked.pause + self.rng.random() * 0.005
+            deadline = start + asked.fields.get("wait", 0.0)
+            self._at(start + self.rng.random() * 0.01, lambda: happen(asked, start, deadline))
 
         def happen(asked: Invocation, start: float, deadline: float) -> None:
-            silent = self.chance.random() < unknown
+            silent = self.rng.random() < unknown
             outcome, result = OK, None
             try:
-                if not (silent and self.chance.random() < 0.5):
-                    result = self._do(asked, who)
+                if not (silent and self.rng.random() < 0.5):
+                    result = self._do(asked, client_id)
             except Busy:
                 if self.now < deadline:
                     self._at(self.now + 0.01, lambda: happen(asked, start, deadline))
@@ -129,50 +135,62 @@ class World:
             if silent and outcome == OK:
                 outcome, result = UNKNOWN, None
                 if asked.op == "acquire":
-                    self._at(self.now + 0.5, lambda: self._died(who, asked.key))
-                elif who.name in self.owners.values():
-                    self._at(self.now + 0.5, lambda: self._died(who, ""))
-            end = self.now + self.chance.random() * 0.01
+                    self._at(self.now + 0.5, lambda: self._died(client_id, asked.key))
+                elif client_id.name in self.owners.values():
+                    self._at(self.now + 0.5, lambda: self._died(client_id, ""))
+            end = self.now + self.rng.random() * 0.01
             words = protocol.request(asked)
             assert "value" not in words or words["value"] == asked.value
             shown = math.inf if outcome == UNKNOWN else end
-            op = Op(who.name, who.node, asked.op, asked.key, asked.value, result, start, shown, outcome)
+            op = Op(
+                client_id.name,
+                client_id.node,
+                asked.op,
+                asked.key,
+                asked.value,
+                result,
+                start,
+                shown,
+                outcome,
+            )
             self.ops.append(op)
             self._at(end, lambda: go_on(op))
 
         self._at(self.now, lambda: go_on(None))
 
-    def _died(self, who: Who, key: str) -> None:
+    def _died(self, client_id: ClientId, key: str) -> None:
         """A client that is gone has no lock any more."""
-        for name in [name for name, owner in self.owners.items() if owner == who.name and key in ("", name)]:
+        for name in [
+            name for name, owner in self.owners.items() if owner == client_id.name and key in ("", name)
+        ]:
             del self.owners[name]
 
-    def _do(self, asked: Invocation, who: Who) -> Any:
-        answer = getattr(self, f"_{asked.op}")(asked, who)
+    def _do(self, asked: Invocation, client_id: ClientId) -> Any:
+        answer = getattr(self, f"_{asked.op}")(asked, client_id)
         return protocol.result(asked.op, json.loads(json.dumps(answer)), asked.value)
 
-    def _read(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _read(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         value = self.store.get(asked.key)
-        if self.wrong == "stale" and who.node == "node3" and self.chance.random() < 0.1:
+        if self.wrong == "stale" and client_id.node == "node3" and self.rng.random() < 0.1:
             value = self.older.get(asked.key)
-        if self.wrong == "damaged" and isinstance(value, str) and self.chance.random() < 0.02:
+        if self.wrong == "damaged" and isinstance(value, str) and self.rng.random() < 0.02:
             value = value[:-3] + "zzz"
         return {"value": value}
 
-    def _write(self, asked: Invocation, who: Who) -> dict[str, Any]:
-        if self.wrong == "dirty" and self.chance.random() < 0.1:
+    def _write(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
+        if self.wrong == "dirty" and self.rng.random() < 0.1:
             self.store[asked.key] = asked.value
             raise Refused
-        if self.wrong == "forgetful" and self.chance.random() < 0.05:
+        if self.wrong == "forgetful" and self.rng.random() < 0.05:
             return {}
         self.older[asked.key] = self.store.get(asked.key)
         self.store[asked.key] = asked.value
         return {}
 
-    def _cas(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _cas(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         old, new = asked.value
         fits = self.store.get(asked.key) == old
-        if self.wrong == "generous" and self.chance.random() < 0.05:
+        if self.wrong == "generous" and self.rng.random() < 0.05:
             return {"swapped": True} if not fits else self._swapped(asked.key, new)
         return self._swapped(asked.key, new) if fits else {"swapped": False}
 
@@ -180,49 +198,51 @@ class World:
         self.store[key] = new
         return {"swapped": True}
 
-    def _acquire(self, asked: Invocation, who: Who) -> dict[str, Any]:
-        if asked.key in self.owners and not (self.wrong == "open" and self.chance.random() < 0.05):
+    def _acquire(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
+        if asked.key in self.owners and not (self.wrong == "open" and self.rng.random() < 0.05):
             raise Busy
-        self.owners[asked.key] = who.name
-        if not (self.wrong == "tokens" and self.chance.random() < 0.05):
+        self.owners[asked.key] = client_id.name
+        if not (self.wrong == "tokens" and self.rng.random() < 0.05):
             self.token += 1
         return {"token": self.token}
 
-    def _release(self, asked: Invocation, who: Who) -> dict[str, Any]:
-        if self.owners.get(asked.key) == who.name:
+    def _release(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
+        if self.owners.get(asked.key) == client_id.name:
             del self.owners[asked.key]
         return {}
 
-    def _add(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _add(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         elements = self.store.setdefault(asked.key, [])
-        if not (self.wrong == "forgetful" and self.chance.random() < 0.05):
+        if not (self.wrong == "forgetful" and self.rng.random() < 0.05):
             elements.append(asked.value)
         return {}
 
-    def _remove(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _remove(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         if asked.value in (elements := self.store.get(asked.key, [])) and self.wrong != "undead":
             elements.remove(asked.value)
         return {}
 
-    def _list(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _list(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         return {"values": list(self.store.get(asked.key, []))}
 
-    def _peers(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _peers(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         hidden = {"one-way": ("node2", "node1"), "cut": ("node2", "node1")}.get(self.wrong)
         if self.wrong == "one-way" and self.closing:
             hidden = None
-        return {"peers": [node for node in NODES if node != who.node and (who.node, node) != hidden]}
+        return {
+            "peers": [node for node in NODES if node != client_id.node and (client_id.node, node) != hidden]
+        }
 
-    def _digest(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _digest(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         told = {key: hashlib.sha256(repr(value).encode()).hexdigest() for key, value in self.store.items()}
-        if self.wrong == "apart" and who.node == "node3":
+        if self.wrong == "apart" and client_id.node == "node3":
             told.popitem()
         return {"digests": told}
 
     def _breaks(self, wrong: str, share: float = 0.05) -> bool:
-        return self.wrong == wrong and not self.closing and self.chance.random() < share
+        return self.wrong == wrong and not self.closing and self.rng.random() < share
 
-    def _txn(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _txn(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         """All steps at one instant. test_checker_transactions.py has a store that interleaves them."""
         if self.wrong == "amnesic" and self.closing:
             self.store.clear()
@@ -237,25 +257,25 @@ class World:
             raise Refused
         return {"value": steps}
 
-    def _enqueue(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _enqueue(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         if not self._breaks("forgetful", 0.2):
             self.store.setdefault(asked.key, []).append(asked.value)
         if self._breaks("dirty"):
             raise Refused
         return {}
 
-    def _dequeue(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _dequeue(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         messages = self.store.get(asked.key)
         if not messages or (self.wrong == "lagging" and self.now < 6):
             return {"value": None}
         message = messages[0] if self._breaks("undead") or self.wrong == "stuck" else messages.pop(0)
         return {"value": {"damaged": message} if self._breaks("damaged") else message}
 
-    def _open(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _open(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         self.store.setdefault(asked.key, list(asked.value))
         return {}
 
-    def _transfer(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _transfer(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         balances, amount = self.store[asked.key], asked.value["amount"]
         if balances[asked.value["from"]] < amount and self.wrong != "generous":
             return {"transferred": False}
@@ -263,7 +283,7 @@ class World:
         balances[asked.value["to"]] += 0 if self._breaks("forgetful") else amount
         return {"transferred": True}
 
-    def _balances(self, asked: Invocation, who: Who) -> dict[str, Any]:
+    def _balances(self, asked: Invocation, client_id: ClientId) -> dict[str, Any]:
         return {"balances": [] if self.wrong == "amnesic" and self.closing else self.store[asked.key]}
 
 
@@ -357,9 +377,11 @@ def test_a_queue_may_deliver_again_if_it_says_so_but_may_lose_nothing() -> None:
 @pytest.mark.parametrize("name", ["transactions", "bank"])
 def test_one_client_alone_does_not_test_isolation(name: str) -> None:
     workload, world = workloads.make(name), World(seeded(1))
-    world._until_quiet(lambda: world._client(workload.opening(WHO), WHO, 0.0, None))
-    world._until_quiet(lambda: world._client(workload.script(WHO, world.chance), WHO, 0.0, (workload, 1.0)))
-    world._until_quiet(lambda: world._client(workload.closing(WHO), WHO, 0.0, None))
+    world._until_quiet(lambda: world._client(workload.setup(CLIENT_ID), CLIENT_ID, 0.0, None))
+    world._until_quiet(
+        lambda: world._client(workload.script(CLIENT_ID, world.rng), CLIENT_ID, 0.0, (workload, 1.0))
+    )
+    world._until_quiet(lambda: world._client(workload.finish(CLIENT_ID), CLIENT_ID, 0.0, None))
     (found,) = workload.judge(world.ops)
     assert (found.verdict, found.reason.rpartition(": ")[2]) == (Verdict.UNKNOWN, "use more clients")
 
@@ -390,18 +412,18 @@ def test_what_is_judged_from_a_saved_history_is_the_same() -> None:
 
 # -- generators ---------------------------------------------------------------------------------------------
 
-WHO = Who("node1/0", "node1", 0, 6, NODES)
+CLIENT_ID = ClientId("node1/0", "node1", 0, 6, NODES)
 
 
-def asked(workload: Workload, seed: int, count: int, who: Who = WHO) -> list[Invocation]:
+def asked(workload: Workload, seed: int, count: int, client_id: ClientId = CLIENT_ID) -> list[Invocation]:
     """What a client asks for where everything goes through and nothing is found."""
     found: list[Invocation] = []
-    script = workload.script(who, seeded(seed))
+    script = workload.script(client_id, seeded(seed))
     invocation = next(script)
     while len(found) < count:
         found.append(invocation)
         result = {"list": [], "peers": [], "acquire": 1, "cas": True}.get(invocation.op)
-        what = (who.name, who.node, invocation.op, invocation.key, invocation.value, result)
+        what = (client_id.name, client_id.node, invocation.op, invocation.key, invocation.value, result)
         invocation = script.send(Op(*what, len(found), len(found) + 0.5))
     script.close()
     return found
@@ -416,8 +438,8 @@ def test_a_seed_repeats_what_is_asked_and_another_does_not(name: str) -> None:
 @pytest.mark.parametrize("name", workloads.WORKLOADS)
 def test_a_workload_asks_only_for_what_it_says(name: str) -> None:
     workload = workloads.make(name)
-    known = {*workload.ops, *workload.also}
-    everything = [*asked(workload, 3, 200), *workload.opening(WHO)]
+    known = {*workload.ops, *workload.optional_ops}
+    everything = [*asked(workload, 3, 200), *workload.setup(CLIENT_ID)]
     assert {one.op for one in everything} <= known <= set(protocol.OPS)
     assert set(workload.ops) - {one.op for one in everything} <= {"digest"}, (
         "digests are asked for in the end"
@@ -443,8 +465,8 @@ def test_no_value_is_written_twice_by_any_client_or_incarnation(name: str) -> No
     workload = workloads.make(name)
     values: list[Any] = []
     for number, incarnation in itertools.product(range(2), range(3)):
-        who = Who(f"node1/{number}", "node1", number, 6, NODES, incarnation)
-        for one in asked(workload, 5, 300, who):
+        client_id = ClientId(f"node1/{number}", "node1", number, 6, NODES, incarnation)
+        for one in asked(workload, 5, 300, client_id):
             if one.op in ("write", "add"):
                 values.append(one.value)
             elif one.op == "cas":
@@ -455,11 +477,15 @@ def test_no_value_is_written_twice_by_any_client_or_incarnation(name: str) -> No
 
 def answered(workload: Workload, count: int, answer: Callable[[Op], Op]) -> list[Op]:
     """The operations of one client. Each takes a millisecond and succeeds, unless `answer` changes it."""
-    script, now, found = workload.script(WHO, seeded(1)), 0.0, []
+    script, now, found = workload.script(CLIENT_ID, seeded(1)), 0.0, []
     one = next(script)
     while len(found) < count:
         now += one.pause
-        found.append(op := answer(Op(WHO.name, WHO.node, one.op, one.key, one.value, None, now, now + 0.001)))
+        found.append(
+            op := answer(
+                Op(CLIENT_ID.name, CLIENT_ID.node, one.op, one.key, one.value, None, now, now + 0.001)
+            )
+        )
         now, one = op.end, script.send(op)
     return found
 
@@ -490,7 +516,7 @@ def test_a_client_reads_for_as_long_as_a_slow_write_took() -> None:
 
 def test_a_client_of_a_register_only_writes_while_a_node_dies() -> None:
     workload = workloads.make("register")
-    workload.hurried = True
+    workload.full_speed = True
     assert {one.op for one in asked(workload, 1, 50)[5:]} == {"write"}
 
 
@@ -516,13 +542,13 @@ def test_a_lock_counts_only_where_the_client_can_read_and_write() -> None:
 
 
 def test_a_lock_that_was_not_got_is_not_let_go() -> None:
-    script = workloads.make("lock").script(WHO, seeded(1))
+    script = workloads.make("lock").script(CLIENT_ID, seeded(1))
     first = next(script)
     following = script.send(
         Op("node1/0", "node1", "acquire", first.key, None, None, 0, 1, FAIL, "LockTimeout")
     )
     assert (first.op, following.op) == ("acquire", "acquire")
-    assert first.words == {"wait": 5.0}
+    assert first.fields == {"wait": 5.0}
     assert first.timeout > 5.0
 
 
@@ -530,10 +556,10 @@ def test_a_writer_of_a_later_incarnation_goes_on_with_greater_numbers() -> None:
     workload = workloads.make("sessions")
     numbers = []
     for incarnation in range(3):
-        who = replace(WHO, incarnation=incarnation)
-        numbers += [one.value for one in asked(workload, 1, 100, who) if one.op == "write"]
+        client_id = replace(CLIENT_ID, incarnation=incarnation)
+        numbers += [one.value for one in asked(workload, 1, 100, client_id) if one.op == "write"]
     assert numbers == sorted(numbers)
-    second = replace(WHO, number=1)
+    second = replace(CLIENT_ID, number=1)
     assert {one.op for one in asked(workload, 1, 100, second)} == {"read"}
 
 
@@ -632,9 +658,9 @@ def test_a_workload_that_did_nothing_is_unknown() -> None:
     [
         (Invocation("read", "k"), {"key": "k"}),
         (Invocation("write", "k", [1]), {"key": "k", "value": [1]}),
-        (Invocation("write", "k", None, words={"token": 7}), {"key": "k", "value": None, "token": 7}),
+        (Invocation("write", "k", None, fields={"token": 7}), {"key": "k", "value": None, "token": 7}),
         (Invocation("cas", "k", ["a", "b"]), {"key": "k", "old": "a", "new": "b"}),
-        (Invocation("acquire", "k", words={"wait": 5.0}), {"key": "k", "wait": 5.0}),
+        (Invocation("acquire", "k", fields={"wait": 5.0}), {"key": "k", "wait": 5.0}),
         (Invocation("release", "k"), {"key": "k"}),
         (Invocation("add", "k", "e"), {"key": "k", "value": "e"}),
         (Invocation("list", "k"), {"key": "k"}),
@@ -715,10 +741,10 @@ def test_rubbish_is_no_answer(op: str, answer: Any) -> None:
 )
 def test_the_answer_to_a_transaction_has_the_steps_of_its_request(steps: Any) -> None:
     request, right = [["append", "x", 1], ["r", "x", None]], [["append", "x", 1], ["r", "x", [1]]]
-    assert protocol.given("txn", (("append", "x", 1), ("r", "x", (1,))), request) == right
+    assert protocol.result_from_value("txn", (("append", "x", 1), ("r", "x", (1,))), request) == right
     with pytest.raises(ValueError, match=r"value (is a list of|has the steps of the request)"):
         protocol.result("txn", {"value": steps}, request)
-    assert protocol.misfit(Op("a", "n", "txn", "", request, steps, 0, 1))
+    assert protocol.validation_error(Op("a", "n", "txn", "", request, steps, 0, 1))
 
 
 def test_an_operation_that_nobody_knows_is_refused() -> None:
