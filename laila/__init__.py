@@ -30,8 +30,9 @@ _MODULES = {
     "futures": "Future FutureGroup guarantee guarantee_async",
     "macros.arguments": "args read_args",
     "manifests": "Manifest manifest",
-    "peering.policy": "activate_policy add_peer exists forget keys local_policies memorize remember "
-    "remote_policies terminate universe using",
+    "peering.policy": "Policy activate_policy add_peer exists forget keys listen local_policies memorize "
+    "remember remote_policies terminate universe using",
+    "peering.transport.tcp": "Listener",
     "stores.agents": "DistributedAgent",
     "stores.replicated.store": "ReplicatedStore",
     "stores.shared": "SharedArtifactStore",
@@ -84,11 +85,13 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.manifests import manifest as manifest
     from laila.peering.communication import Communication
     from laila.peering.memory_api import MemoryApi
+    from laila.peering.policy import Policy as Policy
     from laila.peering.policy import activate_policy as activate_policy
     from laila.peering.policy import add_peer as add_peer
     from laila.peering.policy import exists as exists
     from laila.peering.policy import forget as forget
     from laila.peering.policy import keys as keys
+    from laila.peering.policy import listen as listen
     from laila.peering.policy import local_policies as local_policies
     from laila.peering.policy import memorize as memorize
     from laila.peering.policy import remember as remember
@@ -96,6 +99,7 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.peering.policy import terminate as terminate
     from laila.peering.policy import universe as universe
     from laila.peering.policy import using as using
+    from laila.peering.transport.tcp import Listener as Listener
     from laila.pools.base import Pool
     from laila.pools.pool_registry import PoolRegistry
     from laila.stores.agents import DistributedAgent as DistributedAgent

@@ -136,7 +136,7 @@ def test_it_works_on_a_read_only_file_system() -> None:
 
 def test_closing_another_policy_does_not_make_the_active_one_load_tls() -> None:
     code = (
-        "import sys; from laila.peering.policy import DefaultPolicy\n"
+        "import sys; from laila.macros.defaults import DefaultPolicy\n"
         "active, other = DefaultPolicy(), DefaultPolicy()\n"
         "other.close(); print('ssl' in sys.modules)"
     )

@@ -154,7 +154,7 @@ def test_peers_and_pools_are_shown(policy: DefaultPolicy) -> None:
     ]
     assert texts(policy.alpha_pool) == ["memory", "no", "1", "1.0 MiB"]
     assert {"alpha", "store", "1.0 MiB"} <= set(texts(policy.memory)) & set(texts(policy))
-    assert repr(policy) == "<DefaultPolicy here pools: alpha, store; peers: 1>"
+    assert repr(policy) == "<Policy here pools: alpha, store; peers: 1>"
 
 
 def test_showing_asks_no_disk_and_starts_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,7 +166,7 @@ def test_showing_asks_no_disk_and_starts_nothing(tmp_path: Path, monkeypatch: py
         assert "peers: 0" in repr(policy)
         assert (policy._identity, policy._communication) == (None, None)
     assert {"closed", "memory (closed)"} <= set(texts(policy))
-    assert repr(policy) == "<DefaultPolicy ? closed>"
+    assert repr(policy) == "<Policy ? closed>"
 
 
 def test_a_pool_that_fails_is_shown_as_text(monkeypatch: pytest.MonkeyPatch) -> None:

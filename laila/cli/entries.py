@@ -24,7 +24,7 @@ from laila.common.ids import nickname_id
 from laila.common.secret import command_secret
 from laila.entries import constant
 from laila.errors import BadConfig
-from laila.macros.defaults import DefaultPolicy
+from laila.peering.policy import Policy
 
 MAX_ARRAY = 10_000
 """Largest number of array items that are printed; of a larger array only type and shape are printed."""
@@ -126,7 +126,7 @@ def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
     """A proxy for the node, or for its peer `--at`. The link is closed at the end of the block."""
     address = address_of("node", arguments.node, ("LAILA_NODE", "LAILA_LISTEN"), "127.0.0.1:7400").reachable()
     secret = command_secret(arguments.secret_file)
-    policy = DefaultPolicy(name=f"laila-cli-{os.getpid()}")
+    policy = Policy(name=f"laila-cli-{os.getpid()}")
     try:
         peer_id = policy.communication.add_tcpip_peer(
             address.host, address.port, secret, timeout=arguments.timeout

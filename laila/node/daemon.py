@@ -31,8 +31,8 @@ from laila.node.pools import open_pool, room
 from laila.node.replicas import SERVICE, ServedReplica, open_replica, survey_peers, trust_of
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes
-from laila.peering.policy import DefaultPolicy
-from laila.peering.transport.tcp import DefaultTCPIPProtocol
+from laila.peering.policy import Policy
+from laila.peering.transport.tcp import Listener
 from laila.pools.memory import MemoryPool
 from laila.pools.pool_registry import ALPHA
 from laila.version import VERSION
@@ -121,15 +121,15 @@ class Daemon:
         self.state.phase = "draining"
         self._undo.close()
 
-    def _open_policy(self) -> DefaultPolicy:
+    def _open_policy(self) -> Policy:
         state_dir = self.config.state_dir
         if state_dir is not None:
             with _blamed(self.config, "state_dir", f"{state_dir} cannot be written"):
                 _check_writable(state_dir)
         with _blamed(self.config, "state_dir"):
-            return DefaultPolicy(name=self.config.name, identity_dir=state_dir, limits=self.config.limits)
+            return Policy(name=self.config.name, identity_dir=state_dir, limits=self.config.limits)
 
-    def _open_pools(self, policy: DefaultPolicy) -> None:
+    def _open_pools(self, policy: Policy) -> None:
         limit = room(self.config.pools)
         policy.memory.alpha_pool = MemoryPool(max_bytes=limit)
         for pool in self.config.pools:
@@ -140,7 +140,7 @@ class Daemon:
                 else:
                     policy.memory.extend(opened, pool_nickname=pool.name)
 
-    def _serve_replicas(self, policy: DefaultPolicy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
+    def _serve_replicas(self, policy: Policy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
         if not self.config.replicas:
             return
         from laila.stores.replicated.members.reachability import probe_members  # few nodes need these
@@ -163,7 +163,7 @@ class Daemon:
                 policy.services.offer(f"{SERVICE}{replica.name}", service)
             yield served
 
-    def _open_store(self, policy: DefaultPolicy, served: ServedReplica, own: str) -> ReplicatedStore:
+    def _open_store(self, policy: Policy, served: ServedReplica, own: str) -> ReplicatedStore:
         from laila.stores.replicated.store import ReplicatedStore
 
         # The store trusts the files in this directory, so no other program may write there.
@@ -179,7 +179,7 @@ class Daemon:
             create=False,
         )
 
-    def _offer_volumes(self, policy: DefaultPolicy) -> None:
+    def _offer_volumes(self, policy: Policy) -> None:
         volumes = self.config.volumes
         for volume in volumes:
             with _blamed(self.config, "volumes", f"{volume} cannot be used"):
@@ -191,10 +191,10 @@ class Daemon:
             self._undo.callback(service.close)
             policy.services.offer("volume", service)
 
-    def _listen(self, policy: DefaultPolicy) -> DefaultTCPIPProtocol:
+    def _listen(self, policy: Policy) -> Listener:
         listen, advertise = self.config.listen, self.config.advertise
         with _blamed(self.config, "listen"):
-            connection = DefaultTCPIPProtocol(
+            connection = Listener(
                 host=listen.host,
                 port=listen.port,
                 peer_secret_key=self._secrets[0],
@@ -205,7 +205,7 @@ class Daemon:
             policy.communication.add_connection(connection)
         return connection
 
-    def _facts(self, policy: DefaultPolicy) -> dict[str, Any]:
+    def _facts(self, policy: Policy) -> dict[str, Any]:
         state = {name: getattr(self.state, name) for name in ("version", "listen", "advertise", "status")}
         summary = self.config.summary()
         given = {name: summary[name] for name in ("state_dir", "pools", "peers", "volumes", "replicas")}

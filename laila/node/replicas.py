@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from laila.artifacts import TrustSet
     from laila.node.discovery import Discovery
     from laila.peering.peer import Peer
-    from laila.peering.policy import DefaultPolicy
+    from laila.peering.policy import Policy
     from laila.peering.transport.identity import Identity
     from laila.stores.replicated.model.replica import Replica
     from laila.stores.replicated.remote.replica_service import ReplicaService
@@ -133,7 +133,7 @@ def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> 
 
 
 def open_replica(
-    config: ReplicaConfig, trust: TrustSet, policy: DefaultPolicy, state: Path | None = None
+    config: ReplicaConfig, trust: TrustSet, policy: Policy, state: Path | None = None
 ) -> Replica:
     """Open the replica. `state`: the directory for its saved index. Raises StorageError or another LailaError."""
     if config.pool is not None:
@@ -175,7 +175,7 @@ class PeerSurvey:
         return f"a peer may have the store: {'; '.join(self.unanswered)}" if self.unanswered else None
 
 
-def survey_peers(name: str, trust: TrustSet, policy: DefaultPolicy, discovery: Discovery) -> PeerSurvey:
+def survey_peers(name: str, trust: TrustSet, policy: Policy, discovery: Discovery) -> PeerSurvey:
     """Ask the configured peers for their replica `name`. Waits up to `PATIENCE` seconds for each one that is linked."""
     from laila.stores.replicated.remote.peer_replica import PeerReplica
 

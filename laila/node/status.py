@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from laila.node.discovery import Discovery
     from laila.node.replicas import ServedReplica
-    from laila.peering.policy import DefaultPolicy
+    from laila.peering.policy import Policy
 
 log = logging.getLogger("laila.node")
 
@@ -104,7 +104,7 @@ class NodeStatus:
     listen: str = ""
     advertise: str | None = None
     status: str = ""
-    policy: DefaultPolicy | None = None
+    policy: Policy | None = None
     discovery: Discovery | None = None
     gauge: CachedGauge = field(default_factory=CachedGauge)
     replicas: tuple[ServedReplica, ...] = ()

@@ -11,7 +11,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from laila.codec import Encoded
@@ -46,7 +46,7 @@ from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState, finish_calls
 from laila.peering.transport.reactor import Reactor
-from laila.peering.transport.tcp import ContextCache, DefaultTCPIPProtocol, Listener, check_address
+from laila.peering.transport.tcp import ContextCache, Listener, Acceptor, check_address
 from laila.peering.wire.messages import Hello
 from laila.pools.pool_registry import PoolRegistry
 from laila.version import VERSION
@@ -59,6 +59,13 @@ _HANDSHAKE = 1.0
 """Seconds that a connection has to prove the secret; after that it may be closed when there are too many of them."""
 _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueDictionary()
 """The nodes of this process that have listened, by id."""
+
+
+def _split_uri(uri: str, example: str, *, any_port: bool = False) -> tuple[str, int]:
+    scheme, _, address = uri.rpartition("://")
+    if scheme not in ("", "tcp", "tls", "ws", "wss"):
+        raise BadConfig(f"laila has one kind of link, TCP with mutual TLS; write tcp://host:port, not {scheme}://")
+    return split_address(address.removesuffix("/"), example, any_port=any_port)
 
 
 class Communication(Listed):
@@ -105,9 +112,9 @@ class Communication(Listed):
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
         self._starting = new_mutex()
-        self._listeners: dict[DefaultTCPIPProtocol, Listener] = {}
+        self._listeners: dict[Listener, Acceptor] = {}
         self._dialers: list[Dialer] = []
-        self._links: dict[Link, Dialer | Listener | None] = {}
+        self._links: dict[Link, Dialer | Acceptor | None] = {}
         self._closed = False
         self.forked = False
         """Whether this is the copy in a forked child."""
@@ -115,7 +122,7 @@ class Communication(Listed):
     # ---- for users ----
 
     @property
-    def connections(self) -> list[DefaultTCPIPProtocol]:
+    def connections(self) -> list[Listener]:
         """The addresses on which this node listens."""
         return list(self._listeners)
 
@@ -131,20 +138,38 @@ class Communication(Listed):
                 "a node's id comes from its key, so that no other node can claim it; give it a name="
             )
 
-    def add_connection(self, protocol: DefaultTCPIPProtocol) -> DefaultTCPIPProtocol:
+    def listen(
+        self,
+        address: str,
+        secret: str | None = None,
+        *,
+        also_accept: Sequence[str] = (),
+        allow: Collection[str] | None = None,
+        advertise: str | None = None,
+    ) -> Listener:
+        """Accept peers at `host:port`, and return the listener. The arguments are those of `laila.listen`."""
+        if not isinstance(address, str) or ":" not in address:  # not shown, because it may be the secret
+            raise BadConfig("listen takes an address like '0.0.0.0:7400', and then the secret")
+        host, port = _split_uri(address, "0.0.0.0:7400", any_port=True)
+        return self.add_connection(
+            Listener(host, port, secret, also_accept=also_accept, allow=allow, advertise=advertise)
+        )
+
+    def add_connection(self, protocol: Listener) -> Listener:
         """Listen on an address. Afterwards `protocol.port` is the bound port.
 
         Raises: BadConfig when the address cannot be bound, Unreachable when its name does not resolve.
         """
         if protocol in self._listeners:
             raise BadConfig(f"{protocol!r} was added already")
-        self._listeners[protocol] = Listener(
+        self._listeners[protocol] = Acceptor(
             protocol, self.identity, self.reactor, self._accepted, self._has_room
         )
+        protocol._stop = lambda: self._close_listener(protocol)
         _listening[self.identity.node_id] = self
         return protocol
 
-    def remove_connection(self, protocol: DefaultTCPIPProtocol) -> None:
+    def remove_connection(self, protocol: Listener) -> None:
         """Stop listening on an address, and close the links that were accepted there. Raises BadConfig."""
         listener = self._listeners.pop(protocol, None)
         if listener is None:
@@ -153,6 +178,10 @@ class Communication(Listed):
         for link, source in list(self._links.items()):
             if source is listener:
                 self._part(link)
+
+    def _close_listener(self, listener: Listener) -> None:
+        if not self._closed and listener in self._listeners:
+            self.remove_connection(listener)
 
     def add_peer(self, uri: str, secret: str, *, timeout: float | None = None) -> str:
         """Connect to the node at `tcp://host:port` or `host:port`, as `add_tcpip_peer` does, and return its id.
@@ -171,12 +200,8 @@ class Communication(Listed):
             if not listeners:
                 raise BadConfig(f"no policy of this process listens as {address}; give it a connection first")
             host, port = listeners[0].host, listeners[0].port
-        elif scheme in ("", "tcp", "tls", "ws", "wss"):
-            host, port = split_address(address.removesuffix("/"), "tcp://host:7400")
         else:
-            raise BadConfig(
-                f"laila has one kind of link, TCP with mutual TLS; write tcp://host:port, not {scheme}://"
-            )
+            host, port = _split_uri(uri, "tcp://host:7400")
         return self.add_tcpip_peer(host, port, secret, timeout=timeout)
 
     def add_tcpip_peer(
@@ -321,7 +346,7 @@ class Communication(Listed):
             self._dialers.remove(dialer)
 
     def add_link(
-        self, sock: socket.socket, address: str, context: ContextCache, source: Dialer | Listener
+        self, sock: socket.socket, address: str, context: ContextCache, source: Dialer | Acceptor
     ) -> Link | None:
         """Begin a link over this socket. Return None when this node is closing, and close the socket."""
         try:
@@ -366,7 +391,7 @@ class Communication(Listed):
 
     def authenticated(self, link: Link) -> None:
         source = self._links.get(link)
-        allow = source.protocol.allow if isinstance(source, Listener) else None
+        allow = source.protocol.allow if isinstance(source, Acceptor) else None
         if allow is not None and link.peer_id not in allow:
             raise AuthenticationFailed(
                 f"node {link.peer_id} is not on the list of nodes that are let in here"
@@ -444,7 +469,7 @@ class Communication(Listed):
         chosen.fail(error, "crowded")
         return True
 
-    def _accepted(self, sock: socket.socket, address: str, listener: Listener) -> None:
+    def _accepted(self, sock: socket.socket, address: str, listener: Acceptor) -> None:
         if len(self._links) >= self.limits.max_links:
             self.stats.refused["max_links"] += 1
             sock.close()

@@ -35,7 +35,7 @@ Ids = str | Entry | Iterable[str | Entry]
 Entries = Entry | Iterable[Entry]
 FORKED = (
     "this process was forked, and the memory and the links of laila stay with its parent; "
-    "make a DefaultPolicy() here, and connect it with laila.add_peer(address, secret)"
+    "make a Policy() here, and connect it with laila.add_peer(address, secret)"
 )
 _CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 

@@ -296,7 +296,7 @@ class Peer(RemoteMemory):
             if other.connected and other.address == self.address and other is not self:
                 return (
                     f". The node at {self.address} has the new id {other.global_id}: use that, "
-                    "or let the node keep its id with DefaultPolicy(identity_dir=…)"
+                    "or let the node keep its id with Policy(identity_dir=…)"
                 )
         return ""
 

@@ -16,7 +16,7 @@ import threading
 import time
 import warnings
 import weakref
-from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Callable, Collection, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from laila.peering.peer import Peer
     from laila.peering.services import Services
     from laila.peering.transport.identity import Identity
+    from laila.peering.transport.tcp import Listener
     from laila.pools.base import Pool
 
 Node = TypeVar("Node", bound=MemoryApi)
@@ -48,7 +49,7 @@ NO_TASKS = "laila runs no tasks, since they travel as code; use concurrent.futur
 _OWN_ID = "a node's id comes from its key, so that no other node can claim it"
 
 
-class DefaultPolicy(MemoryApi, Closable):
+class Policy(MemoryApi, Closable):
     """A node in this process. The first one becomes the active policy.
 
     `name`: the name that peers show in messages. `identity_dir`: the directory of its identity key, which is created at
@@ -136,7 +137,7 @@ class DefaultPolicy(MemoryApi, Closable):
         return self.memory.alpha_pool
 
     @property
-    def central(self) -> DefaultPolicy:
+    def central(self) -> Policy:
         """The policy itself: the public library has `memory`, `communication` and `command` below this name."""
         return self
 
@@ -153,9 +154,9 @@ class DefaultPolicy(MemoryApi, Closable):
     @uuid.setter
     def uuid(self, value: str) -> None:
         if self._communication is not None:
-            raise BadValue(f"{_OWN_ID}; give it a name when you make it: DefaultPolicy(name=…)")
+            raise BadValue(f"{_OWN_ID}; give it a name when you make it: Policy(name=…)")
         warnings.warn(
-            f"{_OWN_ID}; this value is its name instead, as with DefaultPolicy(name=…)", stacklevel=2
+            f"{_OWN_ID}; this value is its name instead, as with Policy(name=…)", stacklevel=2
         )
         self.name = str(value)
 
@@ -165,6 +166,22 @@ class DefaultPolicy(MemoryApi, Closable):
         import gc
 
         return {id(one): one for one in gc.get_objects() if issubclass(type(one), CallFuture)}
+
+    def listen(
+        self,
+        address: str,
+        secret: str | None = None,
+        *,
+        also_accept: Sequence[str] = (),
+        allow: Collection[str] | None = None,
+        advertise: str | None = None,
+    ) -> Listener:
+        """Accept peers at `host:port`, as `laila.listen` does for the active policy."""
+        return self.communication.listen(address, secret, also_accept=also_accept, allow=allow, advertise=advertise)
+
+    def add_peer(self, uri: str, secret: str, *, timeout: float | None = None) -> str:
+        """Connect to the node at `host:port` and return its id, as `laila.add_peer` does for the active policy."""
+        return self.communication.add_peer(uri, secret, timeout=timeout)
 
     def lanes(self) -> KeyedExecutor:
         """Worker threads for pools that wait for a disk or a network, started at the first use."""
@@ -207,7 +224,7 @@ class DefaultPolicy(MemoryApi, Closable):
 
     def owns(self, chosen: MemoryApi | None) -> bool:
         """Whether `chosen` is this policy or one of its peers."""
-        if isinstance(chosen, DefaultPolicy):  # reading its `communication` would create it and load TLS
+        if isinstance(chosen, Policy):  # reading its `communication` would create it and load TLS
             return chosen is self
         communication = getattr(chosen, "communication", None)
         return communication is not None and communication is self._communication
@@ -215,7 +232,7 @@ class DefaultPolicy(MemoryApi, Closable):
     def __repr__(self) -> str:
         pools, peers = ", ".join(self.memory.pools), len(self.peers) if self._communication else 0
         state = "closed" if self._closed else f"pools: {pools}; peers: {peers}"
-        return f"<DefaultPolicy {self.name or '?'} {state}>"
+        return f"<Policy {self.name or '?'} {state}>"
 
     def _facts(self) -> Facts:
         # `global_id` and `communication` would make a key and load TLS.
@@ -307,7 +324,7 @@ class Command:
 
     __slots__ = ("_policy",)
 
-    def __init__(self, policy: DefaultPolicy) -> None:
+    def __init__(self, policy: Policy) -> None:
         self._policy = policy
 
     @property
@@ -324,7 +341,7 @@ class Command:
 
 
 _lock = threading.RLock()
-_policies: list[DefaultPolicy] = []
+_policies: list[Policy] = []
 """All policies that are not closed, the oldest first."""
 _active: MemoryApi | None = None
 """The active policy or peer of the process; None while there is no policy."""
@@ -349,13 +366,13 @@ def _forked() -> None:
         for policy in _policies:
             policy.abandon()
     _policies.clear()
-    if isinstance(_active, DefaultPolicy) and not may_block(_active.alpha_pool):
+    if isinstance(_active, Policy) and not may_block(_active.alpha_pool):
         _active = None
 
 
 def _is_inherited(chosen: MemoryApi) -> bool:
     """Whether this is a policy or a peer of the process from which this one was forked."""
-    if isinstance(chosen, DefaultPolicy):
+    if isinstance(chosen, Policy):
         return chosen._closed == FORKED
     return bool(getattr(getattr(chosen, "communication", None), "forked", False))
 
@@ -364,7 +381,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forked)
 
 
-def policies() -> list[DefaultPolicy]:
+def policies() -> list[Policy]:
     """The policies of this process that are not closed, the oldest first."""
     with _lock:
         return list(_policies)
@@ -380,7 +397,7 @@ def get(*, setting_up: bool = False) -> MemoryApi:
     if _why_new and not setting_up:
         _warn(f"this call works on a new, empty memory without peers: {_why_new}")
     with _lock:
-        return _active or DefaultPolicy()
+        return _active or Policy()
 
 
 def _warn(text: str) -> None:
@@ -398,7 +415,7 @@ def activate_policy(policy: MemoryApi) -> None:
 def _chosen(policy: MemoryApi, rule: str) -> MemoryApi:
     if not isinstance(policy, MemoryApi):
         raise BadValue(f"{rule} a policy or a peer, not {type(policy).__name__}")
-    if isinstance(policy, DefaultPolicy):
+    if isinstance(policy, Policy):
         policy._was_active = True
     return policy
 
@@ -430,7 +447,7 @@ def _outside_blocks() -> MemoryApi:
     return get()
 
 
-def local() -> DefaultPolicy:
+def local() -> Policy:
     """The active policy itself if it belongs to this process, else the local policy that the active peer belongs to."""
     global _active
     chosen = get(setting_up=True)
@@ -438,15 +455,50 @@ def local() -> DefaultPolicy:
         with _lock:
             if not _policies:
                 active = _active
-                DefaultPolicy()
+                Policy()
                 _active = active or _active  # only the program can say where its entries go from now on
             return _policies[0]
-    if isinstance(chosen, DefaultPolicy):
+    if isinstance(chosen, Policy):
         return chosen
     for policy in policies():
         if policy.owns(chosen):
             return policy
     raise Closed("the active policy belongs to a policy that was closed; assign laila.active_policy")
+
+
+def listen(
+    address: str,
+    secret: str | None = None,
+    *,
+    also_accept: Sequence[str] = (),
+    allow: Collection[str] | None = None,
+    advertise: str | None = None,
+) -> Listener:
+    """Accept peers for the active policy. Returns at once; a background thread serves them.
+
+    Example:
+        >>> import laila
+        >>> with laila.listen("127.0.0.1:0") as listener, laila.Policy() as other:
+        ...     peer_id = other.add_peer(listener.address, listener.secret)
+
+    Args:
+        address: The "host:port" to bind, such as "0.0.0.0:7400" for every IPv4 interface or "[::]:7400" for IPv6 as
+            well. With port 0 the system picks a free port.
+        secret: The shared secret that peers must prove. By default a random one is generated.
+        also_accept: Additional secrets to accept while the secret is being rotated.
+        allow: The ids of the only nodes that may connect. By default, any node that knows the secret may.
+        advertise: The "host:port" that other nodes should dial, if it differs from the bound address.
+
+    Returns:
+        The `Listener`, with the bound `address` and `port` and the `secret`. It listens until it or its policy is
+        closed; you need not keep a reference to it.
+
+    Raises:
+        BadConfig: The address is malformed or cannot be bound.
+        Unreachable: The host name does not resolve.
+        WeakSecret: The secret is too easy to guess. `laila.new_secret()` generates a strong one.
+    """
+    return local().listen(address, secret, also_accept=also_accept, allow=allow, advertise=advertise)
 
 
 def add_peer(uri: str, secret: str, *, timeout: float | None = None) -> str:
@@ -455,7 +507,7 @@ def add_peer(uri: str, secret: str, *, timeout: float | None = None) -> str:
     Both sides list each other in `peers` when this returns, and a lost link is dialed again. `timeout` is in seconds.
     Raises: BadConfig, Unreachable, AuthenticationFailed, VersionMismatch, SelfPeer, DuplicateNode, DeadlineExceeded.
     """
-    return local().communication.add_peer(uri, secret, timeout=timeout)
+    return local().add_peer(uri, secret, timeout=timeout)
 
 
 class Nodes(Mapping[str, Node]):
@@ -499,7 +551,7 @@ def terminate(wait: bool = True) -> None:
     """Close every policy of this process; with `wait`, calls under way get up to ten seconds to end."""
     global _why_new
     for policy in policies():
-        _why_new = "laila.terminate() has closed the earlier one; make a DefaultPolicy() to begin anew"
+        _why_new = "laila.terminate() has closed the earlier one; create a laila.Policy() to start again"
         policy.close(grace=10.0 if wait else 0.0)
 
 

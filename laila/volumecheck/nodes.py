@@ -34,7 +34,7 @@ from laila.errors import (
 
 if TYPE_CHECKING:
     from laila.peering.peer import Peer
-    from laila.peering.policy import DefaultPolicy
+    from laila.peering.policy import Policy
 
 PROBE = ("laila", "volume", "probe")
 STARTS = {
@@ -217,7 +217,7 @@ class NodeLinks(ExitStack):
         super().__init__()
         self._secret = secret
         self._names: list[str] = []
-        self._policy: DefaultPolicy | None = None
+        self._policy: Policy | None = None
 
     def open(self, spec: ParticipantSpec) -> NodeLink:
         """Connect to the node. Raises BadConfig, LinkError, AuthenticationFailed."""
@@ -230,11 +230,11 @@ class NodeLinks(ExitStack):
         return self.enter_context(link)
 
     def _dial(self, address: str) -> Peer:
-        from laila.peering.policy import DefaultPolicy  # imports TLS, which only peering needs
+        from laila.peering.policy import Policy  # imports TLS, which only peering needs
 
         secret = self._secret()
         if self._policy is None:
-            self._policy = DefaultPolicy(name="volume-check")
+            self._policy = Policy(name="volume-check")
             self.callback(self._policy.close)
         number = self._policy.communication.add_tcpip_peer(*split_address(address), secret)
         return self._policy.communication.peers[number]

@@ -17,7 +17,7 @@ from laila import errors
 from laila.codec import Encoded
 from laila.entries import constant
 from laila.manifests import Manifest
-from laila.peering.policy import DefaultPolicy
+from laila.macros.defaults import DefaultPolicy
 from laila.pools import MemoryPool, Pool
 from tests.support.effort import amount
 

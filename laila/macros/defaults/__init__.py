@@ -10,8 +10,8 @@ place. So `import laila` still reaches the check in `errors` after laila-core ha
 from __future__ import annotations
 
 from laila.macros.modules import refuse
-from laila.peering.policy import DefaultPolicy
-from laila.peering.transport.tcp import DefaultTCPIPProtocol
+from laila.peering.policy import Policy as DefaultPolicy
+from laila.peering.transport.tcp import Listener as DefaultTCPIPProtocol
 from laila.pools.memory import MemoryPool as DefaultPool
 
 DefaultTCPProtocol = DefaultTLSProtocol = DefaultWebSocketProtocol = DefaultLoopbackProtocol = (

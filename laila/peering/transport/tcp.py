@@ -10,7 +10,7 @@ import ssl
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Self
 
 from laila.common.host_port import format_address
 from laila.common.secret import check_secret, new_secret
@@ -46,15 +46,30 @@ class ContextCache:
         return self._context
 
 
-class DefaultTCPIPProtocol:
-    """The address on which a node listens, and the secret that peers must prove.
+class Listener:
+    """An address on which a node accepts peers, and the secret that they must prove.
 
-    `host` and `port`: the address to bind, by default loopback. Port 0 takes a free port; after
-    `communication.add_connection(protocol)`, `port` is the bound one. `peer_secret_key`: the secret of both sides,
-    random when None. `also_accept`: further secrets, during a rotation. `allow`: ids of the only nodes that may
-    connect. `advertise`: the address that other nodes should dial, "host:port", where it differs from the bound one.
+    `laila.listen` returns one that is already listening. It listens until you close it, leave its `with` block, or
+    close its policy. A listener that you construct yourself starts with `communication.add_connection(listener)`.
 
-    Raises: WeakSecret, BadConfig.
+    Example:
+        >>> import laila
+        >>> with laila.Policy() as server, laila.Policy() as client:
+        ...     listener = server.listen("127.0.0.1:0")
+        ...     client.add_peer(listener.address, listener.secret) == server.global_id
+        True
+
+    Args:
+        host: The host name or IP address to bind.
+        port: The port to bind. With 0 the system picks a free one, which `port` reports once listening has started.
+        peer_secret_key: The shared secret. By default a random one is generated.
+        also_accept: Additional secrets to accept while the secret is being rotated.
+        allow: The ids of the only nodes that may connect. By default, any node that knows the secret may.
+        advertise: The "host:port" that other nodes should dial, if it differs from the bound address.
+
+    Raises:
+        BadConfig: The host or the port is invalid.
+        WeakSecret: A secret is too easy to guess.
     """
 
     def __init__(
@@ -74,6 +89,18 @@ class DefaultTCPIPProtocol:
         self.also_accept = tuple(check_secret(secret) for secret in also_accept)
         self.allow = None if allow is None else frozenset(allow)
         self._advertise = advertise
+        self._stop: Callable[[], None] | None = None
+        """Set by `Communication` while it listens here."""
+
+    @property
+    def address(self) -> str:
+        """The bound address as "host:port", in the form that `add_peer` takes."""
+        return format_address(self.host, self.port)
+
+    @property
+    def secret(self) -> str:
+        """The secret that peers must prove."""
+        return self.peer_secret_key
 
     @property
     def bound_port(self) -> int:
@@ -83,13 +110,28 @@ class DefaultTCPIPProtocol:
     @property
     def advertise(self) -> str:
         """The address that other nodes should dial."""
-        return self._advertise or format_address(self.host, self.port)
+        return self._advertise or self.address
+
+    def close(self) -> None:
+        """Stop listening, and close the links that were accepted here. Does nothing if it is not listening."""
+        if self._stop is not None:
+            self._stop()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def __getstate__(self) -> dict[str, Any]:
+        # A copy has only the settings, with which a task in another process can dial this address.
+        return {**vars(self), "_stop": None}
 
     def __repr__(self) -> str:
-        return f"DefaultTCPIPProtocol({format_address(self.host, self.port)})"
+        return f"Listener({self.address})"
 
 
-class Listener:
+class Acceptor:
     """A listening port. It passes connections to `accepted` while `room` allows it; others wait in the
     system's queue.
     """
@@ -98,10 +140,10 @@ class Listener:
 
     def __init__(
         self,
-        protocol: DefaultTCPIPProtocol,
+        protocol: Listener,
         identity: Identity,
         reactor: Reactor,
-        accepted: Callable[[socket.socket, str, Listener], None],
+        accepted: Callable[[socket.socket, str, Acceptor], None],
         room: Callable[[], bool],
     ) -> None:
         self.protocol = protocol

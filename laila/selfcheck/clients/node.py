@@ -38,12 +38,12 @@ class NodeClient(ClientBase):
 
     def open(self, options: Mapping[str, str]) -> None:
         from laila import codec
-        from laila.macros.defaults import DefaultPolicy
+        from laila.peering.policy import Policy
 
         codec.register(values.Colour)
         codec.register(values.Point)
         self._status = options.get("status", "")
-        self.policy = self.resources.enter_context(DefaultPolicy(name=CLIENT_NAME))
+        self.policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
         secret = Path(option(options, "secret")).read_text(encoding="ascii").strip()
         until = time.monotonic() + float(options.get("wait", "0"))
         self.own = self._dial(option(options, "connect"), secret, until)

@@ -49,13 +49,13 @@ class Replicas(ClientBase):
     )
 
     def open(self, options: Mapping[str, str]) -> None:
-        from laila.macros.defaults import DefaultPolicy
+        from laila.peering.policy import Policy
         from laila.stores.replicated.store import ReplicatedStore
 
         self._nodes = dict(word.split("=", 1) for word in option(options, "nodes").split(",") if word)
         places = option(options, "replicas").split(",")
         self._directory = Path(option(options, "directory"))
-        policy = self.resources.enter_context(DefaultPolicy(name=CLIENT_NAME))
+        policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
         self._communication = policy.communication
         self._join(self._nodes, int(options.get("links", len(self._nodes) // 2 + 1)))
         patience, background = float(options.get("patience", "5")), options.get("background") != "no"

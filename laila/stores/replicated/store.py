@@ -72,7 +72,7 @@ from laila.stores.replicated.repair.reports import (
 )
 
 if TYPE_CHECKING:
-    from laila.peering.policy import DefaultPolicy
+    from laila.peering.policy import Policy
     from laila.peering.transport.identity import Identity
 
 
@@ -131,7 +131,7 @@ class ReplicatedStore(Closable):
         identity: Identity | None = None,
         trust: TrustSet | None = None,
         secret: str | None = None,
-        policy: DefaultPolicy | None = None,
+        policy: Policy | None = None,
         timeout: float | None = None,
         state: str | os.PathLike[str] | None = None,
         background: bool = True,

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from laila.peering.communication import Communication
     from laila.peering.dialer import Dialer
     from laila.peering.peer import Peer
-    from laila.peering.policy import DefaultPolicy
+    from laila.peering.policy import Policy
 
 ReplicaPlace = str | os.PathLike[str] | Pool | Replica
 SCHEME = "laila://"
@@ -117,7 +117,7 @@ class ReplicaAddresses:
     """Opens replicas for one store. Close it after them."""
 
     trust: TrustSet
-    policy: DefaultPolicy | None = None
+    policy: Policy | None = None
     secret: str | None = None
     timeout: float = 30.0
     state: Path | None = None
@@ -220,11 +220,11 @@ class ReplicaAddresses:
             self._undo.callback(self._own.stop)
         return self._own
 
-    def _policy_of(self, where: str) -> DefaultPolicy:
+    def _policy_of(self, where: str) -> Policy:
         if self.policy is None:
             raise BadConfig(
                 f"{where} is a peer or a pool of a policy, and this program has none: make one "
-                f"(laila.macros.defaults.DefaultPolicy), give `policy`, or write {SCHEME}HOST:PORT/STORE"
+                f"(laila.Policy), give `policy`, or write {SCHEME}HOST:PORT/STORE"
             )
         return self.policy
 
@@ -251,7 +251,7 @@ def _dial(dialers: Iterable[Dialer]) -> None:
             time.sleep(0.002)
 
 
-def _node_named(policy: DefaultPolicy, node: str) -> Peer | OwnNode:
+def _node_named(policy: Policy, node: str) -> Peer | OwnNode:
     """Return the peer with this name or id, else the program's own node if it has it. Raises UnknownPeer."""
     try:
         peer = policy.communication.peers.named(node)

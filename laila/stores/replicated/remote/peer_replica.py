@@ -74,7 +74,7 @@ from laila.stores.replicated.remote.replica_messages import (
 from laila.stores.replicated.storage.merkle_tree import wrong_parts
 
 if TYPE_CHECKING:
-    from laila.peering.policy import DefaultPolicy
+    from laila.peering.policy import Policy
 
 T = TypeVar("T")
 
@@ -111,7 +111,7 @@ class _Torn(Exception):
 class OwnNode:
     """This program's own node, when a replica's address names it: its services are called without a link."""
 
-    def __init__(self, policy: DefaultPolicy) -> None:
+    def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self.global_id = policy.global_id
         self.communication = policy.communication
