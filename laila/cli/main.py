@@ -189,10 +189,10 @@ def renew(arguments: argparse.Namespace) -> None:
 
 def _secrets(arguments: argparse.Namespace) -> list[str]:
     """The cluster's secret, and the other accepted secrets. Raises BadConfig."""
-    from laila.common.secret import command_secret, read_further
+    from laila.common.secret import command_secret, read_optional_secret
 
     others = arguments.also_accept or os.environ.get("LAILA_ALSO_ACCEPT", "")
-    further = [read_further(Path(path.strip())) for path in others.split(",") if path.strip()]
+    further = [read_optional_secret(Path(path.strip())) for path in others.split(",") if path.strip()]
     found = list(
         dict.fromkeys([command_secret(arguments.secret_file), *(one for one in further if one is not None)])
     )

@@ -53,8 +53,8 @@ class Limits:
     """A ping is sent on a link after this time without received bytes."""
     dead_after: float = 6.0
     """A peer counts as lost after this time without received bytes."""
-    reconnect_first: float = 0.1
-    reconnect_most: float = 5.0
+    reconnect_min: float = 0.1
+    reconnect_max: float = 5.0
     linger: float = 60.0
     """How long a lost peer that had dialed this node stays listed, so that its proxy works again when it returns."""
     max_requests: int = 1024

@@ -27,7 +27,7 @@ from laila.errors import DeadlineExceeded, LabError, LinkError, PeerLost, Protoc
 MAX_LINE = 1 << 20
 """The longest line, in bytes, that a program beside a node may print."""
 STDOUT, STDERR = 1, 2
-LOOK = 0.2
+POLL_INTERVAL = 0.2
 """Seconds between two checks of a silent program."""
 _KEPT = 65536
 
@@ -44,7 +44,7 @@ class Output:
 class Program(abc.ABC):
     """A program that was started. One thread reads; the other methods may be called from any thread."""
 
-    deaf_after: ClassVar[float] = 10.0
+    write_timeout: ClassVar[float] = 10.0
     """Seconds after which `send` gives up a program that does not read."""
 
     def __init__(self, end: Callable[[], object] = lambda: None) -> None:
@@ -85,12 +85,12 @@ class Program(abc.ABC):
         self._end()
 
     @abc.abstractmethod
-    def cut(self) -> None:
+    def unblock(self) -> None:
         """Unblock the thread that reads."""
 
     def close(self) -> None:
-        """Free the connection to it, after `cut` or its end."""
-        self.cut()
+        """Free the connection to it, after `unblock` or its end."""
+        self.unblock()
 
 
 class LocalProgram(Program):
@@ -125,13 +125,13 @@ class LocalProgram(Program):
         outputs = ((STDOUT, self.process.stdout), (STDERR, self.process.stderr))
         self._outputs = {output.fileno(): (stream, output) for stream, output in outputs}
         self._open = set(self._outputs)
-        self._ending, self._cut = threading.Event(), threading.Event()
+        self._ending, self._unblocked = threading.Event(), threading.Event()
         self._stderr, self._held = self.process.stderr.fileno(), b""
         os.set_blocking(self._stdin.fileno(), False)
         os.set_blocking(self._stderr, False)
 
     def send(self, data: bytes) -> None:
-        rest, deadline = memoryview(data), time.monotonic() + self.deaf_after
+        rest, deadline = memoryview(data), time.monotonic() + self.write_timeout
         while rest:
             if self._ending.is_set():
                 raise BrokenPipeError
@@ -150,7 +150,7 @@ class LocalProgram(Program):
         if self._held:
             data, self._held = self._held, b""
             return STDOUT, data
-        while self._open and not self._cut.is_set():
+        while self._open and not self._unblocked.is_set():
             ended = self.process.poll() is not None  # checked first, so that its last output is read too
             ready = _ready(self._open, select.POLLIN)
             for number in sorted(ready, key=lambda number: -self._outputs[number][0]):  # stderr first
@@ -199,21 +199,21 @@ class LocalProgram(Program):
         with contextlib.suppress(*gone):
             os.killpg(self.process.pid, signal.SIGKILL)
 
-    def cut(self) -> None:
-        self._cut.set()
+    def unblock(self) -> None:
+        self._unblocked.set()
 
     def close(self) -> None:
-        self._cut.set()
+        self._unblocked.set()
         for _, output in self._outputs.values():
             output.close()
 
 
 def _ready(numbers: set[int], what: int) -> list[int]:
-    """The files that can be read or written, or have ended. Waits up to LOOK seconds."""
+    """The files that can be read or written, or have ended. Waits up to POLL_INTERVAL seconds."""
     poll = select.poll()
     for number in numbers:
         poll.register(number, what)
-    return [number for number, _ in poll.poll(LOOK * 1000)]
+    return [number for number, _ in poll.poll(POLL_INTERVAL * 1000)]
 
 
 class LineChannel:
@@ -235,7 +235,7 @@ class LineChannel:
             except TimeoutError:
                 self._over = True  # after half a line the program would understand no other
                 raise LabError(
-                    f"the program beside the node did not read for {self._program.deaf_after:g} s"
+                    f"the program beside the node did not read for {self._program.write_timeout:g} s"
                 ) from None
             except (OSError, ValueError) as error:
                 raise LabError("the program beside the node is gone") from error
@@ -272,7 +272,7 @@ class LineChannel:
             self._program.wait(1.0)
         held = self._reading.acquire(timeout=1.0)  # another thread may still read the last lines
         if not held:
-            self._program.cut()
+            self._program.unblock()
             held = self._reading.acquire(timeout=1.0)
         try:
             return self._program.code()
@@ -364,7 +364,7 @@ def started(program: Program, timeout: float = 20.0) -> Program:
     """Read the first line of a program that a supervisor starts, which says whether it runs. Returns the program.
     Raises LabError with the reason why it does not run.
     """
-    late = threading.Timer(timeout, program.cut)
+    late = threading.Timer(timeout, program.unblock)
     late.daemon = True
     late.start()
     said = {STDOUT: b"", STDERR: b""}
@@ -416,6 +416,6 @@ def run_to_end(program: Program, timeout: float, what: str) -> Output:
             raise DeadlineExceeded(f"waited {timeout:g} s for {what}")
         return Output(program.code(), b"".join(outputs[STDOUT]), b"".join(outputs[STDERR]))
     finally:
-        program.cut()
+        program.unblock()
         reader.join(1.0)
         program.close()

@@ -76,7 +76,7 @@ def check_secret(secret: object) -> str:
 
 def read_secret(path: Path) -> str:
     """Read the secret, one line, from `path`. Raises BadConfig with half a sentence that says what to do."""
-    secret = read_further(path)
+    secret = read_optional_secret(path)
     if secret is None:
         raise BadConfig(f"{path} is empty; fill it with `laila secret new > {path}`")
     return secret
@@ -99,7 +99,7 @@ def is_known(flag: str | None) -> bool:
     return bool(flag or os.environ.get("LAILA_SECRET_FILE")) or CONTAINER_SECRET.exists()
 
 
-def read_further(path: Path) -> str | None:
+def read_optional_secret(path: Path) -> str | None:
     """The secret in `path`, or None when the file is empty: it is kept for the next change of the secret."""
     text = read_text(path, "name a file made by `laila secret new > FILE`").strip()
     try:

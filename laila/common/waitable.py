@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 from laila.common.display import progress
 from laila.common.display.progress import Transfer
-from laila.common.display.prompt import Shown, Wrapper
+from laila.common.display.prompt import HtmlRepr, Wrapper
 
 
 class Status(Enum):
@@ -39,7 +39,7 @@ class _NoLock(contextlib.nullcontext[None]):
     release = acquire
 
 
-class Waitable(Wrapper, Shown):
+class Waitable(Wrapper, HtmlRepr):
     """What a future and a group of futures share: they are awaited, become tasks, and go to `concurrent.futures`."""
 
     __slots__ = ()

@@ -108,7 +108,7 @@ class PostgresService(ServedLockService):
         client_library("the postgresql lock service", "psycopg", "postgres")
         ttl, timeout = self.settings.ttl, self.settings.timeout
         self.sessions = PostgresSessions(
-            address, timeout=timeout, silence=ttl, most=IDLE, prepare=self._prepare
+            address, timeout=timeout, silence=ttl, max_idle=IDLE, prepare=self._prepare
         )
         self.server = self.sessions.server
         self._pooler_tested = False
@@ -119,7 +119,7 @@ class PostgresService(ServedLockService):
             self._test_pooler(session)
             self._pooler_tested = True
         milliseconds = str(int(self.settings.ttl * 1000))
-        session.ask(_SETTINGS, milliseconds, milliseconds, *map(str, keepalives(self.settings.ttl)))
+        session.execute(_SETTINGS, milliseconds, milliseconds, *map(str, keepalives(self.settings.ttl)))
 
     def _test_pooler(self, session: PostgresSession) -> None:
         """Refuse a pooler in transaction mode before the first lock, which might never be released there.
@@ -186,7 +186,7 @@ class PostgresService(ServedLockService):
             f"pg_advisory_lock{form}({number(row)}) IS NOT NULL",
             before=f"SET LOCAL lock_timeout = {milliseconds}; ",
             allowed=(TIMED_OUT,),
-            most=math.inf if left is None else left + self.settings.timeout,
+            timeout=math.inf if left is None else left + self.settings.timeout,
             stop=lambda: wait.given_up or self.closed,
         )
         self._require_open()
@@ -195,10 +195,10 @@ class PostgresService(ServedLockService):
     def _seal(self, session: PostgresSession, row: str, since: float, purpose: str) -> int:
         """Write the next token and the holder's record into the row; return the token."""
         values = (row, *told(self.node, since, purpose))
-        answer = session.ask(_SEAL, *values, allowed=(NO_TABLE,))
+        answer = session.execute(_SEAL, *values, allowed=(NO_TABLE,))
         if not answer.rows:
-            session.ask(_CREATE.format(number=number("laila_locks")))
-            answer = session.ask(_SEAL, *values)
+            session.execute(_CREATE.format(number=number("laila_locks")))
+            answer = session.execute(_SEAL, *values)
         return int(answer.rows[0][0])
 
     def _last(self, session: PostgresSession, row: str) -> int:
@@ -219,7 +219,7 @@ class PostgresService(ServedLockService):
 
 def _claim_backend(session: PostgresSession, timeout: float | None = None) -> int:
     """Mark the session's backend as its own, and return the backend's process id. Raises UnsuitableServerError."""
-    rows = session.read(_CLAIM, session.id, most=timeout)
+    rows = session.read(_CLAIM, session.id, timeout=timeout)
     if not rows:
         raise _shared_backend()
     return int(rows[0][1])
@@ -228,10 +228,10 @@ def _claim_backend(session: PostgresSession, timeout: float | None = None) -> in
 def _on_own_backend(session: PostgresSession, condition: str, before: str = "", **options: Any) -> bool:
     """Evaluate an SQL condition only on the backend that the session claimed. Raises UnsuitableServerError elsewhere.
 
-    `before` is SQL for the same transaction. `options` are those of `session.ask`; without an answer it is false.
+    `before` is SQL for the same transaction. `options` are those of `session.execute`; without an answer it is false.
     """
     sql = f"{before}SELECT CASE WHEN {_CLAIMED_BY} = '{session.id}' THEN {condition} END"
-    rows = session.ask(sql, **options).rows
+    rows = session.execute(sql, **options).rows
     if rows == [(None,)]:
         raise _shared_backend()
     return rows == [(True,)]
@@ -263,7 +263,7 @@ class PostgresHold(Hold):
             if self._once.locked():  # the session may serve another hold by now
                 return "it was released"
             try:
-                answer = self._session.ask(
+                answer = self._session.execute(
                     f"SELECT {_CLAIMED_BY}, (SELECT token FROM laila_locks WHERE name = $1)",  # noqa: S608  # no values
                     self._lock.place,
                     allowed=(NO_TABLE,),
@@ -289,4 +289,4 @@ class PostgresHold(Hold):
                 )
             except (Failed, UnsuitableServerError):
                 session.broken = True
-        self._service.sessions.back(session)
+        self._service.sessions.release(session)

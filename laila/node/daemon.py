@@ -20,7 +20,7 @@ from secrets import token_hex
 from typing import TYPE_CHECKING, Any
 
 from laila.common import startup
-from laila.common.secret import exposure, read_further, read_secret
+from laila.common.secret import exposure, read_optional_secret, read_secret
 from laila.errors import LailaError, StorageError
 from laila.node import logs
 from laila.node.config import NodeConfig, strangers
@@ -51,7 +51,7 @@ def _read_secrets(config: NodeConfig) -> tuple[str, ...]:
     with _blamed(config, "secret_file"):
         own = read_secret(config.secret_file)
     with _blamed(config, "also_accept"):
-        return own, *filter(None, map(read_further, config.also_accept))
+        return own, *filter(None, map(read_optional_secret, config.also_accept))
 
 
 @contextlib.contextmanager

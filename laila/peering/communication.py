@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from laila.codec import Encoded
 from laila.common.buffers import ReceiveBudget, private
-from laila.common.display.prompt import Listed
+from laila.common.display.prompt import Completable
 from laila.common.host_port import split_address
 from laila.common.limits import Limits
 from laila.common.mutex import new_mutex
@@ -46,7 +46,7 @@ from laila.peering.transport.identity import Identity
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState, finish_calls
 from laila.peering.transport.reactor import Reactor
-from laila.peering.transport.tcp import ContextCache, Listener, Acceptor, check_address
+from laila.peering.transport.tcp import Acceptor, ContextCache, Listener, check_address
 from laila.peering.wire.messages import Hello
 from laila.pools.pool_registry import PoolRegistry
 from laila.version import VERSION
@@ -64,11 +64,13 @@ _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueD
 def _split_uri(uri: str, example: str, *, any_port: bool = False) -> tuple[str, int]:
     scheme, _, address = uri.rpartition("://")
     if scheme not in ("", "tcp", "tls", "ws", "wss"):
-        raise BadConfig(f"laila has one kind of link, TCP with mutual TLS; write tcp://host:port, not {scheme}://")
+        raise BadConfig(
+            f"laila has one kind of link, TCP with mutual TLS; write tcp://host:port, not {scheme}://"
+        )
     return split_address(address.removesuffix("/"), example, any_port=any_port)
 
 
-class Communication(Listed):
+class Communication(Completable):
     """All links of one node. `laila.communication` is that of the active policy."""
 
     _unlisted = (
@@ -82,7 +84,7 @@ class Communication(Listed):
         name: str,
         memory: PoolRegistry,
         limits: Limits,
-        lanes: Callable[[], KeyedExecutor],
+        executor: Callable[[], KeyedExecutor],
     ) -> None:
         self.identity = identity
         self.name = name
@@ -94,7 +96,7 @@ class Communication(Listed):
         self.peers = PeerTable(identity.node_id, name, lambda peer_id: Peer(self, peer_id))
         self.instance = secrets.token_hex(8)
         self._memory = memory
-        self._lanes = lanes
+        self._executor = executor
         answers = AnswerBudget(limits)
         self._server = RequestHandler(
             name,
@@ -102,7 +104,7 @@ class Communication(Listed):
             self.access,
             limits,
             self.stats,
-            lanes,
+            executor,
             self.services,
             answers,
             self.peers,
@@ -381,7 +383,7 @@ class Communication(Listed):
 
         future.driver = None  # a worker thread completes the future, so its caller need not read the link
         try:
-            self._lanes().submit(work)
+            self._executor().submit(work)
         except Closed:  # the program is ending: there are no more workers
             work()
         except LailaError as error:
@@ -419,7 +421,7 @@ class Communication(Listed):
         if loser is not None:
             loser.step_aside()
         if loser is not link:
-            self.events.tell("link_up", **peer.info().as_dict())
+            self.events.emit("link_up", **peer.info().as_dict())
 
     def may_part(self, link: Link) -> bool:
         return self.peers.may_part(link)
@@ -432,7 +434,7 @@ class Communication(Listed):
         if not shaken:
             if not (link.dialed or isinstance(error, SelfPeer)):
                 self.stats.refused[link.reason] += 1
-                self.events.tell("refused", address=link.address, reason=link.reason, error=error.message)
+                self.events.emit("refused", address=link.address, reason=link.reason, error=error.message)
         else:
             self.stats.links_lost += 1
             self._peer_lost(link, error)
@@ -443,7 +445,7 @@ class Communication(Listed):
         peer = self.peers.detach(link, kept=self._is_kept(link.peer_id))
         if peer is None:
             return
-        self.events.tell("link_lost", **peer.info().as_dict(), reason=link.reason, error=error.message)
+        self.events.emit("link_lost", **peer.info().as_dict(), reason=link.reason, error=error.message)
         if not self._closed:
             for dialer in self.dialers:
                 if dialer.peer_id == link.peer_id:

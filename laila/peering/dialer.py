@@ -28,7 +28,7 @@ _AGAIN = 5
 _REDIAL = 0.1
 """Minimum seconds between a failed attempt and one that a caller asks for."""
 _RARER = 6
-"""The longest pause for an address that leads to this node, as a multiple of `reconnect_most`."""
+"""The longest pause for an address that leads to this node, as a multiple of `reconnect_max`."""
 _DROPPED = {"closed", "broken"}
 """Reasons for the end of a link that do not show an error of this node."""
 
@@ -84,7 +84,7 @@ class Dialer:
         self._first = first
         self._drops = 0
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
-        self._pause = communication.limits.reconnect_first
+        self._pause = communication.limits.reconnect_min
         self._up_at = 0.0
         self._failed_at = 0.0
         communication.reactor.call_soon(self._attempt)
@@ -194,7 +194,7 @@ class Dialer:
             self.state = DialerState.UP  # the peer has another link
             return
         if shaken and time.monotonic() - self._up_at > _STEADY:
-            self._pause = self._communication.limits.reconnect_first
+            self._pause = self._communication.limits.reconnect_min
         self._failed(error)
 
     def _failed(self, error: LailaError) -> None:
@@ -211,12 +211,12 @@ class Dialer:
         is_self = isinstance(error, SelfPeer) or (was_self and isinstance(error, Unreachable))
         self.state = DialerState.SELF if is_self and not self.peer_id else DialerState.WAITING
         if not (was_self and is_self):
-            self._communication.events.tell(
+            self._communication.events.emit(
                 "dial_failed", address=self.address, kind=type(error).__name__, error=error.message
             )
         pause = self._pause * random.uniform(0.5, 1.5)  # noqa: S311  # jitter, not a secret
         self._attempt_later(pause)
-        longest = self._communication.limits.reconnect_most
+        longest = self._communication.limits.reconnect_max
         self._pause = min(longest * _RARER if self.state is DialerState.SELF else longest, self._pause * 2)
 
     def _attempt_later(self, seconds: float) -> None:

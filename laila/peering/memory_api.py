@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
-from laila.common.display.prompt import Shown
+from laila.common.display.prompt import HtmlRepr
 from laila.common.ids import EVOLUTION, MEMBERS, nickname_id, split_reference
 from laila.entries import Entry, Kind
 from laila.errors import BadValue, LailaError, UnsupportedType
@@ -59,7 +59,7 @@ class Target(Spellings, total=False):
     policy: MemoryApi | str | None
 
 
-class MemoryApi(Shown, ABC):
+class MemoryApi(HtmlRepr, ABC):
     """The operations on a memory, of this process or of another node.
 
     `pool` is a nickname, an id, or a pool object of this process; by default the pool "alpha". `policy` is a policy or

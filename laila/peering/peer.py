@@ -12,7 +12,7 @@ from typing import Any, NoReturn, Protocol
 
 from laila.codec import Buffer, Encoded
 from laila.common.display.formatting import plain, size
-from laila.common.display.prompt import Facts, Shown
+from laila.common.display.prompt import Facts, HtmlRepr
 from laila.common.ids import has_name, ids_meant
 from laila.common.limits import Limits
 from laila.common.mutex import new_mutex
@@ -81,7 +81,7 @@ class LinkInfo:
 
 
 _DUPLICATE_GRACE = 5.0
-Listener = Callable[[str, dict[str, Any]], object]
+Subscriber = Callable[[str, dict[str, Any]], object]
 
 
 class Events:
@@ -93,25 +93,25 @@ class Events:
     """
 
     def __init__(self) -> None:
-        self._listeners: list[Listener] = []
+        self._subscribers: list[Subscriber] = []
 
-    def subscribe(self, listener: Listener) -> None:
-        self._listeners.append(listener)
+    def subscribe(self, subscriber: Subscriber) -> None:
+        self._subscribers.append(subscriber)
 
     def crashed(self, error: BaseException) -> None:
         """Report an unexpected error in the I/O thread, which continues. Without a subscriber it goes to stderr."""
         trace = "".join(traceback.format_exception(error))
-        if not self.tell("crashed", error=trace):
+        if not self.emit("crashed", error=trace):
             sys.stderr.write(f"laila: an unexpected error in the I/O thread\n{trace}")
 
-    def tell(self, event: str, /, **fields: Any) -> bool:
+    def emit(self, event: str, /, **fields: Any) -> bool:
         """Call the subscribers. Return whether there are any."""
-        for listener in self._listeners:
+        for subscriber in self._subscribers:
             try:
-                listener(event, fields)
+                subscriber(event, fields)
             except Exception as error:  # an error in a listener must not stop the links
                 sys.excepthook(type(error), error, error.__traceback__)
-        return bool(self._listeners)
+        return bool(self._subscribers)
 
 
 class RemoteMemory(MemoryApi):
@@ -187,7 +187,7 @@ class RemoteMemory(MemoryApi):
             answer: ServiceAnswer = future.wait(timeout)
         finally:
             future.abandon()
-        return dict(answer.words)
+        return dict(answer.fields)
 
     def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
         """Ask a service and return a future of a `ServiceAnswer`. `buffers` are sent without a copy and must not
@@ -333,7 +333,7 @@ class RelayedPeer(RemoteMemory):
         return {"target": self.target, "through": self.via.name or self.via.global_id}
 
 
-class PeerTable(Mapping[str, Peer], Shown):
+class PeerTable(Mapping[str, Peer], HtmlRepr):
     """Peers by id, in the order in which they connected. Only `Communication` changes the table.
 
     When both nodes dial at once there are two links. Both nodes decide by the same rule, without a message: the link
@@ -483,4 +483,4 @@ class PeerTable(Mapping[str, Peer], Shown):
     def _tables(self) -> dict[str, list[Facts]]:
         return {"peers": [peer._facts() for peer in list(self._peers.values())]}
 
-    __repr__ = Shown._as_table
+    __repr__ = HtmlRepr._as_table

@@ -56,7 +56,7 @@ class Policy(MemoryApi, Closable):
     the first start; without it the node has a new identity at each start. `limits`: see `Limits`.
     """
 
-    _unlisted = "abandon lanes owns"
+    _unlisted = "abandon executor owns"
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class Policy(MemoryApi, Closable):
         self._identity_dir = identity_dir
         self._identity: Identity | None = None
         self._communication: Communication | None = None
-        self._lanes: KeyedExecutor | None = None
+        self._executor: KeyedExecutor | None = None
         self._worker_calls = _WorkerCalls()
         self._making = unlocked_in_child(threading.RLock())
         self._closed = ""
@@ -116,7 +116,7 @@ class Policy(MemoryApi, Closable):
                 from laila.peering.communication import Communication
 
                 self._communication = Communication(
-                    self.identity, self.name, self.memory, self.limits, self.lanes
+                    self.identity, self.name, self.memory, self.limits, self.executor
                 )
                 _stop_at_exit(self._communication)
             return self._communication
@@ -155,9 +155,7 @@ class Policy(MemoryApi, Closable):
     def uuid(self, value: str) -> None:
         if self._communication is not None:
             raise BadValue(f"{_OWN_ID}; give it a name when you make it: Policy(name=…)")
-        warnings.warn(
-            f"{_OWN_ID}; this value is its name instead, as with Policy(name=…)", stacklevel=2
-        )
+        warnings.warn(f"{_OWN_ID}; this value is its name instead, as with Policy(name=…)", stacklevel=2)
         self.name = str(value)
 
     @property
@@ -177,20 +175,22 @@ class Policy(MemoryApi, Closable):
         advertise: str | None = None,
     ) -> Listener:
         """Accept peers at `host:port`, as `laila.listen` does for the active policy."""
-        return self.communication.listen(address, secret, also_accept=also_accept, allow=allow, advertise=advertise)
+        return self.communication.listen(
+            address, secret, also_accept=also_accept, allow=allow, advertise=advertise
+        )
 
     def add_peer(self, uri: str, secret: str, *, timeout: float | None = None) -> str:
         """Connect to the node at `host:port` and return its id, as `laila.add_peer` does for the active policy."""
         return self.communication.add_peer(uri, secret, timeout=timeout)
 
-    def lanes(self) -> KeyedExecutor:
+    def executor(self) -> KeyedExecutor:
         """Worker threads for pools that wait for a disk or a network, started at the first use."""
         with self._making:
-            if self._lanes is None:
+            if self._executor is None:
                 from laila.peering.keyed_executor import KeyedExecutor
 
-                self._lanes = KeyedExecutor(self.limits.workers, self.name)
-            return self._lanes
+                self._executor = KeyedExecutor(self.limits.workers, self.name)
+            return self._executor
 
     def close(self, grace: float | None = None) -> None:
         """Close links, pools and threads. Waits at most `grace` seconds for calls in flight on links, also those of
@@ -209,8 +209,8 @@ class Policy(MemoryApi, Closable):
                 _active = _policies[0] if _policies else None
         if self._communication is not None:
             self._communication.stop(grace)
-        if self._lanes is not None:
-            self._lanes.close()
+        if self._executor is not None:
+            self._executor.close()
         self.memory.close()
 
     terminate = close
@@ -286,7 +286,7 @@ class Policy(MemoryApi, Closable):
             grouped = store.commits_groups and future.op is Opcode.MEMORIZE and len(keys) == 1
             put = Put(store, future.ids[0], arguments[1][0], future.stored) if grouped else None
             future.driver = self._worker_calls
-            self.lanes().submit(lambda: self._run(future, store, nickname, arguments), keys, put)
+            self.executor().submit(lambda: self._run(future, store, nickname, arguments), keys, put)
         else:
             self._run(future, store, nickname, arguments)
 

@@ -68,7 +68,7 @@ class RequestHandler:
     access: AccessRules
     limits: Limits
     stats: Stats
-    lanes: Callable[[], KeyedExecutor]
+    executor: Callable[[], KeyedExecutor]
     services: Services
     answers: AnswerBudget
     peers: PeerTable
@@ -147,7 +147,7 @@ class RequestHandler:
                 work = self._invocation(_caller(link, route), name, arguments, buffers)
                 work = _while_awaited(link, request_id, work)
                 # An error of any kind is sent to the caller, which would wait for ever without it.
-                self.services.lanes.submit(
+                self.services.executor.submit(
                     partial(self._run, link, request_id, op, work, started, BaseException)
                 )
                 return
@@ -163,7 +163,7 @@ class RequestHandler:
                     run = partial(self._run, link, request_id, op, started=started, reported=Exception)
                     grouped = pool.commits_groups and op is MEMORIZE and len(keys) == 1
                     put = _put(pool, arguments, buffers, run) if grouped else None
-                    self.lanes().submit(partial(run, work), keys, put)
+                    self.executor().submit(partial(run, work), keys, put)
                     return
                 envelope, out = self._answer(op, pool, nickname, arguments, buffers)
         except Exception as error:  # the caller gets the error
@@ -259,7 +259,7 @@ def _while_awaited(link: Multiplexer, request_id: int, work: Callable[[], Out]) 
 
 def _invoked(handler: Handler, asker: Caller, question: dict[str, Any], buffers: Sequence[Buffer]) -> Out:
     answer = handler(asker, question, buffers)
-    words, out = (answer.words, answer.buffers) if isinstance(answer, ServiceAnswer) else (answer, ())
+    words, out = (answer.fields, answer.buffers) if isinstance(answer, ServiceAnswer) else (answer, ())
     return pack(dict(words)), out
 
 

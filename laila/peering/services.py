@@ -32,7 +32,7 @@ _CACHE = 4096
 WORKERS = 16
 """Threads that answer requests; further requests wait."""
 
-PATIENCE = 5.0
+CLOSE_TIMEOUT = 5.0
 """Seconds that `close` waits for answers, so that a service that hangs on a dead volume does not stop a node from
 closing.
 """
@@ -117,7 +117,7 @@ class Services:
     def __init__(self, name: str) -> None:
         self._handlers: dict[str, Handler] = {}
         self._lock = new_mutex()
-        self.lanes = KeyedExecutor(WORKERS, f"{name}-services")
+        self.executor = KeyedExecutor(WORKERS, f"{name}-services")
         """The threads that answer requests."""
 
     def offer(self, name: str, handler: Handler) -> None:
@@ -142,5 +142,5 @@ class Services:
         return handler
 
     def close(self) -> None:
-        """Refuse new requests, and wait for running ones, `PATIENCE` seconds at most."""
-        self.lanes.close(PATIENCE)
+        """Refuse new requests, and wait for running ones, `CLOSE_TIMEOUT` seconds at most."""
+        self.executor.close(CLOSE_TIMEOUT)

@@ -31,7 +31,7 @@ from laila.codec import Encoded
 from laila.common.buffers import readonly
 from laila.common.closable import Closable
 from laila.common.display.formatting import size
-from laila.common.display.prompt import Facts, Shown
+from laila.common.display.prompt import Facts, HtmlRepr
 from laila.common.ids import split_reference
 from laila.common.system.forks import unlocked_in_child
 from laila.common.system.home import expanded
@@ -93,7 +93,7 @@ def chosen_path(path: str | os.PathLike[str] | None, nickname: str | None, suffi
     return home / "laila" / "pools" / f"{nickname}{suffix}"
 
 
-class Pool(Shown, Closable):
+class Pool(HtmlRepr, Closable):
     """A store of entries by key.
 
     `pool[key] = value` stores a value or an Entry, `pool[key]` returns the payload. `get` and `put` transfer encoded

@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from types import MappingProxyType
 from typing import NamedTuple
 
-from laila.common.display.prompt import Facts, Shown
+from laila.common.display.prompt import Facts, HtmlRepr
 from laila.errors import BadValue, Closed, UnknownPool
 from laila.pools.base import Pool
 from laila.pools.memory import MemoryPool
@@ -33,7 +33,7 @@ class PoolRouter(NamedTuple):
     pools_nicknames: Mapping[str, str]
 
 
-class PoolRegistry(Shown):
+class PoolRegistry(HtmlRepr):
     """Pools by nickname. Thread-safe.
 
     >>> registry = PoolRegistry()
@@ -151,7 +151,7 @@ class PoolRegistry(Shown):
     def _tables(self) -> dict[str, list[Facts]]:
         return {"pools": [{"nickname": name, **pool._facts()} for name, pool in self._pools.items()]}
 
-    __repr__ = Shown._as_table
+    __repr__ = HtmlRepr._as_table
 
 
 def _checked(nickname: str) -> str:

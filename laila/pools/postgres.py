@@ -142,12 +142,12 @@ class PostgresPool(ServerPool):
         """
         pool, content = self.name, row.content
         values = (pool, row.id, row.key, row.digest, len(content), content[:CHUNK])
-        if not session.ask(sql, *values, *expected).changed:
+        if not session.execute(sql, *values, *expected).changed:
             return False
         if sql != _INSERT_OR_KEEP:  # a new row has no chunks
-            session.ask(_DROP_CHUNKS, pool, row.id)
+            session.execute(_DROP_CHUNKS, pool, row.id)
         for number, at in enumerate(range(CHUNK, len(content), CHUNK), 1):
-            session.ask(_ADD_CHUNK, pool, row.id, number, content[at : at + CHUNK])
+            session.execute(_ADD_CHUNK, pool, row.id, number, content[at : at + CHUNK])
         return True
 
     def _remove(self, keys: list[bytes]) -> int:
@@ -155,7 +155,7 @@ class PostgresPool(ServerPool):
 
         def remove(session: PostgresSession) -> int:
             return sum(
-                session.ask("DELETE FROM laila_records WHERE pool = $1 AND id = $2", pool, each).changed
+                session.execute("DELETE FROM laila_records WHERE pool = $1 AND id = $2", pool, each).changed
                 for each in sorted(map(_id, keys))
             )
 
@@ -163,7 +163,7 @@ class PostgresPool(ServerPool):
 
     def empty(self) -> None:
         drop = "DELETE FROM laila_records WHERE pool = $1"
-        self._change("delete", lambda session: session.ask(drop, self.name))
+        self._change("delete", lambda session: session.execute(drop, self.name))
 
     def _all_keys(self) -> Iterator[str]:
         rows = self._look("list", "SELECT key FROM laila_records WHERE pool = $1", self.name)
@@ -220,10 +220,10 @@ class PostgresPool(ServerPool):
     def _whole(self, session: PostgresSession, key: bytes) -> Encoded | None:
         """Return an entry of several rows, all from one snapshot; None when it was deleted meanwhile."""
         pool, id_ = self.name, _id(key)
-        session.ask("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+        session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         rows = session.read(_FIRST_CHUNK, pool, id_)
         if not rows:
-            session.ask("COMMIT")
+            session.execute("COMMIT")
             return None
         size, content, total = rows[0]
         damaged = Corrupt(f"{self._place(key)} is damaged: some of its chunks are missing")
@@ -240,7 +240,7 @@ class PostgresPool(ServerPool):
                 raise damaged
             whole[at : at + len(rows[0][0])] = rows[0][0]
             at, number = at + len(rows[0][0]), number + 1
-        session.ask("COMMIT")
+        session.execute("COMMIT")
         return unpack(whole, key, self._place(key))
 
     # -- transactions ------------------------------------------------------------------------------------
@@ -259,10 +259,10 @@ class PostgresPool(ServerPool):
         self._prepare()
 
         def transaction(session: PostgresSession) -> Result:
-            session.ask("BEGIN ISOLATION LEVEL READ COMMITTED")
-            _require_fsync(session.ask(_DURABILITY).rows)
+            session.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+            _require_fsync(session.execute(_DURABILITY).rows)
             result = operation(session)
-            session.ask("COMMIT")
+            session.execute("COMMIT")
             return result
 
         return self._use(doing, transaction, repeatable=repeatable)
@@ -309,7 +309,7 @@ def _require_fsync(rows: list[tuple[Any, ...]]) -> None:
 
 def _create_tables(session: PostgresSession) -> None:
     if not session.read("SELECT 1::bigint WHERE to_regclass('laila_chunks') IS NOT NULL"):
-        session.ask(f"BEGIN; {_SCHEMA}; COMMIT")
+        session.execute(f"BEGIN; {_SCHEMA}; COMMIT")
 
 
 def _reason(failed: Failed) -> str:

@@ -65,7 +65,7 @@ def test_who_is_ended_has_no_child_left(opened: Open) -> None:
 
 
 def test_a_program_that_does_not_read_is_given_up(opened: Open, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LocalProgram, "deaf_after", 0.5)
+    monkeypatch.setattr(LocalProgram, "write_timeout", 0.5)
     client = RemoteClient(opened("import time; time.sleep(60)"), "east")
     outcome = client.call("write", timeout=1.0, value="x" * 500_000)
     assert (outcome.error, client.gone) == ("ClientGone", True)

@@ -87,7 +87,7 @@ class TestPostgresLock(ServedLock):
     def test_a_lock_that_was_taken_away_and_given_to_another_is_lost(self, service, another, raw):
         """Where somebody else has a later token, the hold is lost, whatever its own connection believes."""
         hold = service.lock("a").acquire(0)
-        hold._session.ask("SELECT pg_advisory_unlock_all()")
+        hold._session.execute("SELECT pg_advisory_unlock_all()")
         with another.lock("a").acquire(SOON):
             assert "another client" in hold.loss
 

@@ -72,8 +72,8 @@ def test_thousand_refusals_are_one_line(stream: io.StringIO) -> None:
     events = Events()
     watch = LinkLog(events)
     for number in range(1000):
-        events.tell("refused", address=f"10.0.0.1:{number}", reason="crowded", error="too many")
-    events.tell("refused", address="10.0.0.1:1", reason="SelfPeer", error="me")
+        events.emit("refused", address=f"10.0.0.1:{number}", reason="crowded", error="too many")
+    events.emit("refused", address="10.0.0.1:1", reason="SelfPeer", error="me")
     watch.turn()
     watch.turn()
     (line,) = lines(stream)
@@ -90,8 +90,8 @@ def test_dialer_that_fails_again_for_the_same_reason_is_silent(stream: io.String
     events = Events()
     watch = LinkLog(events)
     for reason in ("refused", "refused", "no route", "no route", "refused"):
-        events.tell("dial_failed", address="n2:7400", kind="Unreachable", error=reason)
-    events.tell("dial_failed", address="n1:7400", kind="SelfPeer", error="this is me")
+        events.emit("dial_failed", address="n2:7400", kind="Unreachable", error=reason)
+    events.emit("dial_failed", address="n1:7400", kind="SelfPeer", error="this is me")
     watch.turn()
     told = [(line["event"], line.get("error")) for line in lines(stream)]
     assert told == [

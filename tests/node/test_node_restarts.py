@@ -41,7 +41,7 @@ def text(store: ReplicatedStore, name: str) -> str:
 @pytest.fixture
 def program() -> Iterator[DefaultPolicy]:
     """A program whose dialers, left alone, would not dial a second time during a test."""
-    with DefaultPolicy(name="program", limits=Limits(reconnect_first=3600, reconnect_most=3600)) as policy:
+    with DefaultPolicy(name="program", limits=Limits(reconnect_min=3600, reconnect_max=3600)) as policy:
         yield policy
 
 

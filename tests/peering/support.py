@@ -13,9 +13,7 @@ from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtoc
 
 SECRET = "4f1c9a7e0b2d4c8f9e3a6b5d7c1f0e2a"  # noqa: S105  of nodes that live for seconds
 OTHER_SECRET = "a2e0f1c7d5b6a3e9f8c4d2b0e7a9c1f4"  # noqa: S105  as above
-FAST = Limits(
-    ping_interval=0.2, dead_after=20.0, connect_timeout=10.0, reconnect_first=0.05, reconnect_most=0.3
-)
+FAST = Limits(ping_interval=0.2, dead_after=20.0, connect_timeout=10.0, reconnect_min=0.05, reconnect_max=0.3)
 IMPATIENT = replace(FAST, dead_after=2.0)
 """Only for tests of silence: on a busy machine a living peer may get no processor for 2 s."""
 
@@ -25,7 +23,7 @@ from laila.common.limits import Limits
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.pools import SqlitePool
 secret, port, state, durable = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4]
-limits = Limits(ping_interval=0.2, dead_after=float(sys.argv[5]), reconnect_first=0.05, reconnect_most=0.3)
+limits = Limits(ping_interval=0.2, dead_after=float(sys.argv[5]), reconnect_min=0.05, reconnect_max=0.3)
 policy = DefaultPolicy(name="child", identity_dir=state or None, limits=limits)
 policy.memory.extend(DefaultPool(), "store")
 if durable:

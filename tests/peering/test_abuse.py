@@ -284,7 +284,7 @@ def test_a_peer_that_answers_rubbish() -> None:
     ]
     identity = Identity.ephemeral()
     context = make_context(identity, SECRET, server=True)
-    once = Limits(reconnect_first=600.0, reconnect_most=600.0)  # who dials again takes the next one's answer
+    once = Limits(reconnect_min=600.0, reconnect_max=600.0)  # who dials again takes the next one's answer
     with socket.create_server(("127.0.0.1", 0)) as server, DefaultPolicy(limits=once) as policy:
         port = server.getsockname()[1]
 

@@ -12,7 +12,7 @@ from laila.peering.keyed_executor import KeyedExecutor
 
 
 @pytest.fixture
-def lanes() -> Iterator[KeyedExecutor]:
+def executor() -> Iterator[KeyedExecutor]:
     found = KeyedExecutor(4, "test")
     yield found
     found.close(10.0)
@@ -28,7 +28,7 @@ def no_threads(patch: pytest.MonkeyPatch) -> None:
 
 
 def test_who_is_there_does_it_all_when_no_more_can_be_started(
-    lanes: KeyedExecutor, monkeypatch: pytest.MonkeyPatch
+    executor: KeyedExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on, all_done = threading.Event(), threading.Event(), threading.Event()
     done: list[int] = []
@@ -37,36 +37,36 @@ def test_who_is_there_does_it_all_when_no_more_can_be_started(
         begun.set()
         go_on.wait(60)
 
-    lanes.submit(first)
+    executor.submit(first)
     assert begun.wait(60)
     no_threads(monkeypatch)
     for number in range(20):
-        lanes.submit(lambda number=number: done.append(number), ["key"])  # type: ignore[misc]
-    lanes.submit(all_done.set)
+        executor.submit(lambda number=number: done.append(number), ["key"])  # type: ignore[misc]
+    executor.submit(all_done.set)
     assert not done
     go_on.set()
     assert all_done.wait(60)
-    lanes.close(10.0)
+    executor.close(10.0)
     assert done == list(range(20))
 
 
 def test_without_any_worker_it_is_refused_and_never_done(
-    lanes: KeyedExecutor, monkeypatch: pytest.MonkeyPatch
+    executor: KeyedExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []
     no_threads(monkeypatch)
     for _ in range(3):
         with pytest.raises(Busy, match="can't start new thread; ask again"):
-            lanes.submit(lambda: done.append("refused"), ["key"])
+            executor.submit(lambda: done.append("refused"), ["key"])
     monkeypatch.undo()
     later = threading.Event()
-    lanes.submit(lambda: (done.append("taken"), later.set()), ["key"])
+    executor.submit(lambda: (done.append("taken"), later.set()), ["key"])
     assert later.wait(60)
-    lanes.close(10.0)
+    executor.close(10.0)
     assert done == ["taken"]
 
 
-def test_who_is_closed_takes_no_more(lanes: KeyedExecutor) -> None:
-    lanes.close()
+def test_who_is_closed_takes_no_more(executor: KeyedExecutor) -> None:
+    executor.close()
     with pytest.raises(Closed):
-        lanes.submit(lambda: None)
+        executor.submit(lambda: None)

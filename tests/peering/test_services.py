@@ -103,5 +103,5 @@ def test_buffers_travel_beside_the_words_both_ways_and_through_a_relay() -> None
         middle.communication.add_tcpip_peer("127.0.0.1", far_door.port, SECRET)
         via = near.peers[near.communication.add_tcpip_peer("127.0.0.1", door.port, SECRET)]
         answer = via.at("far").invoke("turn", {}, [b"abc", big]).wait(60)
-        assert answer.words == {"count": 2}
+        assert answer.fields == {"count": 2}
         assert [bytes(buffer) for buffer in answer.buffers] == [b"cba", big[::-1]]

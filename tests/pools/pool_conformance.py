@@ -16,8 +16,8 @@ from writer import count_up
 from laila import errors
 from laila.codec import Encoded
 from laila.entries import constant
-from laila.manifests import Manifest
 from laila.macros.defaults import DefaultPolicy
+from laila.manifests import Manifest
 from laila.pools import MemoryPool, Pool
 from tests.support.effort import amount
 

@@ -80,7 +80,7 @@ def busy(node: DefaultPolicy) -> Iterator[None]:
     """Keep all workers of a node busy during the block, so that its calls have to wait."""
     go_on = threading.Event()
     for _ in range(node.limits.workers):
-        node.lanes().submit(lambda: go_on.wait(60))
+        node.executor().submit(lambda: go_on.wait(60))
     try:
         yield
     finally:
@@ -291,7 +291,7 @@ def test_a_put_that_is_interrupted_while_it_begins_a_group_is_stored(
 
     with serving(pool) as (node, _):
         with busy(node), monkeypatch.context() as patch:
-            patch.setattr(node.lanes()._workers._executor, "_adjust_thread_count", interrupt)
+            patch.setattr(node.executor()._workers._executor, "_adjust_thread_count", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 node.memorize(entries("new")[0], pool_nickname="disk")
         assert node.remember(nickname=KEYS[0], pool_nickname="disk").wait(30).data == "new"
@@ -314,7 +314,7 @@ def test_groups_are_committed_when_the_program_ends(
     with serving(pool) as (node, _):
         with busy(node):
             futures = [node.memorize(entry, pool_nickname="disk") for entry in entries("new")]
-            node.lanes()._workers._executor.shutdown(wait=False)
+            node.executor()._workers._executor.shutdown(wait=False)
         FutureGroup(futures).wait(60)
         assert values(pool) == ["new"] * COUNT
 

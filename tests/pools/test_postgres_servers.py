@@ -93,7 +93,7 @@ def test_each_commit_is_synchronous_behind_a_pooler(
         with PostgresPool(pooler.at(pool="pooled")) as pool:
             pool["k"] = 1
             assert pool["k"] == 1
-            assert pool._change("write", lambda session: session.ask("SHOW synchronous_commit")).rows == [
+            assert pool._change("write", lambda session: session.execute("SHOW synchronous_commit")).rows == [
                 (used,)
             ]
     finally:

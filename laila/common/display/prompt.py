@@ -14,7 +14,7 @@ MAX_ROWS = 50
 """Rows of a table that are shown."""
 
 
-class Listed:
+class Completable:
     """`dir`, and so tab completion, gives only the names that are meant for users.
 
     Special names such as `__getitem__` stay: completers hide them, and `MagicMock(spec=pool)` needs them.
@@ -27,7 +27,7 @@ class Listed:
     def __dir__(self) -> list[str]:
         # Without jedi, IPython adds the names of the class to these, and then asks this function.
         if (generics := sys.modules.get("IPython.utils.generics")) is not None:
-            generics.complete_object.register(Listed, _complete)
+            generics.complete_object.register(Completable, _complete)
         kind = type(self)
         hidden = {name for base in kind.__mro__ for name in vars(base).get("_unlisted", "").split()}
         return [
@@ -38,11 +38,11 @@ class Listed:
         ]
 
 
-def _complete(listed: Listed, offered: list[str]) -> list[str]:
+def _complete(listed: Completable, offered: list[str]) -> list[str]:
     return dir(listed)
 
 
-class Shown(Listed):
+class HtmlRepr(Completable):
     """Notebooks show the object's facts and tables. To find them, a subclass must not wait or change anything."""
 
     __slots__ = ()
@@ -83,7 +83,7 @@ def cells(rows: Sequence[Facts]) -> list[list[str]]:
 # ---- objects that are taken for their value ----
 
 
-class Wrapper(Listed):
+class Wrapper(Completable):
     """An object that has a value in `.data`. Using it as if it were that value raises an error that says so."""
 
     __slots__ = ()

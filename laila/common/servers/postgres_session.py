@@ -145,13 +145,13 @@ class PostgresSession:
         return self._pg.backend_pid
 
     def read(self, sql: str, *values: str | bytes | int, **options: Any) -> list[tuple[Any, ...]]:
-        """Return the rows of a SELECT whose first column is never null. `options` are those of `ask`.
+        """Return the rows of a SELECT whose first column is never null. `options` are those of `execute`.
 
         Raises UnsuitableServerError if a standby answered.
         """
         # One statement, because a proxy chooses the server for each. The join gives a row even if `sql` gives none.
         checked = f"SELECT * FROM pg_is_in_recovery() AS standby LEFT JOIN ({sql}) AS result ON true"  # noqa: S608 - ours
-        rows = self.ask(checked, *values, **options).rows
+        rows = self.execute(checked, *values, **options).rows
         if rows and rows[0][0]:
             raise UnsuitableServerError(
                 "a standby answered, and its data may be stale",
@@ -160,17 +160,17 @@ class PostgresSession:
             )
         return [row[1:] for row in rows if row[1] is not None]
 
-    def ask(
+    def execute(
         self,
         sql: str,
         *values: str | bytes | memoryview | int | float,
         allowed: tuple[str, ...] = (),
-        most: float | None = None,
+        timeout: float | None = None,
         stop: Callable[[], bool] = lambda: False,
     ) -> QueryResult:
         """Return the answer to a statement, or to several without values. SQLSTATEs in `allowed` are empty answers.
 
-        The call waits at most `most` seconds without progress; None means the timeout of the address. When `stop()`
+        The call waits at most `timeout` seconds without progress; None means the timeout of the address. When `stop()`
         becomes true, the statement is cancelled, and the answer is empty.
         """
         from psycopg.adapt import PyFormat, Transformer
@@ -184,17 +184,17 @@ class PostgresSession:
                 self._pg.send_query_params(statement, raw, adapter.types, adapter.formats, Format.BINARY)
             else:
                 self._pg.send_query(statement)
-            results = self._results(self._timeout if most is None else most, stop)
+            results = self._results(self._timeout if timeout is None else timeout, stop)
             return _answer(adapter, results, allowed)
         except self._failures as error:
             raise Failed(error) from error
 
-    def _results(self, most: float, stop: Callable[[], bool]) -> list[PGresult]:
+    def _results(self, timeout: float, stop: Callable[[], bool]) -> list[PGresult]:
         """Return all results; the time limit starts again whenever data was sent or received."""
         self.broken = True  # until all results are here
         results: list[PGresult] = []
         poller = select.poll()
-        until = time.monotonic() + most
+        until = time.monotonic() + timeout
         while True:
             waiting = self._pg.flush()
             if not self._pg.is_busy():
@@ -212,7 +212,7 @@ class PostgresSession:
                 return []
             poller.register(self._pg.socket, select.POLLIN | (select.POLLOUT if waiting else 0))
             if poller.poll(max(0.0, min(SLICE, until - time.monotonic())) * 1000):
-                until = time.monotonic() + most
+                until = time.monotonic() + timeout
             elif time.monotonic() >= until:
                 raise TimeoutError("it did not answer in time")
             self._pg.consume_input()
@@ -261,7 +261,7 @@ def _answer(adapter: Transformer, results: list[PGresult], allowed: tuple[str, .
 
 
 class PostgresSessions:
-    """The sessions of a lock service or a pool, opened as needed; at most `most` idle ones are kept. Thread-safe.
+    """The sessions of a lock service or a pool, opened as needed; at most `max_idle` idle ones are kept. Thread-safe.
 
     A statement may take `timeout` seconds without progress. Keep-alives detect a server that is dead for about
     `silence` seconds. `prepare` is called with each new session. Raises BadConfig.
@@ -273,14 +273,14 @@ class PostgresSessions:
         *,
         timeout: float,
         silence: float,
-        most: float = math.inf,
+        max_idle: float = math.inf,
         prepare: Callable[[PostgresSession], None] = lambda session: None,
     ) -> None:
         self._parameters = _parameters(url, timeout, silence)
         self.server = _server(self._parameters)
         self._timeout = timeout
         self._prepare = prepare
-        self._most = most
+        self._max_idle = max_idle
         self._idle: list[PostgresSession] = []
 
     def use(self, operation: Callable[[PostgresSession], Result], *, repeatable: bool = True) -> Result:
@@ -308,7 +308,7 @@ class PostgresSessions:
                 raise
             else:
                 if not session.held:
-                    self.back(session)
+                    self.release(session)
                 return result
 
     def _take(self, *, fresh: bool) -> PostgresSession:
@@ -330,7 +330,7 @@ class PostgresSessions:
         """Return a new session that is not prepared; the caller closes it. Raises Failed."""
         return PostgresSession(self._parameters, self._timeout)
 
-    def back(self, session: PostgresSession) -> None:
+    def release(self, session: PostgresSession) -> None:
         """Take back a session: keep it for the next operation if it is usable, else close it."""
         session.held = False
         if session.broken:
@@ -341,10 +341,10 @@ class PostgresSessions:
 
     def _trim(self) -> None:
         with contextlib.suppress(IndexError):
-            while len(self._idle) > self._most:
+            while len(self._idle) > self._max_idle:
                 self._idle.pop().close()
 
     def close(self) -> None:
         """Close all sessions; those in use are closed when they come back."""
-        self._most = 0
+        self._max_idle = 0
         self._trim()

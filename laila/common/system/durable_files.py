@@ -341,7 +341,7 @@ def reported(doing: str, passing: tuple[type[Exception], ...] = (LailaError,)) -
         raise storage_error(doing, error) from error
 
 
-def told(doing: str) -> contextlib.AbstractContextManager[None]:
+def reported_unless_missing(doing: str) -> contextlib.AbstractContextManager[None]:
     """As `reported`, but FileNotFoundError passes."""
     return reported(doing, (LailaError, FileNotFoundError))
 

@@ -106,7 +106,7 @@ class SupervisorClient:
         """Close the connection. The supervisor ends with it."""
         program, self._program, self._client = self._program, None, None
         if program is not None:
-            program.cut()
+            program.unblock()
             program.close()
 
     def close(self) -> None:

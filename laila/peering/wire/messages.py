@@ -234,7 +234,7 @@ def _ids(arguments: Any) -> list[str]:
 class ServiceAnswer(NamedTuple):
     """The answer of a service: a map of plain values, and buffers."""
 
-    words: Mapping[str, Any]
+    fields: Mapping[str, Any]
     buffers: Sequence[Buffer] = ()
 
 

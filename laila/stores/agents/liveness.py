@@ -36,7 +36,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from laila.common.clock import Clock
-from laila.common.system.durable_files import closing, make_directory, open_shared, reported, told
+from laila.common.system.durable_files import (
+    closing,
+    make_directory,
+    open_shared,
+    reported,
+    reported_unless_missing,
+)
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import ArtifactNotFound, Denied, LailaError
 
@@ -163,7 +169,10 @@ class VolumeClock:
 
     def _highest(self) -> int:
         try:
-            with told(f"read the clock {self._directory}"), os.scandir(self._directory) as entries:
+            with (
+                reported_unless_missing(f"read the clock {self._directory}"),
+                os.scandir(self._directory) as entries,
+            ):
                 return max((_value_of(entry.name) for entry in entries), default=0)
         except FileNotFoundError:
             return 0
@@ -268,7 +277,7 @@ class Heartbeat:
             if attempt:
                 time.sleep(0.002)
             try:
-                with told(f"read {path}"), closing(os.open(path, flags)) as file:
+                with reported_unless_missing(f"read {path}"), closing(os.open(path, flags)) as file:
                     line = os.read(file, _SIZE + 1)
             except FileNotFoundError:
                 return None

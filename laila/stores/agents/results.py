@@ -18,7 +18,7 @@ from typing import Any
 from laila.artifacts import create_maif
 from laila.artifacts.signing import agent_id_of
 from laila.common.name_rules import refuse_case_clash
-from laila.common.system.durable_files import reported, sync_directory, told
+from laila.common.system.durable_files import reported, reported_unless_missing, sync_directory
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -223,7 +223,7 @@ class Results:
 
 def _same_file(path: Path, other: Path) -> bool:
     """Whether both are names of one file. Raises StorageError."""
-    with contextlib.suppress(FileNotFoundError), told(f"read {path}"):
+    with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"read {path}"):
         return os.path.samestat(os.lstat(path), os.lstat(other))
     return False
 

@@ -63,7 +63,7 @@ from laila.common.system.durable_files import (
     move_durably,
     refuse_links,
     reported,
-    told,
+    reported_unless_missing,
 )
 from laila.errors import ArtifactCorrupt, ArtifactError, ArtifactNotFound, LockLost
 from laila.stores.shared.certificate_file import CertificateFile
@@ -204,7 +204,7 @@ class AgentFiles(StoreDirectory):
         """
         attempt = partial(InputBuffer.open, path, read_up_to=most, most=most)
         try:
-            with told(f"read {path}"):
+            with reported_unless_missing(f"read {path}"):
                 source = settled(attempt, one_kernel=self.mount.one_kernel, missing=expected)
         except FileNotFoundError:
             return None

@@ -32,7 +32,7 @@ from typing import Any
 
 from laila.artifacts import create_maif
 from laila.artifacts.layout import unpack_file_header
-from laila.common.system.durable_files import reported, told
+from laila.common.system.durable_files import reported, reported_unless_missing
 from laila.errors import ArtifactError, BadName
 from laila.stores.agents.liveness import VolumeClock, note
 from laila.stores.agents.records import ACTIVE, GONE, REGISTRATION, Registration
@@ -241,7 +241,7 @@ class Summary:
     def _noted(self) -> str:
         """The digest of the summary that laila wrote last."""
         path = self._files.agents / _NOTE
-        with contextlib.suppress(FileNotFoundError), told(f"read {path}"):
+        with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"read {path}"):
             return path.read_text(encoding="ascii", errors="replace")
         return ""
 

@@ -31,7 +31,13 @@ from pathlib import Path
 
 from laila.artifacts import Artifact, Head, TrustSet, read_head
 from laila.artifacts.layout import FOOTER
-from laila.common.system.durable_files import AtomicWrite, remove_unlocked, reported, sweep, told
+from laila.common.system.durable_files import (
+    AtomicWrite,
+    remove_unlocked,
+    reported,
+    reported_unless_missing,
+    sweep,
+)
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import ArtifactCorrupt, ArtifactError, StorageError
 from laila.stores.shared.store_directory import SETTLED, Fingerprint
@@ -86,7 +92,7 @@ class Cache:
         self._lent: weakref.WeakKeyDictionary[Artifact, str] = weakref.WeakKeyDictionary()
         self._touched: dict[str, float] = {}
         self._total = self._until_recount = 0
-        with told(f"make the cache {directory}"):
+        with reported_unless_missing(f"make the cache {directory}"):
             for part in (self._copies, self._used, self._new):
                 part.mkdir(mode=0o700, exist_ok=True)
 
@@ -99,7 +105,7 @@ class Cache:
         with self._mutex:
             known = self._verified.get(head.digest)
         try:
-            with told(f"read the cached copy {path}"):
+            with reported_unless_missing(f"read the cached copy {path}"):
                 if known is not None and known[0] == head and not again:
                     artifact = self._unchanged(path, known[1])
                     if artifact is not None:
@@ -151,7 +157,7 @@ class Cache:
                 )
             path = self._path(head.digest)
             try:
-                with told(f"keep a copy in {self.directory}"):
+                with reported_unless_missing(f"keep a copy in {self.directory}"):
                     copy.chmod(0o400)
                     copy.replace(path)
                     if head.size >= _WORTH_WAITING:
@@ -204,7 +210,7 @@ class Cache:
         with self._mutex:
             self._verified.pop(digest, None)
             self.counts["damaged"] += 1
-        with told(f"remove the damaged copy {path}"):
+        with reported_unless_missing(f"remove the damaged copy {path}"):
             path.unlink(missing_ok=True)
 
     def _lend(self, digest: str, artifact: Artifact, how: str) -> Artifact:
@@ -235,7 +241,7 @@ class Cache:
 
     def _make_room(self, most: int, keep: str = "") -> None:
         """Evict copies until at most `most` bytes are left, and remove unfinished copies of killed processes."""
-        with told(f"make room in the cache {self.directory}"):
+        with reported_unless_missing(f"make room in the cache {self.directory}"):
             sweep(self._new, suffix="")
             copies = sorted(self._census())
             total = sum(size for _, size, _ in copies)

@@ -15,7 +15,7 @@ from laila.artifacts import TrustSet
 from laila.artifacts.head import read_head
 from laila.artifacts.signing import certify
 from laila.artifacts.trust import MOST, RECORD, Pair, packed, unpacked
-from laila.common.system.durable_files import make_directory, replace_durably, told
+from laila.common.system.durable_files import make_directory, replace_durably, reported_unless_missing
 from laila.common.system.format_file import REPLICA, SHARED, FormatFile
 from laila.errors import ArtifactError
 from laila.stores.shared.store_directory import FORMAT, SUFFIX, Fingerprint
@@ -45,7 +45,7 @@ class CertificateFile:
 
     def write(self, pairs: Iterable[Pair]) -> None:
         """Replace all certificates, durably and atomically. Raises StorageError."""
-        with told(f"write {self._path}"):
+        with reported_unless_missing(f"write {self._path}"):
             make_directory(self._path.parent, below=self._path.parent.parent)
             replace_durably(self._path, packed(sorted(pairs)[:MOST]))
 
@@ -79,7 +79,7 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
     trust.learn(book.read())
     keys: set[bytes] = set()
     files = strangers = 0
-    with told(f"read {directory}"):
+    with reported_unless_missing(f"read {directory}"):
         for path in _artifacts(directory):
             try:
                 head = read_head(path)

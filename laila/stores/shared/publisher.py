@@ -23,7 +23,13 @@ from typing import TYPE_CHECKING
 
 from laila.artifacts import Artifact, Head, Signer, create_maif, read_head
 from laila.artifacts.signing import agent_id_of
-from laila.common.system.durable_files import share, storage_error, sync_directory, sync_file, told
+from laila.common.system.durable_files import (
+    reported_unless_missing,
+    share,
+    storage_error,
+    sync_directory,
+    sync_file,
+)
 from laila.errors import (
     AlreadyPublished,
     ArtifactError,
@@ -85,14 +91,17 @@ class Publisher(VersionReader):
 
     def _base(self, name: str) -> Base:
         self._place.require()
-        with contextlib.suppress(FileNotFoundError), told(f"read {self._place.artifact(name)}"):
+        with (
+            contextlib.suppress(FileNotFoundError),
+            reported_unless_missing(f"read {self._place.artifact(name)}"),
+        ):
             head = self._head_once(name)
             return Base(head, head.sequence, head.root, head.fence)
         return self._left(name, None)
 
     def _current(self, name: str, base: Base) -> Artifact:
         """The artifact at the base, verified. Raises as `turn`, and LockLost when it has been replaced since."""
-        with told(f"read {self._place.artifact(name)}"):
+        with reported_unless_missing(f"read {self._place.artifact(name)}"):
             artifact = self._load_once(name)
         if artifact.root != base.root:
             raise LockLost(f"{name!r} was replaced while its lock is held: a process writes without the lock")
@@ -134,13 +143,15 @@ class Publisher(VersionReader):
             if base.there is not None:
                 self._write_tombstone(name, replace(base, there=None), hold)
             return
-        with told(f"read {path}"):
+        with reported_unless_missing(f"read {path}"):
             artifact = Artifact.load(path, trust=self._trust)
         version = artifact.version
         if version is not None and version.name == name and version.sequence > base.sequence:
             _require_descent(artifact, base)
             hold.check()
-            with told(f"make {path} durable"):  # another program may have written it without fsync
+            with reported_unless_missing(
+                f"make {path} durable"
+            ):  # another program may have written it without fsync
                 sync_file(path)
                 sync_directory(self._place.root)
             self._seen.note(name, HighWaterMark(version.sequence, version.root))
@@ -150,7 +161,7 @@ class Publisher(VersionReader):
     def _write_tombstone(self, name: str, base: Base, hold: Hold) -> None:
         note = create_maif(agent_id_of(name))
         note.add_text(f"{name} was removed", title="Removed")
-        with told(f"remove {self._place.artifact(name)}"):
+        with reported_unless_missing(f"remove {self._place.artifact(name)}"):
             self._place.make_housekeeping()
             self._save(name, note, base, hold, tombstone=True)
 
@@ -190,7 +201,7 @@ class Publisher(VersionReader):
     def _there(self, name: str) -> Head | Fingerprint | None:
         path = self._place.artifact(name)
         try:
-            with told(f"read {path}"):
+            with reported_unless_missing(f"read {path}"):
                 return read_head(path)
         except FileNotFoundError:
             return None
@@ -260,6 +271,6 @@ def _require_descent(artifact: Artifact, base: Base) -> None:
 
 
 def _fingerprint(path: Path) -> Fingerprint | None:
-    with contextlib.suppress(FileNotFoundError), told(f"look at {path}"):
+    with contextlib.suppress(FileNotFoundError), reported_unless_missing(f"look at {path}"):
         return Fingerprint.of(path.lstat())
     return None

@@ -19,7 +19,12 @@ from laila.artifacts.signing import agent_id_of
 from laila.artifacts.trust import known_secret
 from laila.common.closable import Closable
 from laila.common.limits import GIB
-from laila.common.system.durable_files import cache_home, make_directory, private_directory, told
+from laila.common.system.durable_files import (
+    cache_home,
+    make_directory,
+    private_directory,
+    reported_unless_missing,
+)
 from laila.errors import AlreadyPublished, ArtifactNotFound, BadValue
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.certificate_file import CertificateFile
@@ -208,7 +213,7 @@ class SharedArtifactStore(Publisher, Closable):
         record = create_maif(RESTORED)
         record.add_text("older versions were put back on purpose", title="Restored")
         record.name_as(RESTORED, sequence=sequence + 1)
-        with told(f"write {self._place.restored}"):
+        with reported_unless_missing(f"write {self._place.restored}"):
             make_directory(self._place.restored.parent, below=self._place.root)
             record.save(self._place.restored, key=self._signer)
         self._follow_restoration()

@@ -27,7 +27,7 @@ from operator import attrgetter
 from pathlib import Path
 
 from laila.common.name_rules import check_name, is_name
-from laila.common.system.durable_files import identity, make_directory, refuse_links, told
+from laila.common.system.durable_files import identity, make_directory, refuse_links, reported_unless_missing
 from laila.common.system.forks import unlocked_in_child
 from laila.common.system.format_file import SHARED, FormatFile
 from laila.common.system.mounts import Mount, mount_of, remember, require_mounted
@@ -47,7 +47,7 @@ class StoreDirectory:
     def __init__(self, shared_path: str | os.PathLike[str], home: Path | None = None) -> None:
         """`home`: the directory of this user's caches and of the mount records (see mounts.py)."""
         self.root = Path(shared_path).absolute()
-        with told(f"use {self.root} as a store"):
+        with reported_unless_missing(f"use {self.root} as a store"):
             if not self.root.is_dir() or _empty(self.root):
                 require_mounted(self.root, home)
                 make_directory(self.root)
@@ -73,7 +73,7 @@ class StoreDirectory:
     def unfinished(self) -> dict[str, list[Path]]:
         """The temporary files by artifact: of versions that are being written, and of writers that were killed."""
         found: dict[str, list[Path]] = {}
-        with told(f"list {self.root}"), os.scandir(self.root) as entries:
+        with reported_unless_missing(f"list {self.root}"), os.scandir(self.root) as entries:
             for entry in entries:
                 match = _TEMPORARY.fullmatch(entry.name)
                 if match and is_name(match["name"]):
@@ -114,7 +114,7 @@ def names_in(directory: Path, suffix: str = "", *, checked: bool = True) -> list
 
     Raises StorageError.
     """
-    with told(f"list {directory}"):
+    with reported_unless_missing(f"list {directory}"):
         try:
             files = os.listdir(directory)  # noqa: PTH208  # names are wanted
         except (FileNotFoundError, NotADirectoryError):

@@ -31,7 +31,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
-from laila.common.system.durable_files import make_directory, replace_durably, told
+from laila.common.system.durable_files import make_directory, replace_durably, reported_unless_missing
 from laila.errors import LockUnavailable
 from laila.stores.shared.store_directory import StoreDirectory
 
@@ -99,13 +99,16 @@ class StoreLocks:
         Raises StorageError.
         """
         offset = max(self._offset(), fence)
-        with told(f"write {self._offset_file}"):
+        with reported_unless_missing(f"write {self._offset_file}"):
             make_directory(self._offset_file.parent, below=self._place.root)
             replace_durably(self._offset_file, b"%d\n" % offset)
         return offset + token
 
     def _offset(self) -> int:
-        with contextlib.suppress(FileNotFoundError, ValueError), told(f"read {self._offset_file}"):
+        with (
+            contextlib.suppress(FileNotFoundError, ValueError),
+            reported_unless_missing(f"read {self._offset_file}"),
+        ):
             return max(0, int(self._offset_file.read_bytes()[:32]))
         return 0
 

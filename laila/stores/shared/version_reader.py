@@ -24,7 +24,7 @@ from typing import TypeVar
 from laila.artifacts import Artifact, Head, TrustSet, Version, read_head
 from laila.artifacts.input_buffer import READ_UP_TO
 from laila.common.name_rules import refuse_case_clash
-from laila.common.system.durable_files import storage_error, sync_directory, told
+from laila.common.system.durable_files import reported_unless_missing, storage_error, sync_directory
 from laila.errors import (
     ArtifactCorrupt,
     ArtifactError,
@@ -187,7 +187,7 @@ class VersionReader:
     def _restoration(self) -> Artifact | None:
         """The newest record of a restored backup; None when there is none, or it is damaged or untrusted."""
         path = self._place.restored
-        with contextlib.suppress(FileNotFoundError, ArtifactError), told(f"read {path}"):
+        with contextlib.suppress(FileNotFoundError, ArtifactError), reported_unless_missing(f"read {path}"):
             record = Artifact.load(path, trust=self._trust)
             if record.name == RESTORED:
                 return record
@@ -229,7 +229,7 @@ class VersionReader:
 
 def head_of(path: Path, trust: TrustSet | None = None) -> Head | None:
     """The head of a file; None when it is missing, not valid, or with `trust` not trusted. Raises StorageError."""
-    with contextlib.suppress(FileNotFoundError, ArtifactError), told(f"read {path}"):
+    with contextlib.suppress(FileNotFoundError, ArtifactError), reported_unless_missing(f"read {path}"):
         head = read_head(path)
         if trust is not None:
             head.require(trust)

@@ -22,9 +22,8 @@ from typing import Any, NoReturn
 
 from laila.artifacts import TrustSet, create_maif
 from laila.errors import ArtifactNotFound, LailaError
-from laila.macros.defaults import DefaultPolicy
+from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
 from laila.peering.transport.identity import Identity
-from laila.macros.defaults import DefaultTCPIPProtocol
 from laila.stores.replicated.remote.replica_service import ReplicaService
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.store import ReplicatedStore

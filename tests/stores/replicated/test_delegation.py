@@ -62,7 +62,7 @@ def puts(service: ReplicaService, copies: Sequence[VersionFile], asker: Caller =
     data = other.pop("data", b"".join(map(bytes_of, copies)))
     words = {"do": "puts", "number": 0, "names": [copy.name for copy in copies]}
     words |= {"stands": [copy.stand.words() for copy in copies], "delegations": list(map(signed, copies))}
-    return service(asker, words | other, [data]).words["stands"]
+    return service(asker, words | other, [data]).fields["stands"]
 
 
 @pytest.mark.parametrize("certified", [False, True])

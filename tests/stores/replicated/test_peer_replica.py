@@ -373,7 +373,7 @@ def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
         begun += words["do"] == "fetch"
         found = link.service(asker, words, buffers)
         if words["do"] == "read" and isinstance(found, ServiceAnswer):
-            return ServiceAnswer(found.words, [bytes(len(found.buffers[0]))])
+            return ServiceAnswer(found.fields, [bytes(len(found.buffers[0]))])
         return found
 
     link.answer = answer

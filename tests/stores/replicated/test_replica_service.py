@@ -61,7 +61,7 @@ def ask(
     service: ReplicaService, do: Any, *buffers: bytes, asker: Caller = PEER, **words: Any
 ) -> dict[str, Any]:
     answer = service(asker, {"do": do, **words}, buffers)
-    return dict(answer.words if isinstance(answer, ServiceAnswer) else answer)
+    return dict(answer.fields if isinstance(answer, ServiceAnswer) else answer)
 
 
 def put(service: ReplicaService, copy: Any, data: bytes | None = None, name: str = "") -> dict[str, Any]:

@@ -99,12 +99,12 @@ class ContainerProgram(Program):
             return {}
         return {**facts, "ExitCode": None} if facts.get("Running") else facts  # podman says 0 until it ends
 
-    def cut(self) -> None:
+    def unblock(self) -> None:
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        self.cut()
+        self.unblock()
         self._raw._response.close()
         self._raw.close()
         self._socket.close()  # the SDK's own objects leave it open

@@ -289,12 +289,12 @@ class PodProgram(Program):
     def code(self) -> int:
         return exit_code(self._status)
 
-    def cut(self) -> None:
+    def unblock(self) -> None:
         with contextlib.suppress(Exception):
             self._socket.sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        self.cut()
+        self.unblock()
         with contextlib.suppress(Exception):
             self._socket.shutdown()
 

@@ -47,13 +47,13 @@ _TICK = 5.0
 class SshProgram(Program):
     """One program on a host. `raw` is paramiko's channel; `end` ends the program there, with all that it started."""
 
-    deaf_after: ClassVar[float] = 30.0
+    write_timeout: ClassVar[float] = 30.0
 
     def __init__(self, raw: Any, where: str, end: Callable[[], None]) -> None:
         super().__init__(end)
         self.raw = raw
         self._where = where
-        self.raw.settimeout(self.deaf_after)
+        self.raw.settimeout(self.write_timeout)
         self._news = threading.Event()
         """Set when output arrives, and at the end."""
         for buffer in (raw.in_buffer, raw.in_stderr_buffer):
@@ -93,7 +93,7 @@ class SshProgram(Program):
             raise LabError(f"the connection to {self._where} was lost")
         return int(self.raw.exit_status)
 
-    def cut(self) -> None:
+    def unblock(self) -> None:
         self.raw.close()
 
 
@@ -174,7 +174,7 @@ class SshHost:
         try:
             _skip_login_output(program, f"{marker}\n".encode(), self.where)
         except BaseException:
-            program.cut()
+            program.unblock()
             program.close()
             raise
         return program
@@ -241,7 +241,7 @@ def _quoted_path(path: str) -> str:
 
 def _skip_login_output(program: Program, marker: bytes, where: str) -> None:
     """Discard both outputs of a program up to a marker. Raises LabError when the marker does not come."""
-    late = threading.Timer(LOGIN_TIMEOUT, program.cut)
+    late = threading.Timer(LOGIN_TIMEOUT, program.unblock)
     late.daemon = True
     late.start()
     output = {STDOUT: b"", STDERR: b""}

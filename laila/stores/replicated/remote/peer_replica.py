@@ -25,7 +25,7 @@ from laila.artifacts import TrustSet
 from laila.artifacts.trust import MOST, Pair, digest
 from laila.codec import Buffer
 from laila.common.activity import checkpoint, report_progress, stop_if_abandoned
-from laila.common.system.durable_files import told
+from laila.common.system.durable_files import reported_unless_missing
 from laila.errors import (
     ArtifactError,
     BadValue,
@@ -303,7 +303,7 @@ class PeerReplica(Replica):
         if stand.size <= CHUNK:
             return self._verified(lambda: VersionFile.of_bytes(name, first, self.trust), stand)
         token = self._required(answer, "loan")
-        with self._dropped(token), told(f"keep a copy of {name!r}"):
+        with self._dropped(token), reported_unless_missing(f"keep a copy of {name!r}"):
             arrival = IncomingVersion(name, stand.size)
             arrival.write(0, first)
             pieces = [(at, min(CHUNK, stand.size - at)) for at in range(CHUNK, stand.size, CHUNK)]
@@ -489,7 +489,7 @@ class PeerReplica(Replica):
         except LailaError as error:
             self._raise_told(error)
         fields, who = OPERATIONS[do].answer, f"the answer of {self.where}"
-        values = decode(fields, answer.words, answer.buffers, who, ProtocolError)
+        values = decode(fields, answer.fields, answer.buffers, who, ProtocolError)
         return values if len(values) > 1 else next(iter(values.values()), None)
 
     def _finish(self, do: str, future: CallFuture, deadline: float) -> None:

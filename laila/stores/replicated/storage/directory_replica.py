@@ -35,10 +35,10 @@ from laila.common.system.durable_files import (
     make_directory,
     replace_durably,
     reported,
+    reported_unless_missing,
     storage_error,
     sweep,
     sync_directory,
-    told,
 )
 from laila.common.system.mounts import Disk, mount_of, remember, require_mounted
 from laila.errors import (
@@ -275,7 +275,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
     def _open(self, name: str, slot: IndexEntry, again: bool) -> VersionFile | None:
         path, file = next((path, file) for path, file in self._files(name, slot) if file.found == slot.stand)
         try:
-            with told(f"read {path}"):
+            with reported_unless_missing(f"read {path}"):
                 if again:
                     _forget_cached(path)
                 size = os.lstat(path).st_size
