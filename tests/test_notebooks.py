@@ -71,13 +71,14 @@ def test_objects_list_their_public_names(policy: DefaultPolicy) -> None:
     waitable = "data done exception progress result status wait what "
     for shown, names in (
         (policy, VERBS + "alpha_pool close communication global_id identity limits memory name peers services "
-         "terminate central command future_bank uuid"),
+         "terminate central command future_bank uuid listen add_peer"),
         (peer, VERBS + "address ask at connected global_id info invoke last_contact name peers ping pools"),
         (peer.at("x"), VERBS + "ask invoke peers ping pools target via"),
         (policy.peers, "get items keys named values"),
         (policy.memory, "alpha_pool close extend pool pool_router pools remove"),
         (policy.communication, "access add_connection add_tcpip_peer connections events identity is_connected "
-         "limits links maintain name peers remove_connection remove_peer services stats stop add_peer policy_id"),
+         "limits links listen maintain name peers remove_connection remove_peer services stats stop add_peer "
+         "policy_id"),
         (MemoryPool(), "capabilities close closed count delete delete_many empty exists contains_many fill_failures "
          "get get_many global_id keys kind last_fill_failure max_bytes max_entries nbytes place probe put put_many "
          "swap upstream index nickname proxy_to"),
