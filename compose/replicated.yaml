@@ -13,7 +13,7 @@ name: laila-replicated
 
 x-node: &node
   image: ${LAILA_IMAGE:-laila-node:dev}
-  build: # only when the image is absent; without a registry make it by tools/node-image, or set LAILA_BASE_IMAGE
+  build: # only when the image is absent; without a registry make it by tools/image node, or set LAILA_BASE_IMAGE
     context: ..
     dockerfile: images/node/Dockerfile
     args: {BASE_IMAGE: "${LAILA_BASE_IMAGE:-python:3.13-slim}"}

@@ -21,7 +21,9 @@ ROOT = Path(__file__).parents[1]
 @pytest.mark.real
 @pytest.mark.thorough
 def test_the_tutorials_run_verbatim_and_the_page_has_their_table() -> None:
-    done = subprocess.run([ROOT / "tools/notebooks", "--json"], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [ROOT / "tools/release/notebooks", "--json"], capture_output=True, text=True, check=False
+    )
     rows = json.loads(done.stdout)
     assert [row["output"] for row in rows if row["required"] and row["error"]] == []
     page = (ROOT / "docs/library/coming-from-laila.md").read_text()

@@ -4,10 +4,10 @@ name: images
 on:
   push:
     branches: [main]
-    tags: ["v*"]
   pull_request:
     paths: [".github/workflows/images.yml", ".dockerignore", "images/**", "pyproject.toml"]
   workflow_dispatch:
+  workflow_call: # the release workflow publishes the images of a tag after the tests have passed
 
 permissions: {}
 
@@ -118,9 +118,9 @@ jobs:
         run: |
           tools/setup --no-containers
           docker pull --quiet "$IMAGE"
-          tools/sbom "$IMAGE" >sbom.cdx.json
+          tools/release/sbom "$IMAGE" >sbom.cdx.json
           status=0
-          tools/scan "$IMAGE" | tee --append "$GITHUB_STEP_SUMMARY" || status=$?
+          tools/release/scan "$IMAGE" | tee --append "$GITHUB_STEP_SUMMARY" || status=$?
           ((status == 0 || status == 3))
         shell: bash
         env:

@@ -31,7 +31,7 @@ jobs:
         with:
           python-version: "3.13"
       - name: Environment and image
-        run: tools/setup && tools/faults-image
+        run: tools/setup && tools/image faults
       - uses: helm/kind-action@v1
         with:
           cluster_name: ${{ env.CLUSTER }}

@@ -13,7 +13,13 @@ concurrency:
   cancel-in-progress: false # half a release is worse than two
 
 jobs:
+  tests:
+    uses: $/.github/workflows/tests.yml
+    permissions:
+      contents: read
+
   build:
+    needs: tests
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -45,6 +51,15 @@ jobs:
           name: dist
           path: dist/
           if-no-files-found: error
+
+  images:
+    needs: build
+    uses: $/.github/workflows/images.yml
+    permissions: # what the jobs of that workflow ask for
+      contents: read
+      packages: write
+      id-token: write
+      attestations: write
 
   publish:
     needs: build

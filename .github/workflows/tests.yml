@@ -12,6 +12,7 @@ on:
   schedule:
     - cron: "17 3 * * 1"
   workflow_dispatch:
+  workflow_call: # a release waits for this workflow
 
 permissions: {}
 
@@ -41,7 +42,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      # Tests that miss one of these are skipped and say so: tools/debian-packages has the reasons.
+      # Tests that miss one of these are skipped and say so: tools/lib/debian-packages has the reasons.
       - name: What tests use beside Python
         run: |
           sudo apt-get update
@@ -57,6 +58,31 @@ jobs:
           path: .build/logs
           include-hidden-files: true
           retention-days: 7
+
+  # A report for maintainers, without a threshold. It does not count the code that runs in nodes and containers.
+  coverage:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - name: Measure branch coverage
+        run: |
+          ./tools/setup --no-containers
+          .venv/bin/uv pip install --python .venv/bin/python --constraint constraints.txt --group coverage
+          ./tools/test --only-tests --cov --cov-report=html
+          .venv/bin/coverage report --format=markdown --skip-covered >>"$GITHUB_STEP_SUMMARY"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: coverage
+          path: htmlcov
 
   # The scripts in tools/ need Linux, and these runners have no container engine: so pip and pytest, without the lab.
   macos:
@@ -77,9 +103,9 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - name: Install
-        run: python -m pip install --editable '.[test]'
+        run: python -m pip install --constraint constraints.txt --editable '.[test]'
       - name: Tests
         run: >-
-          python -m pytest tests/platforms/macos_checks.py tests/platforms/test_pollers.py tests/peering tests/peering/wire
+          python -m pytest tests/platforms/macos_checks.py tests/platforms/test_pollers.py tests/peering
           tests/artifacts tests/codec/test_codec.py tests/codec/test_codec_arrays.py tests/test_entries.py tests/test_futures.py
           tests/pools/test_memory_pool.py tests/pools/test_filesystem_pool.py tests/pools/test_sqlite_pool.py

@@ -2,9 +2,9 @@
 # Docker Desktop, an engine elsewhere, a person who is not root. It shares the network of a node, has NET_ADMIN, and
 # holds the programs that the agent needs; the agent itself is put in when it is made, so that it is always today's.
 #
-#   docker build -t laila-faults:dev images/faults        (tools/faults-image does it with the right base)
+#   docker build -t laila-faults:dev images/faults        (tools/image faults does it with the right base)
 #
-# Where BASE_IMAGE has the packages already, as the one has that tools/faults-image makes without a registry, apt is not
+# Where BASE_IMAGE has the packages already, as the one has that tools/image faults makes without a registry, apt is not
 # asked.
 ARG BASE_IMAGE=python:3.13-slim
 FROM ${BASE_IMAGE}

@@ -7,7 +7,7 @@
 # edited line of laila rebuilds a layer of a few hundred kilobytes in seconds. The final stage has neither pip nor a
 # compiler. There is no frontend line at the top on purpose: it would have to be pulled from a registry.
 #
-#   docker build -f images/node/Dockerfile -t laila-node:dev .        (tools/node-image does it with the right base)
+#   docker build -f images/node/Dockerfile -t laila-node:dev .        (tools/image node does it with the right base)
 #
 # Two builds give the same layers, but for the one that takes pip away (docs/operate/images.md): bytecode carries no time, and SETTLE
 # gives all that a layer brings the first time that zip files know.
@@ -90,7 +90,7 @@ ENTRYPOINT ["laila"]
 CMD ["node"]
 
 ARG BASE_IMAGE
-# Version, revision, time and source are known to whoever builds: tools/images.sh and the workflow add their labels.
+# Version, revision, time and source are known to whoever builds: tools/lib/images.sh and the workflow add their labels.
 LABEL org.opencontainers.image.base.name="${BASE_IMAGE}" \
       org.opencontainers.image.title="laila node" \
       org.opencontainers.image.description="A peer: its memory is served to other peers over mutual TLS" \

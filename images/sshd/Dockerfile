@@ -6,9 +6,9 @@
 # It has no host keys and lets nobody in until somebody brings both: /etc/ssh/lab/host_key, and for each of its two users
 # (root, and `lab`, who may use sudo) /etc/ssh/lab/NAME.keys, as root's own and for root alone to write.
 #
-#   docker build -t laila-sshd:dev images/sshd        (tools/sshd-image does it with the right base)
+#   docker build -t laila-sshd:dev images/sshd        (tools/image sshd does it with the right base)
 #
-# Where BASE_IMAGE has the packages already, as the one has that tools/sshd-image makes without a registry, apt is not
+# Where BASE_IMAGE has the packages already, as the one has that tools/image sshd makes without a registry, apt is not
 # asked. Both images must stand on the same base, whose Python the environment in /opt/laila names.
 ARG BASE_IMAGE=python:3.13-slim
 ARG NODE_IMAGE=laila-node:dev

@@ -7,9 +7,9 @@
 # uid 10001, as in images/node. laila is copied from the node's image in the last layers, so an edited line of laila
 # costs seconds. Both images must stand on the same base, whose Python laila's environment names.
 #
-#   docker build -t laila-volumes:dev images/volumes        (tools/volumes-image does it with the right base)
+#   docker build -t laila-volumes:dev images/volumes        (tools/image volumes does it with the right base)
 #
-# Where BASE_IMAGE has the packages already, as the one has that tools/volumes-image makes without a registry, apt is
+# Where BASE_IMAGE has the packages already, as the one has that tools/image volumes makes without a registry, apt is
 # not asked.
 ARG BASE_IMAGE=python:3.13-slim
 ARG NODE_IMAGE=laila-node:dev

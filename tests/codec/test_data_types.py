@@ -42,7 +42,7 @@ def package(name: str) -> Any:
     @pytest.fixture(scope="module")
     def imported() -> Any:
         if os.environ.get("CI") != "true" and importlib.util.find_spec(name.partition(".")[0]) is None:
-            pytest.skip(f"{name} is not installed: run tools/data-packages")
+            pytest.skip(f"{name} is not installed: run tools/lib/data-packages")
         return importlib.import_module(name)
 
     return imported
@@ -296,7 +296,7 @@ def check_jax() -> None:
 @pytest.mark.real
 def test_jax_arrays_and_a_process_that_has_not_imported_their_package() -> None:
     if os.environ.get("CI") != "true" and importlib.util.find_spec("jax") is None:
-        pytest.skip("jax is not installed: run tools/data-packages")
+        pytest.skip("jax is not installed: run tools/lib/data-packages")
     head = forged("jax.Array", b"\x80\x3f", "bfloat16", [1]).head
     program = (
         f"import sys, tests.codec.test_data_types as tests; assert 'jax' not in sys.modules\n"

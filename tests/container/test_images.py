@@ -1,6 +1,6 @@
 """All images say what they are; the node's needs no shell, takes any user, and what is in it can be listed.
 
-LAILA_IMAGE_TAG chooses another set of images than `dev`, as it does for tools/*-image.
+LAILA_IMAGE_TAG chooses another set of images than `dev`, as it does for tools/image.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def test_it_says_what_it_is(image: Any, engine: Any) -> None:
 
 
 def test_the_size_table_is_roughly_true(image: Any, engine: Any) -> None:
-    """docs/operate/images.md, by tools/image-sizes: what an image adds to its base, within a fifth or 3 MB."""
+    """docs/operate/images.md, by tools/release/image-sizes: what an image adds to its base, within a fifth or 3 MB."""
     name = image.tags[0].partition(":")[0].removeprefix("laila-")
     rows = re.findall(
         r"^\| `(\w+)` \| \d+ MB \| (\d+) MB \|", (ROOT / "docs/operate/images.md").read_text(), re.MULTILINE
@@ -174,9 +174,9 @@ def test_a_volume_that_may_not_be_written_is_one_sentence(engine: Any, tmp_path:
 
 
 def test_its_contents_can_be_listed(engine: Any) -> None:
-    """tools/sbom lists what Python in the image finds, with the same versions, and the Debian packages beneath."""
+    """The SBOM lists the Python packages of the image with their versions, and its Debian packages."""
     done = subprocess.run(
-        [str(ROOT / "tools/sbom"), NODE],
+        [str(ROOT / "tools/release/sbom"), NODE],
         capture_output=True,
         text=True,
         timeout=180,
@@ -201,7 +201,7 @@ def test_its_contents_can_be_listed(engine: Any) -> None:
 def test_a_scan_says_what_it_could_not_ask(engine: Any) -> None:
     """Nothing found, something found, or what was not asked: never silence."""
     done = subprocess.run(
-        [str(ROOT / "tools/scan"), NODE],
+        [str(ROOT / "tools/release/scan"), NODE],
         capture_output=True,
         text=True,
         timeout=500,

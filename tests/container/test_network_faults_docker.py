@@ -107,10 +107,10 @@ class TestNetworkFaultsOfContainers(FaultConformance):
         monkeypatch.setattr(fault_agents, "IMAGE", "laila-faults:none")
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:
             why = other.lever(FaultCapability.PACKETS)
-            assert why.endswith("the engine has no image laila-faults:none; build it with tools/faults-image")
+            assert why.endswith("the engine has no image laila-faults:none; build it with tools/image faults")
             assert faults.KINDS["partition"].hindrance(other) == why
             assert "only root beside the engine" in other.lever(FaultCapability.MOUNTS)
-            with pytest.raises(LabError, match="build it with tools/faults-image"):
+            with pytest.raises(LabError, match="build it with tools/image faults"):
                 other.agent("node1")
         monkeypatch.setenv(CHOICE, "nowhere")
         with persistent_labs.attached(run_registry.load(driver.run.run_id)) as other:

@@ -159,7 +159,7 @@ def test_the_page_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     blocks = [block for block in pages.blocks(page) if block.mark in IN_ORDER]
     for name in re.findall(r"^import (\w+)", "".join(block.text for block in blocks), re.MULTILINE):
         if name in OPTIONAL and not os.environ.get("CI") and importlib.util.find_spec(name) is None:
-            pytest.skip(f"{name} is not installed: run tools/data-packages")
+            pytest.skip(f"{name} is not installed: run tools/lib/data-packages")
     run(blocks, tmp_path, DOCKER_HOST="unix:///no/engine")
 
 

@@ -64,9 +64,9 @@ def test_a_broken_link_a_broken_anchor_and_an_unlisted_page_fail_the_build(tmp_p
     docs = tmp_path / "docs"
     shutil.copytree(ROOT / "docs/site", docs / "site")
     shutil.copy(ROOT / "docs/conf.py", docs)
-    (tmp_path / "tools").mkdir()
-    for name in ("docs", "steps.sh"):
-        shutil.copy(ROOT / "tools" / name, tmp_path / "tools")
+    (tmp_path / "tools/lib").mkdir(parents=True)
+    for name in ("tools/docs", "tools/lib/steps.sh"):
+        shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (docs / "README.md").write_text("# All\n\n## Pages\n\n- [All](README.md)\n")
     (docs / "index.md").write_text(

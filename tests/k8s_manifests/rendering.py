@@ -53,7 +53,9 @@ def tree(to: Path) -> Path:
 
 def render(directory: Path) -> list[Thing]:
     """By a real kustomize. In CI a missing one is a failure, elsewhere a skip."""
-    done = subprocess.run([ROOT / "tools/kustomize", directory], capture_output=True, text=True, timeout=300)
+    done = subprocess.run(
+        [ROOT / "tools/lib/kustomize", directory], capture_output=True, text=True, timeout=300
+    )
     if done.returncode == 3 and not os.environ.get("CI"):
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stderr

@@ -120,7 +120,10 @@ def test_without_a_secret_nothing_is_rendered(fresh: Path) -> None:
     for word in ("announce", "switch", "retire"):
         assert "there is no secret yet" in run(fresh, word).stderr
     done = subprocess.run(
-        [ROOT / "tools/kustomize", fresh / "overlays/replicated"], capture_output=True, text=True, check=False
+        [ROOT / "tools/lib/kustomize", fresh / "overlays/replicated"],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     assert done.returncode not in (0, 3)
     assert "secret.txt" in done.stderr

@@ -103,12 +103,12 @@ def redis_image() -> str:
     """
     programs = [shutil.which(name) for name in ("redis-server", "redis-cli")]
     if not all(programs):
-        why = "there is no redis-server; tools/debian-packages says which package has it"
+        why = "there is no redis-server; tools/lib/debian-packages says which package has it"
         if os.environ.get("CI"):
             pytest.fail(f"these tests must run in CI, but {why}")
         pytest.skip(why)
     base = subprocess.run(
-        [ROOT / "tools" / "base-image"], capture_output=True, text=True, check=True, timeout=300
+        [ROOT / "tools/lib/base-image"], capture_output=True, text=True, check=True, timeout=300
     ).stdout.strip()
     files = {f"/opt/redis/{Path(str(one)).name}": Path(str(one)) for one in programs}
     files |= {f"/opt/redis/{path.name}": path for path in _libraries(str(programs[0]), str(programs[1]))}

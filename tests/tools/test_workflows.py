@@ -5,11 +5,15 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+import tomllib
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted((ROOT / ".github/workflows").glob("*.yml"))
@@ -18,6 +22,7 @@ WORKFLOWS: dict[str, dict[Any, Any]] = {file.stem: yaml.safe_load(file.read_text
 GRANTED = {
     ("images", "node"): {"packages": "write", "id-token": "write", "attestations": "write"},
     ("images", "scan"): {"packages": "read"},
+    ("release", "images"): {"packages": "write", "id-token": "write", "attestations": "write"},
     ("release", "publish"): {"id-token": "write", "attestations": "write"},
 }
 
@@ -31,7 +36,7 @@ def jobs() -> list[Any]:
 
 
 def steps(workflow: str) -> list[dict[str, Any]]:
-    return [step for job in WORKFLOWS[workflow]["jobs"].values() for step in job["steps"]]
+    return [step for job in WORKFLOWS[workflow]["jobs"].values() for step in job.get("steps", ())]
 
 
 def scripts(workflow: str) -> str:
@@ -75,7 +80,7 @@ def test_a_workflow_has_no_rights_and_runs_once_for_each_change(workflow: str) -
 def test_a_job_has_the_least_rights_and_an_end(workflow: str, job: str) -> None:
     content = WORKFLOWS[workflow]["jobs"][job]
     assert content["permissions"] == {"contents": "read"} | GRANTED.get((workflow, job), {})
-    assert content["timeout-minutes"] <= 100
+    assert "uses" in content or content["timeout-minutes"] <= 100  # a called workflow has its own timeouts
 
 
 @pytest.mark.parametrize("workflow", WORKFLOWS)
@@ -111,6 +116,34 @@ def test_pypi_trusts_the_workflow_and_no_password() -> None:
     )
     assert WORKFLOWS["release"][True] == {"push": {"tags": ["v*"]}}
     assert WORKFLOWS["release"]["concurrency"]["cancel-in-progress"] is False
+
+
+def test_a_release_publishes_nothing_before_the_tests_have_passed() -> None:
+    release = WORKFLOWS["release"]["jobs"]
+    assert release["tests"]["uses"] == "$/.github/workflows/tests.yml"
+    assert {name: job.get("needs") for name, job in release.items()} == {
+        "tests": None,
+        "build": "tests",
+        "images": "build",
+        "publish": "build",
+    }
+    triggers = {name: content[True] for name, content in WORKFLOWS.items()}
+    assert [name for name, on in triggers.items() if "tags" in on["push"]] == ["release"]
+    assert [name for name, on in triggers.items() if "workflow_call" in on] == ["images", "tests"]
+
+
+def test_the_constraints_pin_every_requirement_to_a_version_that_it_allows() -> None:
+    """If this fails after a change of pyproject.toml, run tools/release/constraints."""
+    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    pins = [Requirement(line) for line in lines if not line.startswith("#")]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    groups = [*project["project"]["optional-dependencies"].values(), *project["dependency-groups"].values()]
+    for requirement in map(Requirement, chain(project["project"]["dependencies"], *groups)):
+        name = canonicalize_name(requirement.name)
+        if name not in ("laila-kit", "torch"):
+            versions = [pin.version for each in pins if each.name == name for pin in each.specifier]
+            assert versions, f"{name} is not pinned"
+            assert all(version in requirement.specifier for version in versions), name
 
 
 def test_images_are_for_two_processors_with_sbom_provenance_and_labels() -> None:
@@ -155,7 +188,7 @@ def test_the_job_on_macos_runs_tests_that_are_here_and_no_script() -> None:
 
 @pytest.mark.parametrize("workflow", WORKFLOWS)
 def test_what_a_script_calls_is_here(workflow: str) -> None:
-    for tool in re.findall(r"(?<![\w/])(?:\./)?(tools/[\w-]+)", scripts(workflow)):
+    for tool in re.findall(r"(?<![\w/])(?:\./)?(tools/[\w/-]+)", scripts(workflow)):
         assert (ROOT / tool).is_file(), tool
     if "k8s/" in scripts(workflow) and (ROOT / "k8s").exists():
         assert (ROOT / "k8s/overlays/kind/kustomization.yaml").is_file()

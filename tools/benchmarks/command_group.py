@@ -43,7 +43,7 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
     """Each work in each repetition; the one in a container only where the image is."""
     missing = "image" in results.works and not _has_image()
     if missing:
-        results.remarks.append(f"the container was left out: there is no {IMAGE}; tools/node-image builds it")
+        results.remarks.append(f"the container was left out: there is no {IMAGE}; tools/image node builds it")
     return (
         step for step in interleaved(CONTENDERS, plan, results) if not (missing and step[1] == ("image",))
     )

@@ -47,8 +47,8 @@ def ensure(environment: str, say: Say, *, checkout: bool) -> None:
     BUILD.mkdir(parents=True, exist_ok=True)
     (BUILD / ".gitignore").write_text("*\n")
     if environment == "data":
-        if subprocess.run([CHECKOUT / "tools" / "data-packages"]).returncode:
-            raise SetupFailed("tools/data-packages failed: see above, or choose other groups than `data`")
+        if subprocess.run([CHECKOUT / "tools/lib/data-packages"]).returncode:
+            raise SetupFailed("tools/lib/data-packages failed: see above, or choose other groups than `data`")
         return
     wanted = "\n".join((sys.version, *REQUIREMENTS[environment]))
     _once(folder / "stamp-peers", wanted, lambda: _make(environment, say))

@@ -1,5 +1,5 @@
 # For a laptop and for CI: one machine is enough, and the image comes from it.
-#   tools/node-image && kind load docker-image laila-node:dev
+#   tools/image node && kind load docker-image laila-node:dev
 #   k8s/new-secret && kubectl apply -k k8s/overlays/kind
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

@@ -78,7 +78,7 @@ def _machine() -> Iterator[Diagnosis]:
             "root",
             root,
             "yes" if root else f"no, uid {os.geteuid()}",
-            "faults inside containers need root here, or a side container (tools/faults-image); disks and mounts "
+            "faults inside containers need root here, or a side container (tools/image faults); disks and mounts "
             "need root",
         )
     yield Diagnosis(

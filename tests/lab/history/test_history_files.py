@@ -372,7 +372,7 @@ def test_the_comparison_reports_each_file_whose_verdict_differs(tmp_path: Path) 
         (tmp_path / name).write_text(text)
 
     def compare(*checkouts: str) -> tuple[int, str]:
-        words = [sys.executable, ROOT / "tools" / "known-verdicts", *checkouts]
+        words = [sys.executable, ROOT / "tools/release/known-verdicts", *checkouts]
         done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
         return done.returncode, done.stdout + done.stderr
 

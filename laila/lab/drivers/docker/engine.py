@@ -128,7 +128,7 @@ def absent(image: str) -> str:
     kind = image.partition(":")[0].removeprefix("laila-")
     kind = kind if kind in ("volumes", "faults", "sshd") else "node"
     context = "-f images/node/Dockerfile ." if kind == "node" else f"images/{kind}"
-    tool = f"`docker build -t {image} {context}` in a clone of laila" if IS_MACOS else f"tools/{kind}-image"
+    tool = f"`docker build -t {image} {context}` in a clone of laila" if IS_MACOS else f"tools/image {kind}"
     return f"the engine has no image {image}; build it with {tool}"
 
 

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by tools/*-image: names, fingerprints, locks, labels, and the step that builds.
+# Sourced by tools/image: names, fingerprints, locks, labels, and the step that builds.
 #
 # An image is built again only when its sources have changed; a label keeps their fingerprint. Builds of the same sources
 # are equal: all times are that of the last commit (SOURCE_DATE_EPOCH, when set, counts).
@@ -30,7 +30,7 @@ made_from() {
   local base=$1
   shift
   sources=$({
-    find "$@" tools/images.sh -type f ! -name '*.py[co]' ! -path '*/__pycache__/*' -print0 | sort -z | xargs -0 sha256sum
+    find "$@" tools/image tools/lib/images.sh -type f ! -name '*.py[co]' ! -path '*/__pycache__/*' -print0 | sort -z | xargs -0 sha256sum
     identity "$base"
   } | sha256sum | cut -c1-16)
   [[ $(label "$IMAGE" "$MARK") != "$sources" ]] || { echo "$IMAGE"; exit; }
@@ -41,12 +41,12 @@ made_from() {
 with_packages() {
   local base=$1 own=laila-tools-base:$TAG recipe wanted
   [[ $base == laila-base:* ]] || { echo "$base"; return; }
-  mapfile -t wanted < <({ tools/base-image --packages; sed '/^#/d; s/ .*//' images/*/packages; } | sort -u)
-  recipe=$({ printf '%s\n' "${wanted[@]}"; cat tools/debian-image; } | sha256sum | cut -c1-16)
+  mapfile -t wanted < <({ tools/lib/base-image --packages; sed '/^#/d; s/ .*//' images/*/packages; } | sort -u)
+  recipe=$({ printf '%s\n' "${wanted[@]}"; cat tools/lib/debian-image; } | sha256sum | cut -c1-16)
   exec 8>.build/tools-base.lock
   flock 8
   if [[ $(label "$own" dev.laila.recipe) != "$recipe" ]]; then
-    step tools-base "build $own" tools/debian-image "$own" "$recipe" "${wanted[@]}" || exit 3
+    step tools-base "build $own" tools/lib/debian-image "$own" "$recipe" "${wanted[@]}" || exit 3
     docker image prune -f --filter label=dev.laila.recipe >/dev/null
   fi
   echo "$own"

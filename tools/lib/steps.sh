@@ -9,7 +9,7 @@ if [[ $(uname -s) != Linux ]]; then # they use bash 4, flock and GNU's programs;
   exit 3
 fi
 
-ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 LOGS="$ROOT/.build/logs"
 
 # Without bytecode every program that is started here compiles laila anew, which doubles the time that its start takes.
@@ -22,6 +22,9 @@ die() { # die MESSAGE [EXIT CODE]; 3 means: cannot be had on this machine, which
   if [[ ${2:-1} == 3 ]]; then say "not possible here: $1"; else say "error: $1"; fi
   exit "${2:-1}"
 }
+
+# Prints the comment at the top of the running script.
+show_help() { sed -n '1d; /^#/!q; s/^# \{0,1\}//p' "$0"; }
 
 # step NAME HEADLINE COMMAND... : runs quietly, output in .build/logs/NAME.log.
 step() {
@@ -53,13 +56,30 @@ joined() {
   return "$status"
 }
 
+# Prints the package index that pip is configured to use, or nothing for the default one.
+package_index() {
+  echo "${PIP_INDEX_URL:-$("$ROOT/.venv/bin/python" -m pip config get global.index-url 2>/dev/null || true)}"
+}
+
+# dependency_group NAME... : prints the requirements of these groups of pyproject.toml, one per line.
+dependency_group() {
+  "$ROOT/.venv/bin/python" - "$ROOT/pyproject.toml" "$@" <<'PY'
+import sys, tomllib
+
+with open(sys.argv[1], "rb") as file:
+    groups = tomllib.load(file)["dependency-groups"]
+for name in sys.argv[2:]:
+    print(*groups[name], sep="\n")
+PY
+}
+
 # install_python ENVIRONMENT ARGUMENT... : `pip install` into that virtual environment, by the uv of .venv, which takes 10 s
 # where pip takes 90 (measured). uv does not read pip's configuration, so it gets the index from here. Where uv cannot be
 # had or fails, pip installs.
 install_python() {
   local python=$1/bin/python pip=("$ROOT/.venv/bin/python" -m pip --disable-pip-version-check) index
   shift
-  index=${PIP_INDEX_URL:-$("${pip[@]}" config get global.index-url 2>/dev/null || true)}
+  index=$(package_index)
   if [[ -x $ROOT/.venv/bin/uv ]] || "${pip[@]}" install uv; then
     "$ROOT/.venv/bin/uv" pip install --python "$python" --no-cache ${index:+--default-index "$index"} "$@" && return
   fi
