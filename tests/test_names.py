@@ -1,4 +1,4 @@
-"""One word means one thing; old public names work for one release; code and pages keep their limits of size."""
+"""One word means one thing; code and pages keep their limits of size."""
 
 from __future__ import annotations
 
@@ -7,9 +7,6 @@ from collections import defaultdict
 from pathlib import Path
 
 import pytest
-
-from laila import locks, pools
-from laila.testing import TrialResult
 
 ROOT = Path(__file__).parents[1]
 
@@ -45,11 +42,3 @@ def test_no_line_of_a_page_has_over_120_characters() -> None:
         for number, line in enumerate(page.read_text(encoding="utf-8").splitlines(), 1)
         if len(line) > 120
     ] == []
-
-
-def test_old_names_work_and_warn_where_they_are_used() -> None:
-    result = TrialResult("", (), ({"spec": "kill"},), Path())
-    with pytest.warns(DeprecationWarning, match=" now") as warned:
-        old = locks.Capabilities, pools.Capabilities, result.bites
-    assert old == (locks.LockCapabilities, pools.PoolCapabilities, result.faults)
-    assert [warning.filename for warning in warned] == [__file__] * 3

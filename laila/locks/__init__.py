@@ -15,7 +15,6 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from laila.common.deprecation import warn_renamed
 from laila.errors import BadConfig
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
 
@@ -71,9 +70,6 @@ def __getattr__(name: str) -> Any:
         from laila.locks.flock import FlockService
 
         return FlockService
-    if name == "Capabilities":
-        warn_renamed("laila.locks.Capabilities", "LockCapabilities")
-        return LockCapabilities
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

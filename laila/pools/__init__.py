@@ -5,7 +5,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from laila.common.deprecation import warn_renamed
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.memory import DefaultPool, MemoryPool
 
@@ -31,10 +30,7 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> type[Pool | PoolCapabilities]:
-    if name == "Capabilities":
-        warn_renamed("laila.pools.Capabilities", "PoolCapabilities")
-        return PoolCapabilities
+def __getattr__(name: str) -> type[Pool]:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     module = "key_value" if name == "KeyValuePool" else name.removesuffix("Pool").lower()

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from laila.common.deprecation import warn_renamed
 from laila.common.line_channel import Output
 from laila.errors import BadConfig
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
@@ -113,12 +112,6 @@ class TrialResult:
     def unread(self) -> bool:
         """Whether nobody has asked for the verdict, by `check`, `ok` or `verdict`."""
         return not self._asked
-
-    @property
-    def bites(self) -> tuple[dict[str, Any], ...]:
-        """The old name of `faults`."""
-        warn_renamed("TrialResult.bites", "TrialResult.faults")
-        return self.faults
 
     @property
     def verdict(self) -> str:

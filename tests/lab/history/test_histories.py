@@ -271,9 +271,3 @@ def test_no_damage_makes_a_judge_fall() -> None:
             found = judge_history(bytes(hurt[:cut]).split(b"\n"))
             assert found
             assert all(isinstance(one.verdict, Verdict) for one in found)
-
-
-def test_the_old_place_goes_on_working() -> None:
-    with pytest.warns(DeprecationWarning, match=r"is laila\.lab\.saved_history now"):
-        from laila.lab.checkers.history import judge_history as old
-    assert old is judge_history
