@@ -26,7 +26,6 @@ from laila.peering.wire.messages import (
     REMEMBER,
     pack,
     pack_error,
-    unpack_call,
 )
 from laila.pools import MemoryPool, SqlitePool
 from tests.peering.support import SECRET, node
@@ -105,17 +104,6 @@ def test_only_a_read_after_a_burst_waits_for_further_calls(pair: Pair) -> None:
         assert [is_kept(read()), is_kept(read())] == [True, False]
         laila.FutureGroup([read(), read()]).wait(30)
         assert not is_kept(put(peer, "a", 1))
-
-
-def test_a_peer_of_version_1_gets_single_requests() -> None:
-    with by_hand(last=1) as (slow, peer):
-        calls = [peer.remember("a"), put(peer, "b", "value")]
-        peer.link.flush()
-        assert unpack_call(slow.read_until(wire.Request, 2).envelope)[3] == [["b"], [HEAD], None]
-        slow.session.reply(2, pack(([HEAD], None)))
-        slow.session.reply(3, pack(1))
-        slow.send()
-        assert list(map(outcome, calls)) == ["value", "b"]
 
 
 def test_each_call_of_a_batch_has_its_own_deadline() -> None:

@@ -85,17 +85,20 @@ def test_a_wrong_clock_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
             late.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
 
 
-def test_another_protocol_version_is_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("first", "last"), [(1, 1), (7, 9)])
+def test_another_protocol_version_is_told_apart(
+    monkeypatch: pytest.MonkeyPatch, first: int, last: int
+) -> None:
     """Both sides hear which versions the other one speaks."""
     with node("a") as (a, at_a), DefaultPolicy(name="future", limits=FAST) as future:
         plain = future.communication._hello
 
         def later() -> messages.Hello:
             hello = plain()
-            return messages.Hello(hello.node_id, "future", hello.instance, first=7, last=9)
+            return messages.Hello(hello.node_id, "future", hello.instance, first=first, last=last)
 
         monkeypatch.setattr(future.communication, "_hello", later)
-        with pytest.raises(VersionMismatch, match="1 to 2.*7 to 9.*upgrade"):
+        with pytest.raises(VersionMismatch, match=f"2 to 2.*{first} to {last}.*upgrade"):
             future.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         wait_until(lambda: a.communication.stats.refused["VersionMismatch"] == 1)
         assert dict(a.peers) == {}

@@ -28,7 +28,7 @@ from laila.peering.transport.multiplexer import LinkState, Multiplexer, RequestS
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tls import explain, peer_identity
 from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import VERSION_BATCHES, Hello
+from laila.peering.wire.messages import Hello
 from laila.peering.wire.session import Phase
 
 _LEAST_TICKS = 4
@@ -160,7 +160,7 @@ class Link(Multiplexer):
             # The answers must not be more bodies than this node takes at once.
             most = min(hello.max_requests, self._limits.max_requests)
             self.peer = hello._replace(max_requests=most)
-            self._batch_room = most if min(hello.last, self.session.hello.last) >= VERSION_BATCHES else 0
+            self._batch_room = most
             self.state = LinkState.OPEN
             if not self.dialed:
                 self.session.send_hello()

@@ -97,7 +97,7 @@ class Multiplexer(Channel):
         self._burst = False
         """Whether the last call of a batch began while others had no answer. Then more are likely after the next."""
         self._batch_room = 0
-        """Calls may join batches while fewer than these have no answer; 0 if the other side knows no batches."""
+        """Calls may join batches while fewer than this many are pending; 0 until the link is open."""
         self.requests_out = self.errors = 0
         self.serving = 0
         """Number of requests of the other side without an answer yet."""

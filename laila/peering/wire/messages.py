@@ -18,10 +18,8 @@ from laila.codec import Buffer, Encoded
 from laila.codec.msgpack_head import prove
 from laila.errors import BadValue, LailaError, ProtocolError, RemoteError
 
-VERSION_FIRST = 1
-VERSION_LAST = 2
-VERSION_BATCHES = 2
-"""The first version that has batches."""
+VERSION_FIRST = VERSION_LAST = 2
+"""The protocol versions that this build speaks. Two nodes connect only if their ranges overlap."""
 MAX_BATCH_ITEMS = 4096
 MAX_BATCH_POOL = 255
 """Most characters of the pool's nickname in a batch: an error for each item may repeat it."""
