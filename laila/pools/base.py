@@ -103,9 +103,11 @@ class Pool(HtmlRepr, Closable):
     capabilities: ClassVar[PoolCapabilities]
     kind: ClassVar[str]
     """Short name of the store, such as "memory", for configuration and status pages."""
-    _unlisted = "client commits_groups leave_to_parent options put_group usual"
+    _unlisted = "commits_groups leave_to_parent put_group"
     commits_groups = False
     """Whether `put_group` is much faster than as many calls of `put` in several threads."""
+    _not_durable = "no"
+    """What a notebook shows as "durable" when `capabilities.durable` is false."""
     _where = ""
     """The place of the records, such as a path; empty when they are in memory."""
 
@@ -251,7 +253,7 @@ class Pool(HtmlRepr, Closable):
         return {
             "kind": self.kind + " (closed)" * self._closed,
             "place": self._where or None,
-            "durable": "yes" if self.capabilities.durable else "no",
+            "durable": "yes" if self.capabilities.durable else self._not_durable,
             "records": f"{self.count():,}" if counted else None,
             "size": size(self.nbytes()) if counted else None,
             "reads through to": self._upstream,

@@ -27,12 +27,16 @@ from laila.common.servers.postgres_session import (
     PostgresSession,
     PostgresSessions,
 )
-from laila.common.servers.server_address import SEE_LOGIN, ServerAddress, UnsuitableServerError
+from laila.common.servers.server_address import (
+    SEE_LOGIN,
+    UnsuitableServerError,
+    client_library,
+)
 from laila.common.system import forks
 from laila.errors import Corrupt
-from laila.pools.base import PoolCapabilities
+from laila.pools.base import PoolCapabilities, StoredPool
 from laila.pools.record_format import pack, unpack
-from laila.pools.server import ServerPool, system_reason
+from laila.pools.server import ServerNamespace, ServerOptions, system_reason
 
 CHUNK = 16 << 20
 """Bytes of an entry in one row."""
@@ -91,7 +95,7 @@ _SPOKEN = ("ECONNREFUSED", "ECONNRESET", "EHOSTUNREACH", "ENETUNREACH", "ETIMEDO
 Result = TypeVar("Result")
 
 
-class PostgresPool(ServerPool):
+class PostgresPool(StoredPool):
     """Entries at `postgresql://user:password@host:5432/database`, or any other address that libpq accepts.
 
     Options, also in the address as `?pool=kept`: `pool`, its name in the database, and `timeout` of one statement. The
@@ -108,15 +112,29 @@ class PostgresPool(ServerPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "postgres"
-    client: ClassVar[str] = "psycopg"
-    usual: ClassVar[tuple[str, str]] = ("POSTGRES_URL", "postgresql://")
 
-    def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
-        self._sessions = PostgresSessions(url, timeout=self.timeout, silence=self.timeout)
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        nickname: str | None = None,
+        login: tuple[str, str] | None = None,
+        pool: str | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        super().__init__(nickname)
+        if url is None and nickname is not None:
+            url, pool = os.environ.get("POSTGRES_URL") or "postgresql://", pool or nickname
+        client_library("a postgres pool", "psycopg", "postgres")
+        options = ServerOptions.parse(url, login, pool, timeout)
+        self.name, self.timeout = options.name, options.timeout
+        self._sessions = PostgresSessions(options.url, timeout=self.timeout, silence=self.timeout)
         self._preparing = threading.Lock()
         self._prepared = False
         forks.connected.add(self)
-        return self._sessions.server
+        self.server = self._sessions.server
+        self._namespace = ServerNamespace(self.server, self.name)
+        self._where = self._namespace.where
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         rows = sorted((_Row.of(key, record) for key, record in batch.items()), key=lambda row: row.id)
@@ -214,7 +232,7 @@ class PostgresPool(ServerPool):
     def _record(self, key: bytes, row: tuple[Any, ...]) -> Encoded | None:
         size, content = row
         if size == len(content):
-            return unpack(content, key, self._place(key))
+            return unpack(content, key, self._namespace.describe_entry(key))
         return self._use("read", lambda session: self._whole(session, key))
 
     def _whole(self, session: PostgresSession, key: bytes) -> Encoded | None:
@@ -226,7 +244,7 @@ class PostgresPool(ServerPool):
             session.execute("COMMIT")
             return None
         size, content, total = rows[0]
-        damaged = Corrupt(f"{self._place(key)} is damaged: some of its chunks are missing")
+        damaged = Corrupt(f"{self._namespace.describe_entry(key)} is damaged: some of its chunks are missing")
         if len(content) + total != size:  # before memory is allocated for it
             raise damaged
         whole = buffers.allocate(size)
@@ -241,7 +259,7 @@ class PostgresPool(ServerPool):
             whole[at : at + len(rows[0][0])] = rows[0][0]
             at, number = at + len(rows[0][0]), number + 1
         session.execute("COMMIT")
-        return unpack(whole, key, self._place(key))
+        return unpack(whole, key, self._namespace.describe_entry(key))
 
     # -- transactions ------------------------------------------------------------------------------------
 
@@ -282,12 +300,12 @@ class PostgresPool(ServerPool):
         try:
             return self._sessions.use(operation, repeatable=repeatable)
         except UnsuitableServerError as error:
-            failure = self._failed(doing, error, error.reason, error.advice)
+            failure = self._namespace.error(doing, error, error.reason, error.advice)
         except Failed as failed:
             reason = _reason(failed)
             refused = failed.sqlstate and not failed.lost and reason != "EACCES"
             advice = "see its log" if refused else SEE_LOGIN
-            failure = self._failed(doing, failed.error, reason, advice, unknown=failed.unknown)
+            failure = self._namespace.error(doing, failed.error, reason, advice, unknown=failed.unknown)
         raise failure
 
     def _close(self) -> None:

@@ -12,17 +12,18 @@ Rules
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
 from laila.codec import Buffer, Encoded
 from laila.common import buffers
 from laila.common.servers.redis_client import Command, RedisClient, RedisReply
-from laila.common.servers.server_address import ServerAddress, UnsuitableServerError
+from laila.common.servers.server_address import UnsuitableServerError, client_library
 from laila.errors import LimitExceeded
-from laila.pools.base import PoolCapabilities
+from laila.pools.base import PoolCapabilities, StoredPool
 from laila.pools.record_format import pack, unpack
-from laila.pools.server import ServerPool, system_reason
+from laila.pools.server import ServerNamespace, ServerOptions, system_reason
 
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""
@@ -42,7 +43,7 @@ _REASONS = {
 }  # fmt: skip
 
 
-class RedisPool(ServerPool):
+class RedisPool(StoredPool):
     """Entries at `redis://[user:password@]host[:port][/db]`, `rediss://` (TLS) or `unix:///path`; Redis 6 or later.
 
     Options, also in the address as `?pool=kept`: `pool`, its name in the server, and `timeout` of one request. The
@@ -61,15 +62,30 @@ class RedisPool(ServerPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
     kind: ClassVar[str] = "redis"
-    client: ClassVar[str] = "redis"
-    usual: ClassVar[tuple[str, str]] = ("REDIS_URL", "redis://127.0.0.1:6379")
+    _not_durable = "depends on the server"
 
-    def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        nickname: str | None = None,
+        login: tuple[str, str] | None = None,
+        pool: str | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        super().__init__(nickname)
+        if url is None and nickname is not None:
+            url, pool = os.environ.get("REDIS_URL") or "redis://127.0.0.1:6379", pool or nickname
+        client_library("a redis pool", "redis", "redis")
+        options = ServerOptions.parse(url, login, pool, timeout)
+        self.name, self.timeout = options.name, options.timeout
         self._hash = f"laila/pool/{self.name}"
-        self._client = RedisClient(url, self.timeout)
+        self._client = RedisClient(options.url, self.timeout)
         self._known_to_keep = False
         """Whether the last reply showed a server that does not evict the hash."""
-        return self._client.server
+        self.server = self._client.server
+        self._namespace = ServerNamespace(self.server, self.name)
+        self._where = self._namespace.where
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         for part in _parts({key: _packed(key, record) for key, record in batch.items()}):
@@ -106,7 +122,7 @@ class RedisPool(ServerPool):
     def _read(self, keys: list[bytes]) -> list[Encoded | None]:
         found = [value for group in _groups(keys) for value in self._values(group)]
         return [
-            None if value is None else unpack(value, key, self._place(key))
+            None if value is None else unpack(value, key, self._namespace.describe_entry(key))
             for key, value in zip(keys, found, strict=True)
         ]
 
@@ -162,7 +178,7 @@ class RedisPool(ServerPool):
                 f"with maxmemory-policy {reply.eviction} it drops the whole pool when its memory is full"
             )
             advice = "set maxmemory-policy to noeviction, or keep the pool in another server"
-            raise self._failed(doing, problem, "ENOTSUP", advice, unknown=unknown)
+            raise self._namespace.error(doing, problem, "ENOTSUP", advice, unknown=unknown)
 
     def _execute(self, doing: str, *commands: Command, repeatable: bool = True) -> RedisReply:
         """Run the commands, and translate the errors. Not `repeatable`: a change that must not be made twice."""
@@ -173,17 +189,19 @@ class RedisPool(ServerPool):
             reply = self._client.execute(*commands, repeatable=repeatable)
         except UnsuitableServerError as error:
             unknown = error.executed and not repeatable
-            failure = self._failed(doing, error, error.reason, error.advice, unknown=unknown)
+            failure = self._namespace.error(doing, error, error.reason, error.advice, unknown=unknown)
         except redis.AuthenticationError as error:
-            failure = self._failed(doing, error, "EACCES")
+            failure = self._namespace.error(doing, error, "EACCES")
         except redis.TimeoutError as error:
-            failure = self._failed(doing, error, "ETIMEDOUT", "see that it runs", unknown=not repeatable)
+            failure = self._namespace.error(
+                doing, error, "ETIMEDOUT", "see that it runs", unknown=not repeatable
+            )
         except (redis.ResponseError, redis.BusyLoadingError) as error:
             word = str(error).partition(" ")[0]
             reason = _REASONS.get(word) or _REASONS.get(type(error).__name__) or word or "EIO"
-            failure = self._failed(doing, error, reason, "see its log")
+            failure = self._namespace.error(doing, error, reason, "see its log")
         except redis.RedisError as error:
-            failure = self._failed(doing, error, system_reason(error), unknown=not repeatable)
+            failure = self._namespace.error(doing, error, system_reason(error), unknown=not repeatable)
         else:
             self._known_to_keep = not _evicts_hash(reply)
             return reply

@@ -15,23 +15,22 @@ Rules
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import hashlib
 import io
 import secrets
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any, ClassVar, TypeVar
 from urllib.parse import unquote, urlencode, urlsplit
 
 from laila.codec import Encoded
 from laila.common import buffers
-from laila.common.servers.server_address import ServerAddress
+from laila.common.concurrency import in_parallel
+from laila.common.servers.server_address import ServerAddress, client_library
 from laila.common.system import forks
 from laila.errors import BadConfig, Corrupt, StorageError
-from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities
+from laila.pools.base import MAX_KEY_BYTES, PoolCapabilities, StoredPool
 from laila.pools.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,
@@ -42,7 +41,7 @@ from laila.pools.record_format import (
     spelled_key,
     unpack,
 )
-from laila.pools.server import ServerPool, system_reason
+from laila.pools.server import ServerNamespace, ServerOptions, system_reason
 
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""
@@ -83,7 +82,7 @@ class _Conditions:
     form: str = ""
 
 
-class S3Pool(ServerPool):
+class S3Pool(StoredPool):
     """Entries at `s3://[key:secret@]bucket[/prefix]`; the bucket must exist.
 
     Options in the address: `endpoint`, for servers other than AWS; `region`; `profile`; `pool`, a name that is part of
@@ -107,8 +106,7 @@ class S3Pool(ServerPool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
     kind: ClassVar[str] = "s3"
-    client: ClassVar[str] = "boto3"
-    options: ClassVar[tuple[str, ...]] = ("pool", "timeout", "endpoint", "region", "profile")
+    _not_durable = "depends on the server"
 
     def __init__(
         self,
@@ -139,25 +137,27 @@ class S3Pool(ServerPool):
             login = (access_key_id, secret_access_key)
         if url is None:
             url = f"s3://{bucket_name}?{urlencode(query)}"
-        super().__init__(url, nickname=nickname, login=login, pool=pool, timeout=timeout)
-
-    def _connect(self, url: str, said: dict[str, Any]) -> ServerAddress:
-        self._options = said
-        self._login, self.bucket, prefix = _parts_of(url)
+        super().__init__(nickname)
+        client_library("an s3 pool", "boto3", "s3")
+        options = ServerOptions.parse(url, login, pool, timeout, ("endpoint", "region", "profile"))
+        self.name, self.timeout, self._options = options.name, options.timeout, options.extra
+        self._login, self.bucket, prefix = _parts_of(options.url)
         self._prefix = f"{prefix}{self.name}/"
         self._making = threading.Lock()
         self._made: dict[bool, Any] = {}
         self._probing = threading.Lock()
         self._honoured: dict[bool, _Conditions] = {}
         """By whether objects are uploaded in parts."""
-        scheme, _, host = said.get("endpoint", "https://AWS").partition("://")
+        scheme, _, host = options.extra.get("endpoint", "https://AWS").partition("://")
         if scheme not in ("http", "https") or "@" in host:
             raise BadConfig(
                 "the endpoint of an S3 pool is like https://s3.example.org:9000; the key goes before the bucket"
             )
         forks.connected.add(self)
         where = f"{host.rstrip('/')}, bucket {self.bucket}"
-        return ServerAddress("S3", where, self._login[1] if self._login else "")
+        self.server = ServerAddress("S3", where, self._login[1] if self._login else "")
+        self._namespace = ServerNamespace(self.server, self.name)
+        self._where = self._namespace.where
 
     def _store(self, batch: dict[bytes, Encoded], *, replace: bool) -> None:
         def put(item: tuple[bytes, Encoded]) -> None:
@@ -202,7 +202,7 @@ class S3Pool(ServerPool):
                 if errors := answer.get("Errors"):  # they come with status 200
                     code = errors[0].get("Code", "EIO")
                     problem = f"{len(errors)} objects were not deleted, such as {errors[0].get('Key')}"
-                    raise self._failed("delete", problem, _REASONS.get(code, code), _SEE_RIGHTS)
+                    raise self._namespace.error("delete", problem, _REASONS.get(code, code), _SEE_RIGHTS)
 
     def _all_keys(self) -> Iterator[str]:
         names = [listed["Key"].removeprefix(self._prefix) for listed in self._list()]
@@ -250,8 +250,10 @@ class S3Pool(ServerPool):
                         if not again:
                             raise
                 if at == len(whole):
-                    return unpack(whole, key, self._place(key))
-            raise Corrupt(f"{self._place(key)} ended after {at} of {len(whole)} bytes; try again")
+                    return unpack(whole, key, self._namespace.describe_entry(key))
+            raise Corrupt(
+                f"{self._namespace.describe_entry(key)} ended after {at} of {len(whole)} bytes; try again"
+            )
         return None
 
     def _head(self, name: str) -> Mapping[str, Any] | None:
@@ -389,9 +391,14 @@ class S3Pool(ServerPool):
         """Return `operation` of each item, run in parallel; the first error is raised when all have ended."""
         if len(items) < 2:
             return [operation(item) for item in items]
-        context = contextvars.copy_context()  # for `buffers.counted`
-        with ThreadPoolExecutor(min(AT_ONCE, len(items)), "laila-s3") as threads:
-            return list(threads.map(lambda item: context.copy().run(operation, item), items))
+        results = in_parallel(
+            lambda index: operation(items[index]),
+            range(len(items)),
+            max_threads=AT_ONCE,
+            name="laila-s3",
+            fail_fast=True,
+        )
+        return list(results.values())
 
     def _client(self, *, once: bool = False) -> Any:
         """Return a boto3 client; with `once`, one that never repeats a request."""
@@ -430,7 +437,7 @@ class S3Pool(ServerPool):
                 ),
             )
         except (BotoCoreError, ValueError) as error:
-            raise self._failed("use", error, "EINVAL", f"write {EXAMPLE}") from None
+            raise self._namespace.error("use", error, "EINVAL", f"write {EXAMPLE}") from None
 
     @contextlib.contextmanager
     def _asking(
@@ -446,13 +453,15 @@ class S3Pool(ServerPool):
             if (absent_is_none and code in _ABSENT) or (changed_is_none and code in _CHANGED + _ABSENT):
                 return
             reason, advice = _REASONS.get(code) or code or "EIO", _SEE_RIGHTS
-            failure = self._failed(doing, error, reason, advice, unknown=once)
+            failure = self._namespace.error(doing, error, reason, advice, unknown=once)
         except (BotoCoreError, HTTPClientError, OSError) as error:
             if isinstance(error, StorageError):
                 raise
             timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
             reason = "ETIMEDOUT" if timed_out else system_reason(error)
-            failure = self._failed(doing, error, reason, "see that it runs and can be reached", unknown=once)
+            failure = self._namespace.error(
+                doing, error, reason, "see that it runs and can be reached", unknown=once
+            )
         else:
             return
         raise failure
