@@ -16,8 +16,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import laila
 from laila.common.host_port import split_address
+from laila.entries import constant
 from laila.errors import BadValue, DeadlineExceeded, EntryNotFound, LinkError
 from laila.selfcheck import values
 from laila.selfcheck.clients.base import ClientBase, Words, option, text
@@ -70,7 +70,7 @@ class NodeClient(ClientBase):
         """Store entries `{"nickname", "value"}` in one call; returns their ids and fingerprints."""
         made = [(item["nickname"], values.make(item["value"])) for item in words["entries"]]
         prints = [values.fingerprint(value) for _, value in made]
-        entries = [laila.constant(value, nickname=nickname) for nickname, value in made]
+        entries = [constant(value, nickname=nickname) for nickname, value in made]
         node = self.node(words.get("at"))
         started = time.monotonic()
         node.memorize(entries=entries, pool_nickname=words.get("pool")).wait(timeout)
@@ -81,7 +81,7 @@ class NodeClient(ClientBase):
         """Begin a `memorize` of one entry, `nickname`, at another node. Return when the own node has sent it on, and
         whether the call has `ended` by then. `wait` gives its outcome.
         """
-        entry = laila.constant(None, nickname=text(words, "nickname"))
+        entry = constant(None, nickname=text(words, "nickname"))
         self._sent = self.node(text(words, "at")).memorize(entries=[entry], pool_nickname=words.get("pool"))
         for _ in range(2):  # a node handles requests in order, and sends what it relays before it reads again
             self.node(None).ping(timeout / 2)
@@ -159,13 +159,13 @@ class Memory(NodeClient):
 
     def write(self, words: Words, timeout: float) -> dict[str, Any]:
         key = text(words, "key")
-        entry = laila.constant(json.dumps(words.get("value")), nickname=key)
+        entry = constant(json.dumps(words.get("value")), nickname=key)
         self._home(key).memorize(entries=[entry], pool_nickname=self._pool).wait(timeout)
         return {}
 
     def read(self, words: Words, timeout: float) -> dict[str, Any]:
         key = text(words, "key")
-        entry = laila.constant("", nickname=key).global_id
+        entry = constant("", nickname=key).global_id
         future = self._home(key).remember(entry_ids=[entry], pool_nickname=self._pool)
         try:
             future.finish(timeout)
