@@ -83,12 +83,21 @@ def test_a_broken_link_a_broken_anchor_and_an_unlisted_page_fail_the_build(tmp_p
     ]
 
 
-def test_the_readme_is_short_and_its_links_lead_somewhere() -> None:
+def test_the_readme_fits_two_screens_and_has_one_test_and_three_examples() -> None:
     text = pages.read("README.md")
-    assert len(text.splitlines()) <= 65
+    assert len(text.splitlines()) <= 80
     assert "`laila-core`" in text
-    assert sum(block.language == "python" for block in pages.blocks("README.md")) == 3
-    assert [target for target in re.findall(r"\]\(([^)]+)\)", text) if not (ROOT / target).exists()] == []
+    marks = [block.mark for block in pages.blocks("README.md") if block.language == "python"]
+    assert marks == ["thorough", "run", "run", "run"]
+
+
+@pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md", "SECURITY.md"])
+def test_the_links_of_a_page_outside_the_site_lead_somewhere(page: str) -> None:
+    for path, anchor in re.findall(r"\]\(([^)#]+)#?([^)]*)\)", pages.read(page)):
+        assert (ROOT / path).exists(), path
+        if anchor:
+            headings = re.findall(r"^#+ (.*)", pages.read(path), re.MULTILINE)
+            assert anchor in [heading.lower().replace(" ", "-") for heading in headings], path
 
 
 def test_the_pages_hold_no_syntax_that_only_the_site_shows() -> None:
