@@ -38,7 +38,7 @@ _MODULES = {
     "stores.shared": "SharedArtifactStore",
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names.split()}
-_LEFT_OUT = (
+_UNSUPPORTED = (
     "build",
     "command",
     "enable_logging",
@@ -125,8 +125,12 @@ def __getattr__(name: str) -> Any:
     elif name in (*_SUBMODULES, "common", "entries", "futures", "peering", "version"):
         return import_module(f".{name}", __name__)
     else:
-        why = import_module(".macros.modules", __name__).left_out(name) if name in _LEFT_OUT else ""
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}{why}")
+        reason = (
+            import_module(".macros.modules", __name__).unsupported_reason(name)
+            if name in _UNSUPPORTED
+            else ""
+        )
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}{reason}")
     globals()[name] = value
     return value
 
@@ -186,7 +190,8 @@ if os.uname().sysname == "Darwin":
 sys.meta_path.append(_PublicModules)
 
 # No other distribution has this file. Its package has the same import name, and pip lets both write to one directory.
-if any(os.path.exists(f"{place or '.'}/laila/basics/definitions/cli_capable.py") for place in sys.path):  # noqa: PTH110
+_LAILA_CORE_FILE = "laila/basics/definitions/cli_capable.py"
+if any(os.path.exists(f"{entry or '.'}/{_LAILA_CORE_FILE}") for entry in sys.path):  # noqa: PTH110
     import_module("warnings").warn(
         "laila-core is installed beside laila-kit, and both have the import name laila: this is laila-kit, and "
         "laila-core cannot be used. Run `pip uninstall laila-core laila-kit`, then install only one of them",

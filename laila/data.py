@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from laila.errors import BadConfig
-from laila.macros.modules import refuse
+from laila.macros.modules import raise_missing
 from laila.pools import FilesystemPool, Pool, PostgresPool, RedisPool, S3Pool
 from laila.pools import SqlitePool as SQLitePool
 
@@ -67,7 +67,7 @@ HuggingFacePool = _missing("HuggingFacePool", "use S3Pool, or subclass laila.poo
 
 
 def __getattr__(name: str) -> None:
-    refuse(__name__, name)
+    raise_missing(__name__, name)
 
 
 def __dir__() -> list[str]:

@@ -68,7 +68,16 @@ class RecordHeader(NamedTuple):
 class _Fields:
     """An entry while it is made. Setting its fields takes a fifth of the time of `object.__setattr__` on an entry."""
 
-    __slots__ = ("_data", "_made", "evolution", "global_id", "kind", "locally_modified", "nickname", "record")
+    __slots__ = (
+        "_created",
+        "_data",
+        "evolution",
+        "global_id",
+        "kind",
+        "locally_modified",
+        "nickname",
+        "record",
+    )
 
     global_id: str
     kind: Kind
@@ -79,7 +88,7 @@ class _Fields:
     record: Encoded
     """The encoded entry, as pools keep it."""
     _data: Any
-    _made: float | str | None
+    _created: float | str | None
     """The timestamp in the record; else the time at which this process made the entry, or None."""
 
 
@@ -90,7 +99,7 @@ class Entry(_Fields, Wrapper):
     """
 
     __slots__ = ()
-    _instead = "its `.data` is the value"
+    _value_hint = "its `.data` is the value"
     _unlisted = "content_reference from_record record"
 
     def __init__(self, *args: object, **kwargs: object) -> None:
@@ -117,8 +126,8 @@ class Entry(_Fields, Wrapper):
         if not copy:
             _freeze(data)
         record = buffers.private(encoded) if copy and encoded.buffers else encoded
-        made = header[3] if len(header) > 3 else time.time()
-        return Entry._build(global_id, _KINDS[header[0]], nickname, header[2], made, record, data)
+        created = header[3] if len(header) > 3 else time.time()
+        return Entry._build(global_id, _KINDS[header[0]], nickname, header[2], created, record, data)
 
     @staticmethod
     def _build(
@@ -126,7 +135,7 @@ class Entry(_Fields, Wrapper):
         kind: Kind,
         nickname: str | None,
         evolution: int,
-        made: float | str | None,
+        created: float | str | None,
         record: Encoded,
         data: Any,
     ) -> Entry:
@@ -137,7 +146,7 @@ class Entry(_Fields, Wrapper):
         entry.evolution = evolution
         entry.locally_modified = False
         entry.record = record
-        entry._made = made
+        entry._created = created
         entry._data = data if type(data) in _SCALARS else _MISSING
         entry.__class__ = Entry
         return entry  # type: ignore[return-value]  # it is an entry now
@@ -161,7 +170,7 @@ class Entry(_Fields, Wrapper):
             )
         if selector:
             require_content(reference, record)
-        name = resolve_global_id(name) if without_scope(name) == header.nickname else _bare(name)
+        name = resolve_global_id(name) if without_scope(name) == header.nickname else _strip_scope(name)
         return Entry._build(name, *header, buffers.readonly(record), _MISSING)
 
     @property
@@ -199,12 +208,14 @@ class Entry(_Fields, Wrapper):
 
         Only a variable with a history stores it. Other entries have None after they were remembered.
         """
-        return _timestamp(self._made) if isinstance(self._made, float) else self._made
+        return _timestamp(self._created) if isinstance(self._created, float) else self._created
 
     @property
     def reference(self) -> str:
         """The text for `remember` that names exactly this version: `ID@evolution=N` with a history, else the id."""
-        return f"{self.global_id}{EVOLUTION}{self.evolution}" if type(self._made) is str else self.global_id
+        return (
+            f"{self.global_id}{EVOLUTION}{self.evolution}" if type(self._created) is str else self.global_id
+        )
 
     def content_reference(self) -> str:
         """Return the text for `remember` by which a manifest names this entry: its id and the digest of its record.
@@ -222,7 +233,7 @@ class Entry(_Fields, Wrapper):
     def _next(self, data: Any, evolution: int) -> Entry:
         if self.kind is not Kind.VARIABLE:
             raise Immutable("a constant is immutable and does not evolve; make a laila.variable")
-        return _variable(data, self.nickname, evolution, self.global_id, type(self._made) is str)
+        return _variable(data, self.nickname, evolution, self.global_id, type(self._created) is str)
 
     def _to_store(self) -> list[tuple[str, Encoded]]:
         """The keys and records for `memorize`."""
@@ -327,8 +338,8 @@ def variable(
 
 
 def _variable(data: Any, nickname: str | None, evolution: int, global_id: str | None, history: bool) -> Entry:
-    stamp = [_timestamp(time.time())] if history else []
-    return Entry._make(["variable", nickname, evolution, *stamp], data, global_id)
+    timestamp = [_timestamp(time.time())] if history else []
+    return Entry._make(["variable", nickname, evolution, *timestamp], data, global_id)
 
 
 def _timestamp(seconds: float) -> str:
@@ -342,10 +353,10 @@ def _checked_id(global_id: object, nickname: str | None) -> str:
         raise BadValue(
             f"{nickname!r} cannot be both the id and the nickname of an entry; give only the nickname"
         )
-    return _bare(global_id)
+    return _strip_scope(global_id)
 
 
-def _bare(global_id: str) -> str:
+def _strip_scope(global_id: str) -> str:
     """The UUID in an id of the public library, such as "LAILA:ENTRY:<uuid>"; any other id as it is."""
     bare = without_scope(global_id)
     return bare if bare != global_id and resolve_global_id(global_id) == bare else global_id
@@ -368,8 +379,8 @@ def record_header(record: Encoded) -> RecordHeader:
     match fields:
         case [str(kind), None | str() as nickname, int(evolution)] if kind in _KINDS and evolution >= 0:
             return RecordHeader(_KINDS[kind], nickname, evolution)
-        case ["variable", None | str() as nickname, int(evolution), str(stamp)] if evolution >= 0:
-            return RecordHeader(Kind.VARIABLE, nickname, evolution, stamp)
+        case ["variable", None | str() as nickname, int(evolution), str(timestamp)] if evolution >= 0:
+            return RecordHeader(Kind.VARIABLE, nickname, evolution, timestamp)
     raise Corrupt(_NO_RECORD)
 
 

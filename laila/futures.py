@@ -55,7 +55,7 @@ class Future(Waitable):
         "_data",
         "_error",
         "_event",
-        "_looked",
+        "_observed",
         "_value",
         "_what",
         "count",
@@ -76,7 +76,7 @@ class Future(Waitable):
         self._value: Any = None
         self._data: Any = _PENDING
         self._error: BaseException | None = None
-        self._looked = False
+        self._observed = False
         """Whether the caller has seen the outcome."""
         self._event: threading.Event | None = None
         self._callbacks: list[Callable[[Future], object]] | None = None
@@ -102,7 +102,7 @@ class Future(Waitable):
         if not self.done:
             self.finish(None)
         if self._error is not None:
-            self._looked = True
+            self._observed = True
             raise self._error
         if self._data is _PENDING:
             self._data = self._to_data(self._value)
@@ -119,14 +119,14 @@ class Future(Waitable):
     def exception(self) -> BaseException | None:
         """The error of the call, or None. Waits."""
         self.finish(None)
-        self._looked = True
+        self._observed = True
         return self._error
 
     @property
     def status(self) -> Status:
         """Whether the call is pending, done or failed. Does not wait."""
         status = self._peek()
-        self._looked |= status is not Status.PENDING
+        self._observed |= status is not Status.PENDING
         return status
 
     @property
@@ -165,7 +165,7 @@ class Future(Waitable):
 
     def block(self, deadline: float | None) -> None:
         """Wait until another thread completes this future, or until the monotonic deadline."""
-        with _making:
+        with _event_lock:
             if self._event is None:
                 self._event = threading.Event()
         if not self.done:
@@ -349,8 +349,8 @@ class FutureGroup(Sequence[Future], Waitable):
         return {"status": self._peek().value, "ended": ended, "progress": self.progress}
 
     def __repr__(self) -> str:
-        status, ended, moved = self._facts().values()
-        return f"<FutureGroup {status}, {ended} ended{f', {moved}' if moved else ''}>"
+        status, ended, transfer = self._facts().values()
+        return f"<FutureGroup {status}, {ended} ended{f', {transfer}' if transfer else ''}>"
 
     def _tables(self) -> dict[str, list[Facts]]:
         return {"futures": [future._facts() for future in self._futures]}
@@ -368,7 +368,7 @@ class FutureGroup(Sequence[Future], Waitable):
 # ---- guarantee ----
 
 
-_making = unlocked_in_child(new_mutex())
+_event_lock = unlocked_in_child(new_mutex())
 """Held while an event is made, so that two threads that wait for one future share one event."""
 _collector: ContextVar[tuple[list[Future], Any] | None] = ContextVar("laila_guarantee", default=None)
 """The futures of the innermost guarantee block, and the value for the block around it."""
@@ -385,8 +385,8 @@ def _close() -> FutureGroup:
     collector = _collector.get()
     if collector is None:
         raise RuntimeError("a guarantee block ended that was not begun in this context")
-    futures, around = collector
-    _collector.set(around)
+    futures, outer = collector
+    _collector.set(outer)
     return FutureGroup(futures)
 
 

@@ -74,7 +74,7 @@ class Manifest(Entry):
             leaves.append(reference)
             return reference
 
-        tree = None if data is None else _mapped(data, name)
+        tree = None if data is None else _map_leaves(data, name)
         self._assign(constant(tree, nickname=nickname, global_id=global_id))
         if self.global_id in by_id or self.global_id in (split_reference(leaf)[0] for leaf in leaves):
             raise BadValue(
@@ -95,7 +95,7 @@ class Manifest(Entry):
         """The tree with entries in place of ids: those of the last `remember`, else those that the manifest was made
         of; the rest comes from the active policy's default pool. Waits, and raises the errors of `remember`.
         """
-        tree = self._required()
+        tree = self._require_tree()
         if self._fetched is not None:
             entries = dict(zip(self._leaves, self._fetched.result, strict=True))
         else:
@@ -107,7 +107,7 @@ class Manifest(Entry):
                 if leaf in self._given
             }
             entries.update(zip(missing, fetched, strict=True))
-        realized: dict[Any, Any] = _mapped(tree, entries.__getitem__)
+        realized: dict[Any, Any] = _map_leaves(tree, entries.__getitem__)
         return realized
 
     def memorize(self, **target: Unpack[Target]) -> CallFuture:
@@ -123,16 +123,16 @@ class Manifest(Entry):
         return policy.forget(self, missing_ok=missing_ok, **target)
 
     def keys(self) -> KeysView[Any]:
-        return self._required().keys()
+        return self._require_tree().keys()
 
     def values(self) -> ValuesView[Any]:
         return dict(self.items()).values()
 
     def items(self) -> ItemsView[Any, Any]:
-        return {key: self[key] for key in self._required()}.items()
+        return {key: self[key] for key in self._require_tree()}.items()
 
     def __getitem__(self, key: Any) -> Any:
-        return _mapped(self._required()[key], str)
+        return _map_leaves(self._require_tree()[key], str)
 
     def __len__(self) -> int:
         return len(self._tree or ())
@@ -148,7 +148,7 @@ class Manifest(Entry):
         return f"<manifest{name} {self.global_id} of {len(self._leaves)} entries>"
 
     def _to_store(self) -> list[tuple[str, Encoded]]:
-        self._required()
+        self._require_tree()
         return [
             *self._given.items(),
             *super()._to_store(),
@@ -156,14 +156,14 @@ class Manifest(Entry):
         ]
 
     def _members(self) -> list[str]:
-        self._required()
+        self._require_tree()
         return list(self._leaves)
 
     def _remembered(self, future: CallFuture) -> None:
         future.entries = []  # `realized` needs them, also after the caller has read `.data`
         object.__setattr__(self, "_fetched", future)
 
-    def _required(self) -> dict[Any, Any]:
+    def _require_tree(self) -> dict[Any, Any]:
         if self._tree is None:
             raise BadValue(
                 "this manifest has only its id; load its blueprint first: "
@@ -172,13 +172,13 @@ class Manifest(Entry):
         return self._tree
 
 
-def _mapped(tree: Any, change: Callable[[Any], Any]) -> Any:
-    """A new tree of dicts and lists, with `change` of each leaf."""
+def _map_leaves(tree: Any, function: Callable[[Any], Any]) -> Any:
+    """A new tree of dicts and lists, with `function` of each leaf."""
     if isinstance(tree, Mapping):
-        return {key: _mapped(value, change) for key, value in tree.items()}
+        return {key: _map_leaves(value, function) for key, value in tree.items()}
     if isinstance(tree, list | tuple):
-        return [_mapped(value, change) for value in tree]
-    return change(tree)
+        return [_map_leaves(value, function) for value in tree]
+    return function(tree)
 
 
 manifest = Manifest

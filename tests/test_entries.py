@@ -109,7 +109,7 @@ def test_a_record_comes_back_as_the_same_entry() -> None:
     assert hash(again) == hash(entry)
 
 
-def test_a_value_that_is_no_entry_is_corrupt() -> None:
+def test_a_value_that_is_not_an_entry_is_corrupt() -> None:
     from laila.codec import encode
 
     with pytest.raises(Corrupt, match="not an entry"):
@@ -124,7 +124,7 @@ def test_an_unsupported_type_says_where_it_sits() -> None:
 
 
 @pytest.mark.parametrize("nickname", ["", 5, b"x"])
-def test_a_nickname_is_text(nickname: object) -> None:
+def test_a_nickname_is_a_string(nickname: object) -> None:
     with pytest.raises(BadValue, match="nickname"):
         laila.constant(1, nickname=nickname)
 

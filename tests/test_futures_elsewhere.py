@@ -57,7 +57,7 @@ def test_wait_without_time_sorts_the_futures_and_leaves_nothing_behind(when: str
     good, bad, pending = ended(1), ended(error=EntryNotFound("gone")), Future()
     assert standard.wait([good, bad, pending], 0, when) == ({good, bad}, {pending})
     assert not pending._callbacks
-    assert not bad._looked
+    assert not bad._observed
 
 
 def test_wait_returns_at_the_first_error_and_not_before() -> None:

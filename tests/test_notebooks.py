@@ -189,7 +189,7 @@ def test_showing_a_future_neither_waits_nor_counts_as_seeing_its_error() -> None
     assert repr(group) == "<FutureGroup pending, 1 of 1051 ended>"
     assert {"1 of 1051", "failed", "and 1,001 more"} <= set(texts(group))
     assert repr(FutureGroup([failed])) == "<FutureGroup failed, 1 of 1 ended>"
-    assert not failed._looked
+    assert not failed._observed
 
 
 # ---- laila-core ----

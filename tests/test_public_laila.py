@@ -38,7 +38,7 @@ def test_each_deep_module_has_its_names(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "words"),
+    ("code", "message"),
     [
         ("from laila.entry.constitution import SimpleConstitution", "runs no code"),
         ("laila.variable(constitution='def f(): pass')", "runs no code"),
@@ -58,8 +58,8 @@ def test_each_deep_module_has_its_names(name: str) -> None:
         ("laila.constant(1, global_id='a@evolution=1')", "selects no version"),
     ],
 )
-def test_a_difference_says_why_and_what_to_do(code: str, words: str) -> None:
-    with pytest.raises((ImportError, AttributeError, errors.BadValue), match=words):
+def test_a_difference_says_why_and_what_to_do(code: str, message: str) -> None:
+    with pytest.raises((ImportError, AttributeError, errors.BadValue), match=message):
         exec(code, {"laila": laila})  # noqa: S102
 
 
@@ -111,8 +111,8 @@ def test_settings_are_merged_and_never_shown(tmp_path: Path, monkeypatch: pytest
     )
     with pytest.raises(AttributeError, match="has read: KEY, table"):
         _ = args.OTHER
-    for name, words in (("missing.toml", "cannot be read"), ("a.xml", "toml or a .json")):
-        with pytest.raises(errors.BadConfig, match=words):
+    for name, message in (("missing.toml", "cannot be read"), ("a.xml", "toml or a .json")):
+        with pytest.raises(errors.BadConfig, match=message):
             laila.read_args(tmp_path / name)
 
 

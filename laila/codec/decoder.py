@@ -263,19 +263,21 @@ def _numpy_scalar(decoder: Decoder, node: list[Any]) -> Any:
 
 
 def _adapted(decoder: Decoder, node: list[Any]) -> Any:
-    how = adapter.named(node[1] if len(node) > 1 else None)
-    parts = _parts(node, len(how.parts) + 1)[1:]
-    for index, kind in enumerate(how.parts):
+    found = adapter.named(node[1] if len(node) > 1 else None)
+    parts = _parts(node, len(found.parts) + 1)[1:]
+    for index, kind in enumerate(found.parts):
         if kind is adapter.RawBytes or kind is adapter.SharedBytes:
             parts[index] = decoder.block(parts[index], kind is adapter.SharedBytes)
         elif not isinstance(parts[index], kind):  # a range, for example, would give any number of items
-            raise Corrupt(f"part {index} of a {how.name} is a {type(parts[index]).__qualname__}")
+            raise Corrupt(f"part {index} of a {found.name} is a {type(parts[index]).__qualname__}")
     try:
-        return how.join(*parts)
+        return found.join(*parts)
     except (Corrupt, LimitExceeded, UnsupportedType, MemoryError):
         raise
     except Exception as error:
-        raise Corrupt(f"a {how.name} cannot be built: {str(error)[:200] or type(error).__name__}") from error
+        raise Corrupt(
+            f"a {found.name} cannot be built: {str(error)[:200] or type(error).__name__}"
+        ) from error
 
 
 TUPLE = TypeTag(1, "tuple", _tuple)

@@ -129,15 +129,15 @@ def _find_handler(kind: type) -> Handler:
 def _unsupported(kind: type) -> UnsupportedType:
     name = kind.__qualname__
     if kind.__module__.startswith("laila.") and (
-        instead := getattr(kind, "_instead", "")
+        instead := getattr(kind, "_value_hint", "")
     ):  # a future, an entry
         return UnsupportedType(f"is a laila {name}, not a value: {instead}", path="", type_name=name)
     if issubclass(kind, enum.Enum) or "__dataclass_fields__" in vars(kind):
-        how = f"laila.register({name})"
+        remedy = f"laila.register({name})"
     else:
-        how = f"laila.register({name}, encode=..., decode=...)"
+        remedy = f"laila.register({name}, encode=..., decode=...)"
     return UnsupportedType(
-        f"is a {name}, which has no codec: {adapter.advice_for(kind)}call {how}", path="", type_name=name
+        f"is a {name}, which has no codec: {adapter.advice_for(kind)}call {remedy}", path="", type_name=name
     )
 
 
@@ -234,21 +234,21 @@ def _numpy_scalar(encoder: Encoder, value: Any, depth: int) -> list[Any]:
 
 def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
     kind: type = type(value)
-    how = adapter.for_type(kind)
-    assert how is not None
-    inner = encoder.enter(depth, 2 + len(how.parts))
-    node = [tags.ADAPTED.packed, how.name]
-    if how.name == "numpy.dtype":
+    found = adapter.for_type(kind)
+    assert found is not None
+    inner = encoder.enter(depth, 2 + len(found.parts))
+    node = [tags.ADAPTED.packed, found.name]
+    if found.name == "numpy.dtype":
         encoder.metadata |= arrays.has_metadata(value)
     try:
-        parts = how.split(value)
+        parts = found.split(value)
         if parts and type(parts[0]) is adapter.RawBytes:
             encoder.append_block(node, parts[0])
     except (LailaError, MemoryError, RecursionError):
         raise
     except Exception as error:
         raise adapter.refusal(value, f"that cannot be encoded: {error}") from error
-    return encoder.extend(node, parts[len(node) - 2 :], inner, lambda index: how.step)
+    return encoder.extend(node, parts[len(node) - 2 :], inner, lambda index: found.step)
 
 
 def _replaced(registration: RegisteredClass, encoder: Encoder, value: Any, depth: int) -> list[Any]:

@@ -39,7 +39,7 @@ _PATH_KINDS = {"PurePosixPath": b"x", "PureWindowsPath": b"w", "PosixPath": b"p"
 
 def _pack_datetime(value: datetime) -> bytes:
     zone, text = _describe_zone(value.tzinfo)
-    stamp = _DATETIME.pack(
+    packed = _DATETIME.pack(
         value.year,
         value.month,
         value.day,
@@ -49,13 +49,13 @@ def _pack_datetime(value: datetime) -> bytes:
         value.microsecond,
         zone << 1 | value.fold,
     )
-    return stamp + text
+    return packed + text
 
 
 def _pack_time(value: time) -> bytes:
     zone, text = _describe_zone(value.tzinfo)
-    stamp = _TIME.pack(value.hour, value.minute, value.second, value.microsecond, zone << 1 | value.fold)
-    return stamp + text
+    packed = _TIME.pack(value.hour, value.minute, value.second, value.microsecond, zone << 1 | value.fold)
+    return packed + text
 
 
 def _pack_path(value: Any) -> bytes:

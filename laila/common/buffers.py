@@ -18,7 +18,7 @@ from laila.common.mutex import new_mutex
 
 MAP_FROM = 1024 * 1024
 _PIECE = 4 << 20
-_MOST_READ = 1 << 30  # macOS refuses a read or a write of 2 GiB or more
+_MAX_READ = 1 << 30  # macOS refuses a read or a write of 2 GiB or more
 _HUGE_PAGE = 2 << 20
 _HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
 _counts: ContextVar[tuple[Callable[[int], None], Callable[[mmap.mmap], None]] | None] = ContextVar(
@@ -79,7 +79,7 @@ def read(descriptor: int, size: int) -> memoryview:
     """
     memory = allocate(size)
     done = 0
-    while done < size and (count := os.preadv(descriptor, [memory[done : done + _MOST_READ]], done)):
+    while done < size and (count := os.preadv(descriptor, [memory[done : done + _MAX_READ]], done)):
         done += count
     return memory[:done]
 

@@ -12,9 +12,9 @@ from laila.errors import BadConfig
 
 T = TypeVar("T")
 
-QUICK = 0.02
+NEGLIGIBLE = 0.02
 """Seconds. Work that takes less needs no pause."""
-SHARE = 20
+PAUSE_FACTOR = 20
 """Slower work pauses for this many times its duration."""
 BURST = 1.0
 """Maximum saved tokens, in seconds of the rate."""
@@ -50,7 +50,7 @@ class Pace:
     def pause(self, taken: float) -> float:
         """Return the seconds to wait after a run of `taken` seconds."""
         usual, self._last = min(taken, self._last), taken
-        return SHARE * usual if usual > QUICK else 0.0
+        return PAUSE_FACTOR * usual if usual > NEGLIGIBLE else 0.0
 
 
 class CachedGauge:
@@ -102,9 +102,9 @@ class RateLimit:
             now = self._clock.now()
             self._left = min(self.rate * BURST, self._left + (now - self._at) * self.rate)
             self._at = now
-            hint = max(0.0, -self._left)
+            debt = max(0.0, -self._left)
             self._left -= amount
-        return hint / self.rate
+        return debt / self.rate
 
     def take(self, amount: float, cancel: threading.Event) -> bool:
         """Take this amount and wait as long as needed. Return False at once when `cancel` is set."""

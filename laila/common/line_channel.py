@@ -29,7 +29,7 @@ MAX_LINE = 1 << 20
 STDOUT, STDERR = 1, 2
 POLL_INTERVAL = 0.2
 """Seconds between two checks of a silent program."""
-_KEPT = 65536
+_STDERR_TAIL_BYTES = 65536
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,9 +168,9 @@ class LocalProgram(Program):
         that stops at a bad line would never see the reason.
         """
         with contextlib.suppress(BlockingIOError):
-            if self._stderr in self._open and (said := os.read(self._stderr, 1 << 16)):
+            if self._stderr in self._open and (output := os.read(self._stderr, 1 << 16)):
                 self._held = data
-                return STDERR, said
+                return STDERR, output
         return STDOUT, data
 
     def wait(self, timeout: float) -> bool:
@@ -222,18 +222,18 @@ class LineChannel:
     def __init__(self, program: Program) -> None:
         self._program = program
         self._reading = threading.Lock()
-        self._complaints = b""
-        self._over = False
+        self._stderr_tail = b""
+        self._closed = False
 
     def send(self, line: bytes) -> None:
         """Write one line. Raises LabError when the program has ended."""
         with self._program.sending:
             try:
-                if self._over:
+                if self._closed:
                     raise BrokenPipeError
                 self._program.send(line + b"\n")
             except TimeoutError:
-                self._over = True  # after half a line the program would understand no other
+                self._closed = True  # after half a line the program would understand no other
                 raise LabError(
                     f"the program beside the node did not read for {self._program.write_timeout:g} s"
                 ) from None
@@ -249,7 +249,7 @@ class LineChannel:
                 yield from whole
                 if len(pending) > MAX_LINE:
                     raise LabError(f"the program beside the node printed a line of over {MAX_LINE} bytes")
-            self._over = True
+            self._closed = True
 
     def _next(self) -> bytes:
         """The next output on stdout; empty when the program has ended."""
@@ -257,15 +257,15 @@ class LineChannel:
             stream, data = self._program.read()
             if stream != STDERR or not data:
                 return data
-            self._complaints = (self._complaints + data)[-_KEPT:]
+            self._stderr_tail = (self._stderr_tail + data)[-_STDERR_TAIL_BYTES:]
 
     def stderr(self) -> str:
         """The last 64 KiB that the program wrote to stderr, as far as its lines were read."""
-        return self._complaints.decode("utf-8", "replace")
+        return self._stderr_tail.decode("utf-8", "replace")
 
     def close(self, timeout: float = 5.0) -> int | None:
         """Close the program's input, wait, then end it. Returns its exit code, None when the driver cannot know it."""
-        self._over = True
+        self._closed = True
         if not (self._program.end_input() and self._program.wait(timeout)):
             with contextlib.suppress(LabError):  # its machine cannot be reached
                 self._program.end()
@@ -297,25 +297,25 @@ class JsonLineClient:
         self._numbers = itertools.count(1)
         self._lock = threading.Lock()
         self._waiting: dict[int, Future[dict[str, Any]]] = {}
-        self._why_gone: LinkError | None = None
+        self._failure: LinkError | None = None
         self._reader = threading.Thread(target=self._read, name=f"client of {node}", daemon=True)
         self._reader.start()
 
     @property
     def gone(self) -> bool:
-        return self._why_gone is not None
+        return self._failure is not None
 
     def exchange(self, request: Mapping[str, Any], timeout: float) -> dict[str, Any]:
         """Send a request and return its answer. Raises TimeoutError, PeerLost, ProtocolError."""
         number, future = next(self._numbers), Future[dict[str, Any]]()
         unsent = None
         with self._lock:
-            if self._why_gone is not None:
-                raise self._why_gone.with_traceback(None)  # else the traceback grows with each call
+            if self._failure is not None:
+                raise self._failure.with_traceback(None)  # else the traceback grows with each call
             try:
                 self._channel.send(json.dumps({"id": number, **request}, separators=(",", ":")).encode())
             except LabError as error:
-                self._why_gone = unsent = PeerLost(str(error))
+                self._failure = unsent = PeerLost(str(error))
             else:
                 self._waiting[number] = future
         if unsent is not None:
@@ -354,7 +354,7 @@ class JsonLineClient:
                 f"the program beside the node printed a line that is no answer: {error}{shown}"
             )
         with self._lock:
-            self._why_gone = why
+            self._failure = why
             waiting, self._waiting = self._waiting, {}
         for future in waiting.values():
             future.set_exception(why)
@@ -364,20 +364,20 @@ def started(program: Program, timeout: float = 20.0) -> Program:
     """Read the first line of a program that a supervisor starts, which says whether it runs. Returns the program.
     Raises LabError with the reason why it does not run.
     """
-    late = threading.Timer(timeout, program.unblock)
-    late.daemon = True
-    late.start()
-    said = {STDOUT: b"", STDERR: b""}
+    timer = threading.Timer(timeout, program.unblock)
+    timer.daemon = True
+    timer.start()
+    output = {STDOUT: b"", STDERR: b""}
     try:
-        while b"\n" not in said[STDOUT] and (read := program.read())[1]:
-            said[read[0]] += read[1]
-        word, _, said[STDOUT] = said[STDOUT].partition(b"\n")
-        if word == b"+":
-            program.unread[:0] = [read for read in said.items() if read[1]]
+        while b"\n" not in output[STDOUT] and (read := program.read())[1]:
+            output[read[0]] += read[1]
+        status, _, output[STDOUT] = output[STDOUT].partition(b"\n")
+        if status == b"+":
+            program.unread[:0] = [read for read in output.items() if read[1]]
             return program
-        if not word and not said[STDERR]:
+        if not status and not output[STDERR]:
             program.code()  # raises LabError for a program that was never started
-        why = word.removeprefix(b"! ") or (said[STDERR].splitlines() or [b"it does not say why"])[-1]
+        why = status.removeprefix(b"! ") or (output[STDERR].splitlines() or [b"it does not say why"])[-1]
         raise LabError(why.decode("utf-8", "replace"))
     except LabError:
         with contextlib.suppress(LabError):
@@ -385,7 +385,7 @@ def started(program: Program, timeout: float = 20.0) -> Program:
         program.close()
         raise
     finally:
-        late.cancel()
+        timer.cancel()
 
 
 def run_to_end(program: Program, timeout: float, what: str) -> Output:

@@ -22,11 +22,11 @@ SECRETS_DIR = Path("/run/secrets")
 CONTAINER_SECRET = SECRETS_DIR / "laila_secret"
 """The path where container engines put the secret; used when no other file is given."""
 MAX_FILE_BYTES = 4096
-SHORTEST = 22
+MIN_LENGTH = 22
 """22 characters of base64 are 132 bits."""
-LEAST_BITS = 80
+MIN_BITS = 80
 _ADVICE = "make one with `laila secret new` (or uuid.uuid4().hex) and give it to all nodes as a file"
-_WORDS = re.compile(
+_COMMON_WORDS = re.compile(
     r"pass(word|wort|phrase)|secret|letmein|qwert|asdf|admin|welcome|changeme|change-me|example|laila|hunter2|"
     r"dragon|monkey|master|summer|winter|default|123456|abcdef|correct.?horse|hello|test(ing)?[^0-9a-f]",
     re.IGNORECASE,
@@ -45,16 +45,16 @@ def weakness(secret: str) -> str | None:
     """The reason why this secret could be guessed, or None. An estimate: it finds typical human choices, not every weak
     secret.
     """
-    if len(secret) < SHORTEST:
-        return f"it has {len(secret)} characters; at least {SHORTEST} are needed"
+    if len(secret) < MIN_LENGTH:
+        return f"it has {len(secret)} characters; at least {MIN_LENGTH} are needed"
     counts = Counter(secret)
     total = len(secret)
     bits = -sum(count * math.log2(count / total) for count in counts.values())
-    if bits < LEAST_BITS or len(counts) < 8:
+    if bits < MIN_BITS or len(counts) < 8:
         return "it repeats itself"
     if re.search(r"\s", secret):
         return "it has white space in it, as phrases that people choose have"
-    word = _WORDS.search(secret)
+    word = _COMMON_WORDS.search(secret)
     if word is not None and total < 64:
         return "it contains a word that people choose"
     if total < 64 and not re.search(r"[0-9]", secret):
@@ -108,17 +108,17 @@ def read_optional_secret(path: Path) -> str | None:
         raise BadConfig(f"{path}: {error}") from None
 
 
-def read_text(path: Path, advice: str, most: int = MAX_FILE_BYTES) -> str:
+def read_text(path: Path, advice: str, max_bytes: int = MAX_FILE_BYTES) -> str:
     """The text of a small file, of at most this many bytes. Raises BadConfig, which ends with `advice` and never shows
     the content: it may be a secret.
     """
     try:
         with path.open("rb") as file:
-            content = file.read(most + 1)
+            content = file.read(max_bytes + 1)
     except OSError as error:
         raise BadConfig(f"{path} cannot be read: {error.strerror}; {advice}") from error
-    if len(content) > most:
-        raise BadConfig(f"{path} is longer than {most} bytes; {advice}")
+    if len(content) > max_bytes:
+        raise BadConfig(f"{path} is longer than {max_bytes} bytes; {advice}")
     try:
         return content.decode("utf-8")
     except UnicodeDecodeError:

@@ -6,18 +6,18 @@ from __future__ import annotations
 
 import gc
 
-_USUAL = gc.get_threshold()
-_RARELY = 100_000
+_DEFAULT_THRESHOLDS = gc.get_threshold()
+_STARTUP_THRESHOLD = 100_000
 """New objects between two collections. The imports of `laila replicas` make 52,000."""
 
 
 def begin() -> None:
     """Collect rarely from now on."""
-    gc.set_threshold(_RARELY)
+    gc.set_threshold(_STARTUP_THRESHOLD)
 
 
 def end() -> None:
     """After `begin`: exempt all objects so far from collection, and collect as usual again."""
-    if gc.get_threshold()[0] == _RARELY:
+    if gc.get_threshold()[0] == _STARTUP_THRESHOLD:
         gc.freeze()
-        gc.set_threshold(*_USUAL)
+        gc.set_threshold(*_DEFAULT_THRESHOLDS)

@@ -43,7 +43,7 @@ class Waitable(Wrapper, HtmlRepr):
     """What a future and a group of futures share: they are awaited, become tasks, and go to `concurrent.futures`."""
 
     __slots__ = ()
-    _instead = "its `.data` waits for the value and returns it"
+    _value_hint = "its `.data` waits for the value and returns it"
     _unlisted = "close finish send throw"
 
     @property
@@ -164,7 +164,7 @@ async def _in_trio(end: DoneCallbacks, shown: Waitable) -> None:
 # ---- concurrent.futures ----
 
 
-class _Notice(NamedTuple):
+class _WaiterCallback(NamedTuple):
     """The callback that tells a waiter. It is a tuple, so that an equal one removes it."""
 
     waiter: Any
@@ -182,7 +182,7 @@ class _Waiters(NamedTuple):
     future: Waitable
 
     def append(self, waiter: object) -> None:
-        self.end.add_done_callback(_Notice(waiter, self.future))  # type: ignore[arg-type]  # mypy calls no tuple
+        self.end.add_done_callback(_WaiterCallback(waiter, self.future))  # type: ignore[arg-type]  # mypy calls no tuple
 
     def remove(self, waiter: object) -> None:
-        self.end.remove_done_callback(_Notice(waiter, self.future))  # type: ignore[arg-type]  # mypy calls no tuple
+        self.end.remove_done_callback(_WaiterCallback(waiter, self.future))  # type: ignore[arg-type]  # mypy calls no tuple

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.macros.modules import left_out
+from laila.macros.modules import unsupported_reason
 
 
 class Settings(dict[str, Any]):
@@ -17,8 +17,11 @@ class Settings(dict[str, Any]):
 
     def __getattr__(self, name: str) -> Any:
         if name not in self:
-            why = left_out(name) or f"; laila.read_args(path) has read: {', '.join(self) or 'nothing yet'}"
-            raise AttributeError(f"laila.args has no {name!r}{why}")
+            reason = (
+                unsupported_reason(name)
+                or f"; laila.read_args(path) has read: {', '.join(self) or 'nothing yet'}"
+            )
+            raise AttributeError(f"laila.args has no {name!r}{reason}")
         return self[name]
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -40,16 +43,16 @@ def read_args(source: str | os.PathLike[str]) -> None:
         )
     try:
         text = path.read_text(encoding="utf-8")
-        found = tomllib.loads(text) if path.suffix == ".toml" else json.loads(text)
+        values = tomllib.loads(text) if path.suffix == ".toml" else json.loads(text)
     except (OSError, ValueError) as error:
         raise BadConfig(f"{path} cannot be read: {error}") from error
-    if not isinstance(found, dict):
-        raise BadConfig(f"{path} must hold names with values, not a {type(found).__name__}")
-    _merge(args, found)
+    if not isinstance(values, dict):
+        raise BadConfig(f"{path} must hold names with values, not a {type(values).__name__}")
+    _merge(args, values)
 
 
-def _merge(settings: Settings, found: dict[str, Any]) -> None:
-    for name, value in found.items():
+def _merge(settings: Settings, values: dict[str, Any]) -> None:
+    for name, value in values.items():
         if isinstance(value, dict):
             if not isinstance(settings.get(name), Settings):
                 settings[name] = Settings()

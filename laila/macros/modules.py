@@ -31,7 +31,7 @@ _NO_PICKLE = (
     "laila stores values by its own codec and never by pickle, which runs code when it reads; "
     "laila.register(cls, encode=…, decode=…) sets the stored form of a class"
 )
-_LEFT_OUT = {
+_UNSUPPORTED = {
     ("command", "taskforce"): NO_TASKS,
     (
         "environment",
@@ -47,18 +47,22 @@ _LEFT_OUT = {
 }
 
 
-def left_out(name: str) -> str:
+def unsupported_reason(name: str) -> str:
     """Why laila has no such name of the public library, and what to do instead; "" if it is none of them."""
-    reasons = (why for words, why in _LEFT_OUT.items() if any(word in name.lower() for word in words))
-    return next((f": {why}" for why in reasons), "")
+    reasons = (
+        reason
+        for keywords, reason in _UNSUPPORTED.items()
+        if any(keyword in name.lower() for keyword in keywords)
+    )
+    return next((f": {reason}" for reason in reasons), "")
 
 
-def refuse(module: str, name: str) -> NoReturn:
+def raise_missing(module: str, name: str) -> NoReturn:
     """Raise the error for a missing name of a module. It is an ImportError if there is advice to give, because
     `from … import` replaces the text of an AttributeError.
     """
-    if why := left_out(name):
-        raise ImportError(f"laila has no {name}{why}")
+    if reason := unsupported_reason(name):
+        raise ImportError(f"laila has no {name}{reason}")
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 
@@ -73,21 +77,21 @@ class Identifiers:
         return nickname_id(nickname)
 
 
-class _Names(Loader):
+class _AliasLoader(Loader):
     def exec_module(self, module: ModuleType) -> None:
-        for name, place in _MODULES.get(module.__name__.removeprefix("laila."), {}).items():
-            source, _, own = place.rpartition(".")
-            setattr(module, name, getattr(import_module(f"laila.{source}"), own))
-        vars(module)["__getattr__"] = partial(refuse, module.__name__)
+        for name, target in _MODULES.get(module.__name__.removeprefix("laila."), {}).items():
+            source, _, attribute = target.rpartition(".")
+            setattr(module, name, getattr(import_module(f"laila.{source}"), attribute))
+        vars(module)["__getattr__"] = partial(raise_missing, module.__name__)
 
 
 def find_spec(name: str) -> ModuleSpec:
     """The module of this full name, or a package above one. Raises ModuleNotFoundError with advice."""
-    below = name.removeprefix("laila.")
-    if any(f"{known}.".startswith(f"{below}.") for known in _MODULES):
-        return ModuleSpec(name, _Names(), is_package=True)
-    why = (
-        left_out(below)
+    relative = name.removeprefix("laila.")
+    if any(f"{known}.".startswith(f"{relative}.") for known in _MODULES):
+        return ModuleSpec(name, _AliasLoader(), is_package=True)
+    reason = (
+        unsupported_reason(relative)
         or ": see docs/library/coming-from-laila.md for the parts of the public library that laila has"
     )
-    raise ModuleNotFoundError(f"No module named {name!r}{why}")
+    raise ModuleNotFoundError(f"No module named {name!r}{reason}")

@@ -46,15 +46,15 @@ def register_cdtype(*types: type) -> Callable[[T], T]:
     it must be a class that `laila.register` takes as it is, such as a dataclass. Raises BadValue.
     """
     for cls in types:
-        fitting = [one for one in Transformation.REGISTRY.values() if _takes(one, cls)]
-        if fitting:
-            transformation = fitting[-1]()
+        matching = [one for one in Transformation.REGISTRY.values() if _accepts(one, cls)]
+        if matching:
+            transformation = matching[-1]()
             register(cls, encode=transformation.forward, decode=transformation.backward)
         else:
             register(cls)
     return lambda wrapper: wrapper
 
 
-def _takes(transformation: type[Transformation], cls: type) -> bool:
+def _accepts(transformation: type[Transformation], cls: type) -> bool:
     parameters = list(inspect.signature(transformation.forward).parameters.values())
     return parameters[-1].annotation in (cls, cls.__name__)

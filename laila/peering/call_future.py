@@ -32,43 +32,43 @@ from laila.peering.wire.messages import (
     unpack,
 )
 
-_told = ""
+_last_logged = ""
 _quiet = False
 
 
-def _tell(what: str, error: BaseException, others: int = 0) -> None:
+def _log_failure(what: str, error: BaseException, others: int = 0) -> None:
     """Log the failure of a call whose future was never read, and how many `others` failed like it. The same failure is
     not logged twice in a row.
     """
-    global _told
+    global _last_logged
     text = f"{type(error).__name__}: {error}"
-    if text != _told and not _quiet and not sys.is_finalizing():
+    if text != _last_logged and not _quiet and not sys.is_finalizing():
         import logging  # imported only after a failure
 
-        _told = text
+        _last_logged = text
         more = f" ({others} more calls failed like it)" if others else ""
         logging.getLogger("laila").error("%s failed, and its result was never read: %s%s", what, text, more)
 
 
 _unread: set[weakref.ref[CallFuture]] = set()
 """The failed futures that still exist."""
-_watching = 0
+_exit_hook_pid = 0
 """The process that logs them at its end."""
 
 
-def tell_unread() -> None:
+def log_unread_failures() -> None:
     """Log the failures that were never read, one line for each kind of error. For the end of a process: futures that
     are held until then are deleted too late to log anything.
     """
     found: dict[type, list[CallFuture]] = {}
     for reference in list(_unread):
         future = reference()
-        if future is not None and future._error is not None and not future._looked:
-            future._looked = True
+        if future is not None and future._error is not None and not future._observed:
+            future._observed = True
             found.setdefault(type(future._error), []).append(future)
     for first, *others in found.values():
         assert first._error is not None
-        _tell(first.what, first._error, len(others))
+        _log_failure(first.what, first._error, len(others))
 
 
 @contextlib.contextmanager
@@ -80,7 +80,7 @@ def left_to_parent() -> Iterator[None]:
     _quiet = False
     for reference in list(_unread):
         if (future := reference()) is not None:
-            future._looked = True
+            future._observed = True
     _unread.clear()
 
 
@@ -91,9 +91,9 @@ class CallFuture(Future):
         "abandon answered answered_in_batch entries failed ids keep named op persist plural progressed progressed_at "
         "read stored"
     )
-    __slots__ = ("_left_over", "_progressed_at", "entries", "ids", "keep", "named", "op", "persist", "plural")
+    __slots__ = ("_progressed_at", "_retained", "entries", "ids", "keep", "named", "op", "persist", "plural")
 
-    _left_over: list[Encoded | bytes]
+    _retained: list[Encoded | bytes]
     """After `data` has handed out the answer's memory: each small record, and the head of each large one."""
 
     def __init__(self, op: Opcode, ids: Sequence[str], plural: bool, persist: bool = False) -> None:
@@ -114,15 +114,15 @@ class CallFuture(Future):
         return True
 
     def __del__(self) -> None:
-        if self._error is not None and not self._looked:
-            _tell(self.what, self._error)
+        if self._error is not None and not self._observed:
+            _log_failure(self.what, self._error)
 
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
-        global _watching
+        global _exit_hook_pid
         _unread.add(weakref.ref(self, _unread.discard))
-        if _watching != os.getpid():
-            _watching = os.getpid()
-            at_exit(tell_unread)
+        if _exit_hook_pid != os.getpid():
+            _exit_hook_pid = os.getpid()
+            at_exit(log_unread_failures)
         if type(error) is EntryNotFound and self.op is not MEMORIZE and self.named is not self.ids:
             nicknames = dict(zip(self.ids, self.named, strict=True))
             for key in (key for key in error.missing if type(key) is str and key in nicknames):
@@ -183,7 +183,7 @@ class CallFuture(Future):
     def abandon(self) -> None:
         """Give up the call unless it has ended, so that the other node stops working on it. It may still have run."""
         if (cancel := getattr(self.driver, "cancel", None)) is not None:
-            self._looked = True
+            self._observed = True
             cancel(self)
 
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
@@ -196,7 +196,7 @@ class CallFuture(Future):
             if len(records) != len(self.ids):
                 raise ProtocolError("the other side answered with more entries than were asked for, or fewer")
             return records
-        if not _believable(self.op, value, len(self.ids)):
+        if not _is_valid_answer(self.op, value, len(self.ids)):
             raise ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid")
         return ServiceAnswer(value, buffers) if self.op is INVOKE else value
 
@@ -212,7 +212,7 @@ class CallFuture(Future):
                     value = list(map(buffers.private, value))
                 else:
                     self._value = None
-                    self._left_over = [record.head if record.buffers else record for record in value]
+                    self._retained = [record.head if record.buffers else record for record in value]
             try:
                 return list(map(payload, value)) if self.plural else payload(value[0])
             except BaseException:
@@ -230,7 +230,7 @@ class CallFuture(Future):
         if not self.entries and value is None:
             self.entries = [
                 Entry.from_record(id, left) if isinstance(left, Encoded) else entry_without_payload(id, left)
-                for id, left in zip(self.ids, self._left_over, strict=True)
+                for id, left in zip(self.ids, self._retained, strict=True)
             ]
         elif not self.entries:
             self.entries = [Entry.from_record(*pair) for pair in zip(self.ids, value, strict=True)]
@@ -246,7 +246,7 @@ class CopyFuture(CallFuture):
         return iter(self.data if self.plural else [self.data])
 
 
-def _believable(op: Opcode, value: Any, count: int) -> bool:
+def _is_valid_answer(op: Opcode, value: Any, count: int) -> bool:
     """Whether a peer's answer has the expected type and length."""
     if op is MEMORIZE:
         return type(value) is int and value == count

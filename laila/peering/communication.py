@@ -51,11 +51,11 @@ from laila.peering.wire.messages import Hello
 from laila.pools.pool_registry import PoolRegistry
 from laila.version import VERSION
 
-_HANDED_OVER = 5.0
+_DRAIN_TIMEOUT = 5.0
 """Seconds without progress after which a program that ends no longer waits for the answers to its calls."""
-_LAST_READS = 2.0
+_LINGER_TIMEOUT = 2.0
 """Seconds, within the grace, that peers have to read what the system still buffers for them."""
-_HANDSHAKE = 1.0
+_HANDSHAKE_GRACE = 1.0
 """Seconds that a connection has to prove the secret; after that it may be closed when there are too many of them."""
 _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueDictionary()
 """The nodes of this process that have listened, by id."""
@@ -74,8 +74,8 @@ class Communication(Completable):
     """All links of one node. `laila.communication` is that of the active policy."""
 
     _unlisted = (
-        "abandon add_link authenticated dialers forget_dialer forked greeted instance keep lost may_part opened "
-        "reactor resolver"
+        "abandon add_link authenticated dialers forget_dialer forked hello_received instance keep lost may_close "
+        "opened reactor resolver"
     )
 
     def __init__(
@@ -113,7 +113,7 @@ class Communication(Completable):
         self._budget = ReceiveBudget(limits.body_budget)
         self._reactor: Reactor | None = None
         self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
-        self._starting = new_mutex()
+        self._reactor_lock = new_mutex()
         self._listeners: dict[Listener, Acceptor] = {}
         self._dialers: list[Dialer] = []
         self._links: dict[Link, Dialer | Acceptor | None] = {}
@@ -179,7 +179,7 @@ class Communication(Completable):
         self._run(listener.close)
         for link, source in list(self._links.items()):
             if source is listener:
-                self._part(link)
+                self._close_link(link)
 
     def _close_listener(self, listener: Listener) -> None:
         if not self._closed and listener in self._listeners:
@@ -264,7 +264,7 @@ class Communication(Completable):
             self.forget_dialer(dialer)
         self.peers.remove(peer_id)
         if peer.link is not None:
-            self._part(peer.link)
+            self._close_link(peer.link)
 
     def links(self) -> list[LinkInfo]:
         """The state of the link to every known peer."""
@@ -279,7 +279,7 @@ class Communication(Completable):
         `grace=None`, links are closed when this program's own calls have ended, or made no progress for 5 seconds.
         """
         if grace is None:
-            finish_calls(self._links, _HANDED_OVER)
+            finish_calls(self._links, _DRAIN_TIMEOUT)
         self._closed = True
         if self._reactor is None:
             return
@@ -294,11 +294,11 @@ class Communication(Completable):
             time.sleep(0.01)
         for link in list(self._links):
             link.end_output()
-        end = min(end, time.monotonic() + _LAST_READS)
+        end = min(end, time.monotonic() + _LINGER_TIMEOUT)
         while time.monotonic() < end and any(link.state is LinkState.OPEN for link in list(self._links)):
             time.sleep(0.01)
         for link in list(self._links):
-            self._part(link)
+            self._close_link(link)
         self.resolver.shutdown(wait=False, cancel_futures=True)
         self._reactor.close()
         self.services.close()
@@ -328,7 +328,7 @@ class Communication(Completable):
     @property
     def reactor(self) -> Reactor:
         """The I/O thread, started at the first use."""
-        with self._starting:
+        with self._reactor_lock:
             if self._closed:
                 raise Closed(FORKED if self.forked else "this node was closed; make another policy")
             if self._reactor is None:
@@ -399,7 +399,7 @@ class Communication(Completable):
                 f"node {link.peer_id} is not on the list of nodes that are let in here"
             )
 
-    def greeted(self, link: Link, hello: Hello) -> None:
+    def hello_received(self, link: Link, hello: Hello) -> None:
         source = self._links.get(link)
         if isinstance(source, Dialer) and source.closed:
             raise Closed(f"{link.address}: dialing was given up")
@@ -408,7 +408,7 @@ class Communication(Completable):
             stale.fail(PeerLost(f"{stale.where()} was restarted"), "replaced")
 
     def opened(self, link: Link) -> None:
-        peer, loser = self.peers.attach(link)
+        peer, duplicate = self.peers.attach(link)
         self.stats.links_opened += 1
         source = self._links.get(link)
         if isinstance(source, Dialer):
@@ -418,20 +418,20 @@ class Communication(Completable):
             for other in self.dialers:
                 if other is not source and (other.peer_id, other.address) == (source.peer_id, source.address):
                     self.forget_dialer(other)
-        if loser is not None:
-            loser.step_aside()
-        if loser is not link:
+        if duplicate is not None:
+            duplicate.retire_duplicate()
+        if duplicate is not link:
             self.events.emit("link_up", **peer.info().as_dict())
 
-    def may_part(self, link: Link) -> bool:
-        return self.peers.may_part(link)
+    def may_close(self, link: Link) -> bool:
+        return self.peers.may_close(link)
 
     def lost(self, link: Link, error: LailaError) -> None:
         source = self._links.pop(link, None)
         self.stats.bytes_in += link.bytes_in
         self.stats.bytes_out += link.bytes_out
-        shaken = link.peer is not None
-        if not shaken:
+        established = link.peer is not None
+        if not established:
             if not (link.dialed or isinstance(error, SelfPeer)):
                 self.stats.refused[link.reason] += 1
                 self.events.emit("refused", address=link.address, reason=link.reason, error=error.message)
@@ -439,10 +439,10 @@ class Communication(Completable):
             self.stats.links_lost += 1
             self._peer_lost(link, error)
         if isinstance(source, Dialer) and not self._closed:
-            self.reactor.call_soon(lambda: source.lost(error, shaken=shaken))
+            self.reactor.call_soon(lambda: source.lost(error, established=established))
 
     def _peer_lost(self, link: Link, error: LailaError) -> None:
-        peer = self.peers.detach(link, kept=self._is_kept(link.peer_id))
+        peer = self.peers.detach(link, kept=self._is_dialed(link.peer_id))
         if peer is None:
             return
         self.events.emit("link_lost", **peer.info().as_dict(), reason=link.reason, error=error.message)
@@ -451,20 +451,20 @@ class Communication(Completable):
                 if dialer.peer_id == link.peer_id:
                     self.reactor.call_soon(dialer.peer_lost)
 
-    def _is_kept(self, peer_id: str) -> bool:
+    def _is_dialed(self, peer_id: str) -> bool:
         return any(dialer.peer_id == peer_id for dialer in self._dialers)
 
     # ---- inside ----
 
     def _has_room(self) -> bool:
         """Whether another connection may be accepted: not when too many connections have not proved the secret yet.
-        Then one of them is closed if it has sent nothing, or had `_HANDSHAKE` seconds to prove the secret.
+        Then one of them is closed if it has sent nothing, or had `_HANDSHAKE_GRACE` seconds to prove the secret.
         """
         waiting = [link for link in self._links if not link.dialed and link.state is not LinkState.OPEN]
         if len(waiting) < self.limits.max_unauthenticated:
             return True
-        late = waiting[0] if time.monotonic() - waiting[0].since > _HANDSHAKE else None
-        chosen = next((link for link in waiting if link.silent), late)
+        overdue = waiting[0] if time.monotonic() - waiting[0].since > _HANDSHAKE_GRACE else None
+        chosen = next((link for link in waiting if link.silent), overdue)
         if chosen is None:
             return False
         error = Busy(f"more than {self.limits.max_unauthenticated} connections have not proved the secret")
@@ -494,11 +494,11 @@ class Communication(Completable):
         now = time.monotonic()
         for link in list(self._links):
             link.tick(now)
-        self.peers.expire(now - self.limits.linger, self._is_kept)
+        self.peers.expire(now - self.limits.linger, self._is_dialed)
         if not self._closed:
             self.reactor.call_later(self.limits.ping_interval / 4, self._tick)
 
-    def _part(self, link: Link) -> None:
+    def _close_link(self, link: Link) -> None:
         link.retire("closing", "the node closed the link")
         link.fail(PeerLost(f"the link to {link.where()} was closed here"), "goodbye")
 

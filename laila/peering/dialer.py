@@ -21,13 +21,13 @@ from laila.peering.transport.multiplexer import LinkState
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tcp import ContextCache, is_literal, resolve, start_connect
 
-_STEADY = 5.0
+_STABLE_AFTER = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""
-_AGAIN = 5
+_HANDSHAKE_RETRIES = 5
 """Number of retries of a first connection that the other side drops in the handshake, as a busy node may."""
-_REDIAL = 0.1
+_MIN_REDIAL_INTERVAL = 0.1
 """Minimum seconds between a failed attempt and one that a caller asks for."""
-_RARER = 6
+_SELF_BACKOFF_FACTOR = 6
 """The longest pause for an address that leads to this node, as a multiple of `reconnect_max`."""
 _DROPPED = {"closed", "broken"}
 """Reasons for the end of a link that do not show an error of this node."""
@@ -84,7 +84,7 @@ class Dialer:
         self._first = first
         self._drops = 0
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
-        self._pause = communication.limits.reconnect_min
+        self._backoff = communication.limits.reconnect_min
         self._up_at = 0.0
         self._failed_at = 0.0
         communication.reactor.call_soon(self._attempt)
@@ -110,7 +110,7 @@ class Dialer:
         error = self.last_error
         if self.state is not DialerState.WAITING or error is None or not error.retryable:
             return False
-        if time.monotonic() - self._failed_at < _REDIAL:
+        if time.monotonic() - self._failed_at < _MIN_REDIAL_INTERVAL:
             return False
         self._communication.reactor.call_soon(partial(self._retry, self.attempts))
         return True
@@ -134,9 +134,9 @@ class Dialer:
         if is_literal(self.host):
             self._resolved(resolve(self.host, self.port))
         else:
-            self._communication.resolver.submit(self._look_up)
+            self._communication.resolver.submit(self._resolve)
 
-    def _look_up(self) -> None:
+    def _resolve(self) -> None:
         """Resolve the name in a thread of the resolver, and go on in the I/O thread."""
         try:
             then = partial(self._resolved, resolve(self.host, self.port))
@@ -177,24 +177,24 @@ class Dialer:
         if first is not None:
             first.resolve(link.peer_id)
 
-    def lost(self, error: LailaError, *, shaken: bool) -> None:
+    def lost(self, error: LailaError, *, established: bool) -> None:
         """The link ended, or its handshake failed."""
-        dropped = not shaken and self.link is not None and self.link.reason in _DROPPED
+        dropped = not established and self.link is not None and self.link.reason in _DROPPED
         self.link = None
         if self.closed:
             return
-        if not shaken and isinstance(error, Unreachable) and self._addresses:
+        if not established and isinstance(error, Unreachable) and self._addresses:
             self._next_address(error)
             return
-        if dropped and self._first is not None and self._drops < _AGAIN:
+        if dropped and self._first is not None and self._drops < _HANDSHAKE_RETRIES:
             self._drops += 1
             self._attempt_later(random.uniform(0.05, 0.1) * 2**self._drops)  # noqa: S311  jitter, not a secret
             return
-        if shaken and self._communication.is_connected(self.peer_id):
+        if established and self._communication.is_connected(self.peer_id):
             self.state = DialerState.UP  # the peer has another link
             return
-        if shaken and time.monotonic() - self._up_at > _STEADY:
-            self._pause = self._communication.limits.reconnect_min
+        if established and time.monotonic() - self._up_at > _STABLE_AFTER:
+            self._backoff = self._communication.limits.reconnect_min
         self._failed(error)
 
     def _failed(self, error: LailaError) -> None:
@@ -214,10 +214,12 @@ class Dialer:
             self._communication.events.emit(
                 "dial_failed", address=self.address, kind=type(error).__name__, error=error.message
             )
-        pause = self._pause * random.uniform(0.5, 1.5)  # noqa: S311  # jitter, not a secret
+        pause = self._backoff * random.uniform(0.5, 1.5)  # noqa: S311  # jitter, not a secret
         self._attempt_later(pause)
         longest = self._communication.limits.reconnect_max
-        self._pause = min(longest * _RARER if self.state is DialerState.SELF else longest, self._pause * 2)
+        self._backoff = min(
+            longest * _SELF_BACKOFF_FACTOR if self.state is DialerState.SELF else longest, self._backoff * 2
+        )
 
     def _attempt_later(self, seconds: float) -> None:
         with contextlib.suppress(Closed):  # this node is closing

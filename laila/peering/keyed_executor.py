@@ -150,7 +150,7 @@ class KeyedExecutor:
             if self._closed:
                 raise Closed("this node is closing; it takes no more calls")
             self._running += 1
-            if self._order.enter(task) or (put is not None and self._joined(task, put)):
+            if self._order.enter(task) or (put is not None and self._join_group(task, put)):
                 return
             try:
                 self._workers.submit(partial(self._run, task))
@@ -161,7 +161,7 @@ class KeyedExecutor:
                     raise Closed(f"this program is ending; it takes no more calls ({error})") from error
                 raise Busy(f"this node {error}; ask again in a moment") from error
 
-    def _joined(self, task: _Task, put: Put) -> bool:
+    def _join_group(self, task: _Task, put: Put) -> bool:
         """Queue a put for a group commit, if it is small and would have to wait. Call it with the lock."""
         queue = self._groups.get(put.pool)
         if queue is None and self._running <= self._count:
@@ -172,7 +172,7 @@ class KeyedExecutor:
             queue.append((task, put))
             return True
         queue = deque([(task, put)])  # in this order, Ctrl-C leaves no registered queue without a worker
-        if not self._taken(partial(self._commit, put.pool, queue)):
+        if not self._try_submit(partial(self._commit, put.pool, queue)):
             queue.clear()
             return False
         self._groups[put.pool] = queue
@@ -194,7 +194,7 @@ class KeyedExecutor:
                 if not queue and self._groups.get(pool) is queue:
                     del self._groups[pool]
                 # The next group waits behind the other calls, so that a stream of puts does not keep a worker.
-                last = not queue or self._taken(partial(self._commit, pool, queue))
+                last = not queue or self._try_submit(partial(self._commit, pool, queue))
             self._answer(group, stored, failure)
             if last:
                 return
@@ -202,7 +202,7 @@ class KeyedExecutor:
     def _answer(self, group: list[tuple[_Task, Put]], stored: set[str], failure: Exception | None) -> None:
         """Answer the calls of a group. Their callbacks run after that, because one may wait for another call."""
         ready: list[_Task] = []
-        calling_back: list[_Task] = []
+        with_callbacks: list[_Task] = []
         for task, put in group:
             ended = failure is not None or put.key in stored
             if not ended:
@@ -217,13 +217,13 @@ class KeyedExecutor:
                 ready += self._finished(task)
             else:
                 task.call = callbacks  # later calls on the entry wait for them
-                calling_back.append(task)
-        left = [task for task in ready + calling_back if not self._taken(partial(self._run, task))]
-        with ExitStack() as here:  # runs every task, also after a callback raised
+                with_callbacks.append(task)
+        left = [task for task in ready + with_callbacks if not self._try_submit(partial(self._run, task))]
+        with ExitStack() as stack:  # runs every task, also after a callback raised
             for task in reversed(left):
-                here.callback(self._run, task)
+                stack.callback(self._run, task)
 
-    def _taken(self, call: Callable[[], object]) -> bool:
+    def _try_submit(self, call: Callable[[], object]) -> bool:
         """Give a call to the workers. False when the program is ending, or when there is no worker."""
         try:
             self._workers.submit(call)
@@ -239,12 +239,12 @@ class KeyedExecutor:
                 continue
             postponed = False
             try:
-                postponed = self._postponed(task)
+                postponed = self._run_or_postpone(task)
             finally:
                 if not postponed:
                     ready += self._finished(task)
 
-    def _postponed(self, task: _Task) -> bool:
+    def _run_or_postpone(self, task: _Task) -> bool:
         """Run the call. Return whether it has to wait, so that another thread runs it again."""
         try:
             task.call()
@@ -267,7 +267,7 @@ class KeyedExecutor:
         """Submit the calls that waited for this one. Return those that the workers do not take."""
         with self._idle:
             free = self._forget(task)
-        return [follower for follower in free if not self._taken(partial(self._run, follower))]
+        return [follower for follower in free if not self._try_submit(partial(self._run, follower))]
 
     def _forget(self, task: _Task) -> list[_Task]:
         self._running -= 1
@@ -302,7 +302,7 @@ class EntryOrder:
         self._lock = new_mutex()
         self.waiting = 0
         """Number of calls that are not sent yet."""
-        self._order: _KeyOrder[_Turn] = _KeyOrder()
+        self._order: _KeyOrder[_OrderedCall] = _KeyOrder()
         self.last = self._order.last
         """Empty when no call has to wait."""
 
@@ -314,43 +314,43 @@ class EntryOrder:
         `large`: later calls on these entries wait for the answer. Raises the errors of `send`; when the call had to
         wait, `answer` gets them.
         """
-        turn = _Turn(ids, self, answer, send, large)
+        call = _OrderedCall(ids, self, answer, send, large)
         with self._lock:
-            waits = self._order.enter(turn)
+            waits = self._order.enter(call)
             self.waiting += waits
         if waits:
             return
         try:
-            turn.start()
+            call.start()
         except BaseException:
-            self.release(turn)  # it was not sent, so the calls behind it must not wait for an answer
+            self.release(call)  # it was not sent, so the calls behind it must not wait for an answer
             raise
         if not large:
-            self.release(turn)
+            self.release(call)
 
-    def release(self, turn: _Turn) -> None:
+    def release(self, call: _OrderedCall) -> None:
         """Send the calls that waited only for this one, and those behind them up to the next large bodies."""
-        self._send(deque(self._leave(turn)))
+        self._send(deque(self._leave(call)))
 
-    def _send(self, ready: deque[_Turn]) -> None:
+    def _send(self, ready: deque[_OrderedCall]) -> None:
         while ready:
-            turn = ready.popleft()
+            call = ready.popleft()
             try:
-                turn.start()
+                call.start()
             except LailaError as error:
-                turn.answer.failed(error)
+                call.answer.failed(error)
             except BaseException:
-                ready.extend(self._leave(turn))
+                ready.extend(self._leave(call))
                 self._send(ready)  # a signal must not keep the other calls waiting for ever
                 raise
             else:
-                if turn.large:
+                if call.large:
                     continue
-            ready.extend(self._leave(turn))
+            ready.extend(self._leave(call))
 
-    def _leave(self, turn: _Turn) -> list[_Turn]:
+    def _leave(self, call: _OrderedCall) -> list[_OrderedCall]:
         with self._lock:
-            ready = self._order.leave(turn)
+            ready = self._order.leave(call)
             self.waiting -= len(ready)
             return ready
 
@@ -360,7 +360,7 @@ class EntryOrder:
 
 
 @dataclass(slots=True, eq=False)
-class _Turn(_Ordered):
+class _OrderedCall(_Ordered):
     """A call in the order. It receives the answer of a call with a large body, and then lets the next ones go."""
 
     order: EntryOrder

@@ -40,7 +40,7 @@ FORKED = (
 _CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 
 
-class Spellings(TypedDict, total=False):
+class TargetAliases(TypedDict, total=False):
     """The other names of `pool` and `policy` in the public library, and the source of a copy."""
 
     dst_pool: Pool | str | None
@@ -51,7 +51,7 @@ class Spellings(TypedDict, total=False):
     src_policy: MemoryApi | str | None
 
 
-class Target(Spellings, total=False):
+class Target(TargetAliases, total=False):
     """The pool and the node that a verb works on."""
 
     pool: Pool | str | None
@@ -74,7 +74,7 @@ class MemoryApi(HtmlRepr, ABC):
         pool: Pool | str | None = None,
         policy: MemoryApi | str | None = None,
         pool_nickname: str | None = None,
-        **others: Unpack[Spellings],
+        **others: Unpack[TargetAliases],
     ) -> CallFuture:
         """Store entries, replacing those with the same ids. `.data` is the id, or the list of ids.
 
@@ -87,8 +87,8 @@ class MemoryApi(HtmlRepr, ABC):
         if pool is not None or policy is not None or others:
             if source := self._source(others):
                 wanted = _ids(args, entries, None, None, "memorize", whole=True)
-                return _copy(*wanted, source, source[0]._aim(pool, policy, pool_nickname, others))
-            node, store = self._aim(pool, policy, pool_nickname, others)
+                return _copy(*wanted, source, source[0]._resolve_target(pool, policy, pool_nickname, others))
+            node, store = self._resolve_target(pool, policy, pool_nickname, others)
         if len(args) == 1 and entries is None and type(entry := args[0]) is Entry and entry.kind is _CONSTANT:
             future = CallFuture(MEMORIZE, [entry.global_id], False)  # the most frequent case
             return node._start(future, store, (future.ids, [entry.record]))
@@ -96,7 +96,7 @@ class MemoryApi(HtmlRepr, ABC):
         ids, records = [], []
         for entry in given:
             if not isinstance(entry, Entry):
-                raise _no_entry(entry, args[0] if args else entries, given)
+                raise _not_an_entry(entry, args[0] if args else entries, given)
             for key, record in entry._to_store():
                 ids.append(key)
                 records.append(record)
@@ -115,7 +115,7 @@ class MemoryApi(HtmlRepr, ABC):
         policy: MemoryApi | str | None = None,
         pool_nickname: str | None = None,
         persist: bool = False,
-        **others: Unpack[Spellings],
+        **others: Unpack[TargetAliases],
     ) -> CallFuture:
         """Fetch entries. `.data` is the payload, or the list of payloads; `.wait()` and `await` give the entries.
 
@@ -129,8 +129,10 @@ class MemoryApi(HtmlRepr, ABC):
         if pool is not None or policy is not None or others:
             if source := self._source(others):
                 wanted = _ids(args, entry_ids, nickname, evolution, "remember", whole=True)
-                return _copy(*wanted, source[0]._aim(pool, policy, pool_nickname, others), source, persist)
-            node, store = self._aim(pool, policy, pool_nickname, others)
+                return _copy(
+                    *wanted, source[0]._resolve_target(pool, policy, pool_nickname, others), source, persist
+                )
+            node, store = self._resolve_target(pool, policy, pool_nickname, others)
         if (
             len(args) == 1
             and type(key := args[0]) is str
@@ -181,18 +183,18 @@ class MemoryApi(HtmlRepr, ABC):
         node, store = self._target({"pool": pool, **target})
         return node._start(CallFuture(KEYS, (), True), store, None)
 
-    def _target(self, target: Any) -> Place:
-        return self._aim(
+    def _target(self, target: Any) -> Location:
+        return self._resolve_target(
             target.pop("pool", None), target.pop("policy", None), target.pop("pool_nickname", None), target
         )
 
-    def _aim(self, pool: Any, policy: Any, pool_nickname: str | None, others: Any) -> Place:
+    def _resolve_target(self, pool: Any, policy: Any, pool_nickname: str | None, others: Any) -> Location:
         """The node and the pool that the arguments of a verb name."""
         if others or pool_nickname is not None:
-            pool = _one(
+            pool = _only(
                 "pool", pool, pool_nickname, others.pop("dst_pool", None), others.pop("pool_id", None)
             )
-            policy = _one("policy", policy, others.pop("dst_policy", None), others.pop("policy_id", None))
+            policy = _only("policy", policy, others.pop("dst_policy", None), others.pop("policy_id", None))
             if others:
                 name = min(others)
                 advice = "give it to laila.constant" if name == "nickname" else "it takes pool= and policy="
@@ -200,17 +202,17 @@ class MemoryApi(HtmlRepr, ABC):
         if policy is None:
             return self, pool
         if isinstance(policy, str):
-            return self._reach(policy), pool
+            return self._find_node(policy), pool
         if not isinstance(policy, MemoryApi):
             raise BadValue(
                 f"policy= takes a policy or a peer, or its id or name, not {type(policy).__name__}"
             )
         return policy, pool
 
-    def _source(self, others: Any) -> Place | None:
+    def _source(self, others: Any) -> Location | None:
         """The source of a copy; None if the arguments name none."""
         pool, policy = others.pop("src_pool", None), others.pop("src_policy", None)
-        return None if pool is policy is None else self._aim(pool, policy, None, None)
+        return None if pool is policy is None else self._resolve_target(pool, policy, None, None)
 
     def _start(self, future: CallFuture, pool: Any, arguments: Any) -> CallFuture:
         if pool is not None and (type(pool) is not str or not pool):
@@ -224,7 +226,7 @@ class MemoryApi(HtmlRepr, ABC):
         return future
 
     @abstractmethod
-    def _reach(self, name: str) -> MemoryApi:
+    def _find_node(self, name: str) -> MemoryApi:
         """The node with this id or name, as seen from here. Raises UnknownPeer."""
 
     @abstractmethod
@@ -236,11 +238,13 @@ class MemoryApi(HtmlRepr, ABC):
         """Start the call. Complete the future now or later, or raise the error."""
 
 
-Place = tuple[MemoryApi, Any]
+Location = tuple[MemoryApi, Any]
 """A node, and a pool there."""
 
 
-def _copy(ids: list[str], plural: bool, source: Place, goal: Place, persist: bool = False) -> CallFuture:
+def _copy(
+    ids: list[str], plural: bool, source: Location, destination: Location, persist: bool = False
+) -> CallFuture:
     manifests = dict.fromkeys(one.removesuffix(MEMBERS) for one in ids if one.endswith(MEMBERS))
     ids = [one for one in ids if not one.endswith(MEMBERS)]
     future = CopyFuture(MEMORIZE, ids, plural)
@@ -251,7 +255,7 @@ def _copy(ids: list[str], plural: bool, source: Place, goal: Place, persist: boo
         blueprints = dict(zip(ids, entries, strict=True))
         items |= {one + MEMBERS: list_record(_leaves(blueprints[one].data)) for one in manifests}
         stored = CallFuture(MEMORIZE, list(items), True)
-        goal[0]._start(stored, goal[1], (stored.ids, list(items.values()))).wait()
+        destination[0]._start(stored, destination[1], (stored.ids, list(items.values()))).wait()
         future.named = [entry.global_id for entry in entries]
     except LailaError as error:
         future.reject(error)
@@ -269,14 +273,14 @@ def _leaves(tree: Any) -> list[str]:
     return [tree] if isinstance(tree, str) else []
 
 
-def _one(name: str, *spellings: Any) -> Any:
-    given = [one for one in spellings if one is not None]
+def _only(name: str, *aliases: Any) -> Any:
+    given = [one for one in aliases if one is not None]
     if len(given) > 1:
         raise BadValue(f"the {name} is named twice; give only {name}=")
     return given[0] if given else None
 
 
-def _no_entry(item: object, value: object, items: list[Any]) -> BadValue:
+def _not_an_entry(item: object, value: object, items: list[Any]) -> BadValue:
     if isinstance(value, Mapping) and value and all(isinstance(one, Entry) for one in value.values()):
         return BadValue("memorize takes no dict; give list(entries.values()), or laila.manifest(entries)")
     if isinstance(item, Future):

@@ -169,12 +169,12 @@ class RemoteMemory(MemoryApi):
     @property
     def pools(self) -> list[dict[str, Any]]:
         """The pools of that node: name, kind, durable, and whether this node may read and write them."""
-        return self._ask(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/reference/wire.md
+        return self._query(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/reference/wire.md
 
     @property
     def peers(self) -> list[dict[str, Any]]:
         """That node's own peers, as LinkInfo fields."""
-        return self._ask(Opcode.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/reference/wire.md
+        return self._query(Opcode.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/reference/wire.md
 
     def ask(self, service: str, question: dict[str, Any], *, timeout: float | None = None) -> dict[str, Any]:
         """Ask a service of that node: send one map of plain values, return the map that it answers.
@@ -202,10 +202,10 @@ class RemoteMemory(MemoryApi):
     def ping(self, timeout: float = 5.0) -> float:
         """Round-trip time of one request in seconds. Raises PeerLost, DeadlineExceeded."""
         started = time.perf_counter()
-        self._ask(Opcode.POOLS, timeout)
+        self._query(Opcode.POOLS, timeout)
         return time.perf_counter() - started
 
-    def _ask(self, op: Opcode, timeout: float | None = None) -> Any:
+    def _query(self, op: Opcode, timeout: float | None = None) -> Any:
         future = CallFuture(op, (), True)
         self._call(future, None, None)
         return future.wait(timeout)
@@ -238,7 +238,7 @@ class Peer(RemoteMemory):
         """The link, but the one before it as long as that has calls in flight: so calls on one entry keep their
         order.
         """
-        if self.replaced is not None and not self.replaced.step_aside():
+        if self.replaced is not None and not self.replaced.retire_duplicate():
             return self.replaced
         self.replaced = None
         return self.link
@@ -256,7 +256,7 @@ class Peer(RemoteMemory):
             raise BadValue(f"a peer is named by its id or its name, not by {peer!r}")
         return RelayedPeer(self.communication, self, peer)
 
-    def _reach(self, name: str) -> MemoryApi:
+    def _find_node(self, name: str) -> MemoryApi:
         return self if name == self.global_id or has_name(self.name, name) else self.at(name)
 
     def info(self) -> LinkInfo:
@@ -285,12 +285,12 @@ class Peer(RemoteMemory):
             if self.communication.forked:
                 raise Closed(FORKED)
             raise PeerLost(
-                f"{self.name or self.global_id} is not connected; the call was not sent{self._successor()}",
+                f"{self.name or self.global_id} is not connected; the call was not sent{self._restart_hint()}",
                 executed="no",
             )
         return link, None
 
-    def _successor(self) -> str:
+    def _restart_hint(self) -> str:
         """The advice for a program that was started again with a new identity; else ""."""
         for other in self.communication.peers.values():
             if other.connected and other.address == self.address and other is not self:
@@ -323,8 +323,8 @@ class RelayedPeer(RemoteMemory):
     def _route(self) -> tuple[Link, list[str] | None]:
         return self.via._route()[0], ["to", self.target]
 
-    def _reach(self, name: str) -> MemoryApi:
-        return self.via._reach(name)
+    def _find_node(self, name: str) -> MemoryApi:
+        return self.via._find_node(name)
 
     def __repr__(self) -> str:
         return f"<RelayedPeer {self.target} through {self.via!r}>"
@@ -341,7 +341,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
     had dialed this node stays listed for a while, so that its proxy works again when it returns.
     """
 
-    _unlisted = "admit attach clear detach expire may_part remove"
+    _unlisted = "admit attach clear detach expire may_close remove"
 
     def __init__(self, own_id: str, name: str, make: Callable[[str], Peer]) -> None:
         self._own_id = own_id
@@ -401,7 +401,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         if hello.node_id == self._own_id:
             raise SelfPeer(f"{link.address} is this very node; remove it from the list of peers")
         with self._lock:
-            peer = self._listed(hello)
+            peer = self._get_or_add(hello)
             old, stale = peer.link, None
             if old is not None and old.state is LinkState.OPEN and peer.instance not in ("", hello.instance):
                 if time.monotonic() - old.last_contact < silent_after:
@@ -418,10 +418,10 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         hello = link.peer
         assert hello is not None
         with self._lock:
-            peer = self._listed(hello)
+            peer = self._get_or_add(hello)
             peer.name, peer.instance = hello.name, hello.instance
             old = peer.link if peer.link is not None and peer.link.state is LinkState.OPEN else None
-            if old is not None and not self._beats(link, old):
+            if old is not None and not self._supersedes(link, old):
                 return peer, link
             peer.replaced = old
             peer.link = peer.last_link = link
@@ -429,13 +429,13 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
             peer.lost_at = None
             return peer, old
 
-    def _listed(self, hello: Hello) -> Peer:
+    def _get_or_add(self, hello: Hello) -> Peer:
         peer = self._peers.get(hello.node_id)
         if peer is None:
             peer = self._peers[hello.node_id] = self._make(hello.node_id)
         return peer
 
-    def _beats(self, new: Link, old: Link) -> bool:
+    def _supersedes(self, new: Link, old: Link) -> bool:
         if new.dialed == old.dialed:
             return True  # the same side dialed twice: the newer link stays
         return new.dialed == (self._own_id < new.peer_id)
@@ -456,7 +456,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
                 del self._peers[link.peer_id]
             return peer
 
-    def may_part(self, link: Link) -> bool:
+    def may_close(self, link: Link) -> bool:
         """Whether a retired link may be closed. A link retired as a duplicate stays until the other link is up here
         too, at most 5 seconds.
         """

@@ -29,7 +29,7 @@ from laila.common.ids import has_name, ids_meant
 from laila.common.system.forks import unlocked_in_child
 from laila.errors import BadValue, Closed, EntryNotFound, UnknownPeer
 from laila.futures import Future
-from laila.peering.call_future import CallFuture, at_exit, left_to_parent, tell_unread
+from laila.peering.call_future import CallFuture, at_exit, left_to_parent, log_unread_failures
 from laila.peering.memory_api import FORKED, MemoryApi
 from laila.peering.pool_operations import Put, may_block, perform, persist
 from laila.peering.wire.messages import Opcode
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 Node = TypeVar("Node", bound=MemoryApi)
 NO_TASKS = "laila runs no tasks, since they travel as code; use concurrent.futures, or offer the function as a service"
-_OWN_ID = "a node's id comes from its key, so that no other node can claim it"
+_ID_FROM_KEY = "a node's id comes from its key, so that no other node can claim it"
 
 
 class Policy(MemoryApi, Closable):
@@ -65,7 +65,7 @@ class Policy(MemoryApi, Closable):
         identity_dir: str | os.PathLike[str] | None = None,
         limits: Limits | None = None,
     ) -> None:
-        global _active, _why_new
+        global _active, _reset_reason
         from laila.common.limits import Limits
         from laila.pools.pool_registry import PoolRegistry
 
@@ -77,7 +77,7 @@ class Policy(MemoryApi, Closable):
         self._communication: Communication | None = None
         self._executor: KeyedExecutor | None = None
         self._worker_calls = _WorkerCalls()
-        self._making = unlocked_in_child(threading.RLock())
+        self._init_lock = unlocked_in_child(threading.RLock())
         self._closed = ""
         """Why the policy cannot be used any more."""
         self._was_active = False
@@ -86,12 +86,12 @@ class Policy(MemoryApi, Closable):
         with _lock:
             _policies.append(self)
             if _active is None or _is_inherited(_active):
-                _active, _why_new, self._was_active = self, "", True
+                _active, _reset_reason, self._was_active = self, "", True
 
     @property
     def identity(self) -> Identity:
         """The identity key of this node, which it proves to its peers."""
-        with self._making:
+        with self._init_lock:
             if self._identity is None:
                 from laila.peering.transport.identity import Identity
 
@@ -109,7 +109,7 @@ class Policy(MemoryApi, Closable):
     @property
     def communication(self) -> Communication:
         """Listeners, dialers, links."""
-        with self._making:
+        with self._init_lock:
             if self._communication is None:
                 if self._closed:
                     raise Closed(self._closed)
@@ -154,8 +154,8 @@ class Policy(MemoryApi, Closable):
     @uuid.setter
     def uuid(self, value: str) -> None:
         if self._communication is not None:
-            raise BadValue(f"{_OWN_ID}; give it a name when you make it: Policy(name=…)")
-        warnings.warn(f"{_OWN_ID}; this value is its name instead, as with Policy(name=…)", stacklevel=2)
+            raise BadValue(f"{_ID_FROM_KEY}; give it a name when you make it: Policy(name=…)")
+        warnings.warn(f"{_ID_FROM_KEY}; this value is its name instead, as with Policy(name=…)", stacklevel=2)
         self.name = str(value)
 
     @property
@@ -185,7 +185,7 @@ class Policy(MemoryApi, Closable):
 
     def executor(self) -> KeyedExecutor:
         """Worker threads for pools that wait for a disk or a network, started at the first use."""
-        with self._making:
+        with self._init_lock:
             if self._executor is None:
                 from laila.peering.keyed_executor import KeyedExecutor
 
@@ -198,7 +198,7 @@ class Policy(MemoryApi, Closable):
         always finished.
         """
         global _active
-        with self._making:
+        with self._init_lock:
             if self._closed:
                 return
             self._closed = "this policy was closed; make another"
@@ -250,19 +250,19 @@ class Policy(MemoryApi, Closable):
 
     # ---- verbs ----
 
-    def _is(self, name: str) -> bool:
+    def _has_name(self, name: str) -> bool:
         return (self._identity is not None and name == self.global_id) or has_name(self.name, name)
 
-    def _reach(self, name: str) -> MemoryApi:
+    def _find_node(self, name: str) -> MemoryApi:
         """This policy, else one of its peers, else another policy of this process that has been active."""
         if self._communication is not None and name in self.peers:
             return self.peers[name]
-        if self._is(name):
+        if self._has_name(name):
             return self
         try:
             return self.communication.peers.named(name)
         except UnknownPeer:
-            others = [policy for policy in policies() if policy._was_active and policy._is(name)]
+            others = [policy for policy in policies() if policy._was_active and policy._has_name(name)]
             if len(others) != 1:
                 raise
             return others[0]
@@ -346,7 +346,7 @@ _policies: list[Policy] = []
 _active: MemoryApi | None = None
 """The active policy or peer of the process; None while there is no policy."""
 _using: ContextVar[MemoryApi | None] = ContextVar("laila_active", default=None)
-_why_new = ""
+_reset_reason = ""
 """The reason why the next verb gets an empty memory, although the program has had one."""
 _blocks: dict[object, set[threading.Thread]] = {}
 """For each open block of `using`, the threads that are older than it, or were warned."""
@@ -358,9 +358,9 @@ def _forked() -> None:
     An active peer, or a policy whose default pool is outside of its memory, stays active and refuses all calls. With
     a new, empty memory in its place, a `memorize` would succeed, and its entry would be lost with the child.
     """
-    global _active, _lock, _why_new
+    global _active, _lock, _reset_reason
     _lock = threading.RLock()
-    _why_new = FORKED if _policies else _why_new
+    _reset_reason = FORKED if _policies else _reset_reason
     _blocks.clear()
     with left_to_parent():
         for policy in _policies:
@@ -394,8 +394,8 @@ def get(*, setting_up: bool = False) -> MemoryApi:
     chosen = _using.get() or _active
     if chosen is not None:
         return chosen
-    if _why_new and not setting_up:
-        _warn(f"this call works on a new, empty memory without peers: {_why_new}")
+    if _reset_reason and not setting_up:
+        _warn(f"this call works on a new, empty memory without peers: {_reset_reason}")
     with _lock:
         return _active or Policy()
 
@@ -409,10 +409,10 @@ def _warn(text: str) -> None:
 def activate_policy(policy: MemoryApi) -> None:
     """Make a policy or a peer the active one of the process, as `laila.active_policy = policy` does."""
     global _active
-    _active = _chosen(policy, "the active policy is")
+    _active = _validated(policy, "the active policy is")
 
 
-def _chosen(policy: MemoryApi, rule: str) -> MemoryApi:
+def _validated(policy: MemoryApi, rule: str) -> MemoryApi:
     if not isinstance(policy, MemoryApi):
         raise BadValue(f"{rule} a policy or a peer, not {type(policy).__name__}")
     if isinstance(policy, Policy):
@@ -423,7 +423,7 @@ def _chosen(policy: MemoryApi, rule: str) -> MemoryApi:
 @contextmanager
 def using(policy: MemoryApi) -> Iterator[MemoryApi]:
     """Make `policy` the active one in this thread or task, for the block. A new thread does not inherit it."""
-    token = _using.set(_chosen(policy, "using takes"))
+    token = _using.set(_validated(policy, "using takes"))
     block = object()
     if policy is not _active:
         _blocks[block] = set(threading.enumerate())
@@ -549,18 +549,18 @@ universe: Nodes[MemoryApi] = Nodes(lambda: {**remote_policies(), **local_policie
 
 def terminate(wait: bool = True) -> None:
     """Close every policy of this process; with `wait`, calls under way get up to ten seconds to end."""
-    global _why_new
+    global _reset_reason
     for policy in policies():
-        _why_new = "laila.terminate() has closed the earlier one; create a laila.Policy() to start again"
+        _reset_reason = "laila.terminate() has closed the earlier one; create a laila.Policy() to start again"
         policy.close(grace=10.0 if wait else 0.0)
 
 
 class _Active(MemoryApi):
     """The verbs of the policy that is active when they are called."""
 
-    def _reach(self, name: str) -> MemoryApi:
+    def _find_node(self, name: str) -> MemoryApi:
         get()
-        return local()._reach(name)
+        return local()._find_node(name)
 
     def _check_pool(self, pool: object) -> None:
         get()._check_pool(pool)
@@ -569,9 +569,9 @@ class _Active(MemoryApi):
         (_using.get() or (_outside_blocks() if _blocks else _active or get()))._call(future, pool, arguments)
 
 
-_verbs = _Active()
-memorize, remember, forget = _verbs.memorize, _verbs.remember, _verbs.forget
-exists, keys = _verbs.exists, _verbs.keys
+_active_api = _Active()
+memorize, remember, forget = _active_api.memorize, _active_api.remember, _active_api.forget
+exists, keys = _active_api.exists, _active_api.keys
 
 
 def _stop_at_exit(communication: Communication) -> None:
@@ -582,6 +582,6 @@ def _stop_at_exit(communication: Communication) -> None:
         alive = reference()
         if alive is not None:
             alive.stop()
-        tell_unread()
+        log_unread_failures()
 
     at_exit(stop)

@@ -85,7 +85,7 @@ class RequestHandler:
         else:
             self._serve(link, request.request_id, call, request.buffers)
 
-    def answer_at_once(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
+    def answer_inline(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
         """Answer the items of a batch from a pool that does not wait, as far as the answers are small and no errors.
 
         The caller passes the other items to `requested`. So an item that failed here runs again, and gets its error.
@@ -195,12 +195,12 @@ class RequestHandler:
         self.stats.served(_NAMES[op], time.perf_counter() - started, None)
 
     def _invocation(
-        self, asker: Caller, service: str | None, arguments: Any, buffers: Sequence[Buffer]
+        self, caller: Caller, service: str | None, arguments: Any, buffers: Sequence[Buffer]
     ) -> Callable[[], Out]:
-        question = arguments_of(INVOKE, arguments, buffers)
+        request = arguments_of(INVOKE, arguments, buffers)
         if self.access.rules:
-            self.access.check(asker, f"service:{service}", write=True)
-        return partial(_invoked, self.services.find(service), asker, question, buffers)
+            self.access.check(caller, f"service:{service}", write=True)
+        return partial(_invoked, self.services.find(service), caller, request, buffers)
 
     def _answer_within_budget(
         self, op: Opcode, pool: Pool, nickname: str, arguments: Any, buffers: Sequence[Buffer]
@@ -228,14 +228,14 @@ class RequestHandler:
         heads, counts, out = split_records(value)
         return pack((heads, counts)), out
 
-    def _pools(self, asker: Caller) -> Out:
+    def _pools(self, caller: Caller) -> Out:
         found = [
             {
                 "name": nickname,
                 "kind": pool.kind,
                 "durable": pool.capabilities.durable,
-                "read": self.access.allowed(asker.node_id, asker.name, nickname, False),
-                "write": self.access.allowed(asker.node_id, asker.name, nickname, True),
+                "read": self.access.allowed(caller.node_id, caller.name, nickname, False),
+                "write": self.access.allowed(caller.node_id, caller.name, nickname, True),
             }
             for nickname, pool in self.memory.pools.items()
         ]
@@ -257,10 +257,10 @@ def _while_awaited(link: Multiplexer, request_id: int, work: Callable[[], Out]) 
     return run
 
 
-def _invoked(handler: Handler, asker: Caller, question: dict[str, Any], buffers: Sequence[Buffer]) -> Out:
-    answer = handler(asker, question, buffers)
-    words, out = (answer.fields, answer.buffers) if isinstance(answer, ServiceAnswer) else (answer, ())
-    return pack(dict(words)), out
+def _invoked(handler: Handler, caller: Caller, request: dict[str, Any], buffers: Sequence[Buffer]) -> Out:
+    answer = handler(caller, request, buffers)
+    fields, out = (answer.fields, answer.buffers) if isinstance(answer, ServiceAnswer) else (answer, ())
+    return pack(dict(fields)), out
 
 
 def _put(
@@ -302,9 +302,9 @@ class AnswerBudget:
     """
 
     def __init__(self, limits: Limits) -> None:
-        self._most = limits.max_body
+        self._max_answer = limits.max_body
         self._size = max(limits.body_budget, limits.max_body)
-        self._patience = limits.request_timeout
+        self._timeout = limits.request_timeout
         self._used = 0
         self._changed = threading.Condition()
         """Reentrant, because memory may be freed at any moment, also while it is held."""
@@ -314,48 +314,48 @@ class AnswerBudget:
         """Count the large allocations of this thread in the block, and of those that it gives a part of the work to
         (`buffers.counted`). They raise LimitExceeded and Busy.
         """
-        taken, turn = [0, 0], threading.Lock()
-        end = time.monotonic() + self._patience if may_wait() else None
+        taken, lock = [0, 0], threading.Lock()
+        end = time.monotonic() + self._timeout if may_wait() else None
 
         def take(size: int) -> None:
-            with turn:
+            with lock:
                 self._take(taken, size, end)
 
-        with counted(take, self._note):
+        with counted(take, self._track):
             try:
                 yield
             finally:
                 if taken[1]:
-                    self._give(taken[1])  # what is still in use was counted by itself
+                    self._release(taken[1])  # what is still in use was counted by itself
 
     def _take(self, taken: list[int], size: int, end: float | None) -> None:
         """`taken`: the bytes that this call has read, and those that are kept free for its answer. Raises Postponed
         without `end` when it must wait: a peer that takes no answers must not hold up the calls of others.
         """
-        if taken[0] + size > self._most:
+        if taken[0] + size > self._max_answer:
             raise LimitExceeded(
-                f"the answer has more than max_body={self._most} bytes; ask for fewer entries in one call",
+                f"the answer has more than max_body={self._max_answer} bytes; ask for fewer entries in one call",
                 limit="max_body",
-                allowed=self._most,
+                allowed=self._max_answer,
                 got=taken[0] + size,
             )
         if size >= MAP_FROM and not taken[1]:
             with self._changed:
-                while self._used and self._used + self._most > self._size:
+                while self._used and self._used + self._max_answer > self._size:
                     if end is None:
                         raise Postponed
                     if not self._changed.wait(end - time.monotonic()):
                         raise Busy("this node has no memory for large answers now; try again later")
-                self._used += self._most
-            taken[1] = self._most
+                self._used += self._max_answer
+            taken[1] = self._max_answer
         taken[0] += size
 
-    def _note(self, area: mmap.mmap) -> None:
+    def _track(self, area: mmap.mmap) -> None:
         with self._changed:
             self._used += len(area)
-        weakref.finalize(area, self._give, len(area)).atexit = False
+        weakref.finalize(area, self._release, len(area)).atexit = False
 
-    def _give(self, size: int) -> None:
+    def _release(self, size: int) -> None:
         with self._changed:
             self._used -= size
             self._changed.notify_all()

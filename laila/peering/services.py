@@ -27,7 +27,7 @@ from laila.errors import AccessDenied, BadConfig, BadValue, UnknownService
 from laila.peering.keyed_executor import KeyedExecutor
 from laila.peering.wire.messages import ServiceAnswer
 
-_CACHE = 4096
+_CACHE_SIZE = 4096
 """Most access decisions that are kept."""
 WORKERS = 16
 """Threads that answer requests; further requests wait."""
@@ -60,13 +60,13 @@ class AccessRule:
     @classmethod
     def parse(cls, line: str) -> AccessRule:
         """Parse a line. Raises BadConfig."""
-        words = line.split()
-        if len(words) == 3 and words[0] == "deny":
-            return cls(False, words[1], words[2], True, True)
-        if len(words) == 4 and words[0] in {"allow", "deny"}:
-            verbs = set(words[2].split(","))
-            if verbs and verbs <= {"read", "write"}:
-                return cls(words[0] == "allow", words[1], words[3], "read" in verbs, "write" in verbs)
+        parts = line.split()
+        if len(parts) == 3 and parts[0] == "deny":
+            return cls(False, parts[1], parts[2], True, True)
+        if len(parts) == 4 and parts[0] in {"allow", "deny"}:
+            modes = set(parts[2].split(","))
+            if modes and modes <= {"read", "write"}:
+                return cls(parts[0] == "allow", parts[1], parts[3], "read" in modes, "write" in modes)
         raise BadConfig(
             f"access rule {line!r} cannot be read; write `allow PEER read,write POOL` or `deny PEER POOL`, * for any"
         )
@@ -90,7 +90,7 @@ class AccessRules:
         """Append rules, at any time. Raises BadConfig, and then adds none of them."""
         self.rules += tuple(AccessRule.parse(line) for line in lines)
         # A new cache, because another thread may still decide by the old rules, and remember that.
-        self.allowed = lru_cache(_CACHE)(self._is_allowed)
+        self.allowed = lru_cache(_CACHE_SIZE)(self._is_allowed)
         """Whether a peer, by id and name, may read a pool, or with True write to it."""
 
     def _is_allowed(self, peer_id: str, peer_name: str, pool: str, write: bool) -> bool:

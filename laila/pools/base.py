@@ -46,7 +46,7 @@ NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 """A name that is valid in every server and file system."""
 
 # One for all pools: the check for a cycle and the link are one step.
-_linking = unlocked_in_child(threading.Lock())
+_upstream_lock = unlocked_in_child(threading.Lock())
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ def check_key(key: str) -> bytes:
     return encoded
 
 
-def chosen_path(path: str | os.PathLike[str] | None, nickname: str | None, suffix: str = "") -> Path:
+def pool_path(path: str | os.PathLike[str] | None, nickname: str | None, suffix: str = "") -> Path:
     """The absolute `path`; without one, the place for this nickname in the user's data directory. Raises BadConfig."""
     if path is not None:
         return Path(path).absolute()
@@ -173,7 +173,7 @@ class Pool(HtmlRepr, Closable):
     def upstream(self, pool: Pool | None) -> None:
         if pool is not None and not isinstance(pool, Pool):
             raise BadValue(f"upstream must be a pool, not {type(pool).__name__}")
-        with _linking:
+        with _upstream_lock:
             link = pool
             while link is not None:
                 if link is self:
@@ -245,8 +245,8 @@ class Pool(HtmlRepr, Closable):
         return True  # an empty pool is true, so that `if pool:` tests for None
 
     def __repr__(self) -> str:
-        words = (type(self).__name__, self._where, self.global_id[:8], "closed" if self._closed else "")
-        return f"<{' '.join(filter(None, words))}>"
+        parts = (type(self).__name__, self._where, self.global_id[:8], "closed" if self._closed else "")
+        return f"<{' '.join(filter(None, parts))}>"
 
     def _facts(self) -> Facts:
         counted = not (self.capabilities.blocking or self._closed)  # a disk or a server may take long

@@ -51,16 +51,20 @@ from laila.common.system.forks import unlocked_in_child
 from laila.common.system.format_file import POOL, FormatFile
 from laila.common.system.mounts import Disk, remember, require_mounted
 from laila.errors import LailaError, StorageError
-from laila.pools.base import PoolCapabilities, StoredPool, check_key, chosen_path
+from laila.pools.base import PoolCapabilities, StoredPool, check_key, pool_path
 from laila.pools.record_format import HASHED_SUFFIX, RECORD_SUFFIX, content, file_name, key_of, unpack
 from laila.pools.unfinished_files import announce, remove_dead, write_records
 
 _SWAP = ".swap"
-_GRAIN = 10_000_000  # nanoseconds by which a file's time may be behind the clock: at most one tick of Linux
-_REMEMBERED = 10_000
-_NOTED = 1000  # in a larger batch, reading each ctime costs more than the few fsyncs that it spares readers
+_CTIME_RESOLUTION = (
+    10_000_000  # nanoseconds by which a file's time may be behind the clock: at most one tick of Linux
+)
+_MAX_CTIMES = 10_000
+_MAX_CTIME_BATCH = (
+    1000  # in a larger batch, reading each ctime costs more than the few fsyncs that it spares readers
+)
 _WAIT_SECONDS = 30.0  # for other writers to finish; after that the write fails with EBUSY
-_UNLOCKABLE = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS)
+_NO_LOCK_ERRNOS = (errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS)
 
 
 class FilesystemPool(StoredPool):
@@ -80,10 +84,10 @@ class FilesystemPool(StoredPool):
 
     def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
         super().__init__(nickname)
-        self.path = chosen_path(path, nickname)
+        self.path = pool_path(path, nickname)
         self._where = str(self.path)
         self._opening = unlocked_in_child(threading.Lock())
-        self._alive: BinaryIO | None = None
+        self._writer_file: BinaryIO | None = None
         """The empty file of this writer, made at the first write."""
         self._process = 0
         """The process that made it. A forked one makes its own."""
@@ -148,27 +152,27 @@ class FilesystemPool(StoredPool):
         with reported(f"read {path}"):
             try:
                 data, changed = content(path)
-                self._settle(path, changed)
+                self._sync_if_recent(path, changed)
             except FileNotFoundError:
                 self._check_root()
                 return None
         return unpack(data, key, path)
 
-    def _settle(self, path: Path, changed: int) -> None:
+    def _sync_if_recent(self, path: Path, changed: int) -> None:
         """Make another process's recent rename durable: an entry that was read once must survive a power failure."""
         if self._written.get(path.name) != changed and changed > self._synced.get(path.parent.name, -1):
             # The directory may be unreadable, though its files are not.
             with contextlib.suppress(PermissionError):
                 self._sync([path.parent.name])
 
-    def _sync(self, shards: Collection[str], whole: int | None = None) -> None:
-        """Make the names in these directories durable. `whole`: see `_file_system`."""
-        now = time.time_ns() - _GRAIN
-        if whole is None:
+    def _sync(self, shards: Collection[str], syncfs_fd: int | None = None) -> None:
+        """Make the names in these directories durable. `syncfs_fd`: see `_file_system`."""
+        now = time.time_ns() - _CTIME_RESOLUTION
+        if syncfs_fd is None:
             for shard in shards:
                 sync_directory(self.path / shard)
         elif shards:
-            syncfs.sync(whole)
+            syncfs.sync(syncfs_fd)
         self._synced.update(dict.fromkeys(shards, now))
 
     @contextlib.contextmanager
@@ -246,13 +250,15 @@ class FilesystemPool(StoredPool):
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(LailaError), self._writing(what):
                 self._check_root()
-                whole = stack.enter_context(self._file_system(len(items)))
+                syncfs_fd = stack.enter_context(self._file_system(len(items)))
                 # Several workers fsync faster than this one, and a subclass may check or change records in `put`.
-                if whole is not None and type(self) is FilesystemPool:
-                    self._put_files({check_key(key): record for key, record in items}, _place, placed, whole)
+                if syncfs_fd is not None and type(self) is FilesystemPool:
+                    self._put_files(
+                        {check_key(key): record for key, record in items}, _place, placed, syncfs_fd
+                    )
             if placed:
                 with self._writing(what):
-                    self._commit(placed, whole)
+                    self._commit(placed, syncfs_fd)
         return {key.decode() for key in placed}
 
     def _write(
@@ -268,16 +274,16 @@ class FilesystemPool(StoredPool):
         placed: dict[bytes, int] = {}
         self._check_root()
         what = f"{len(batch)} entries in {self.path}" if len(batch) > 1 else self._file(next(iter(batch)))
-        with self._writing(what), self._file_system(len(batch)) as whole:
-            self._put_files(batch, place, placed, whole, only_if)
-            self._commit(placed, whole)
+        with self._writing(what), self._file_system(len(batch)) as syncfs_fd:
+            self._put_files(batch, place, placed, syncfs_fd, only_if)
+            self._commit(placed, syncfs_fd)
         return bool(placed)
 
-    def _commit(self, placed: dict[bytes, int], whole: int | None) -> None:
+    def _commit(self, placed: dict[bytes, int], syncfs_fd: int | None) -> None:
         """Make the names of these keys durable, and remember the ctime of each file."""
-        self._sync(set(map(_shard, placed)), whole)
+        self._sync(set(map(_shard, placed)), syncfs_fd)
         self._written |= {file_name(key): changed for key, changed in placed.items() if changed >= 0}
-        if len(self._written) > _REMEMBERED:
+        if len(self._written) > _MAX_CTIMES:
             self._written.clear()
 
     @contextlib.contextmanager
@@ -295,7 +301,7 @@ class FilesystemPool(StoredPool):
         batch: dict[bytes, Encoded],
         place: Callable[[str, str, int], None],
         placed: dict[bytes, int],
-        whole: int | None,
+        syncfs_fd: int | None,
         only_if: Callable[[], bool] | None = None,
     ) -> None:
         """Write all files durably, then name each and note its key and ctime in `placed`. No unfinished file stays."""
@@ -307,10 +313,10 @@ class FilesystemPool(StoredPool):
         unfinished = {key: f"{prefix}{number:x}" for number, key in enumerate(batch)}
         try:
             records = zip(unfinished.values(), batch.items(), strict=True)
-            write_records(records, self.path, fsync=whole is None)
-            if whole is not None:
-                syncfs.sync(whole)
-            with self._changing(alone=only_if is not None):
+            write_records(records, self.path, fsync=syncfs_fd is None)
+            if syncfs_fd is not None:
+                syncfs.sync(syncfs_fd)
+            with self._swap_lock(exclusive=only_if is not None):
                 if only_if is not None and not only_if():
                     return
                 for shard, keys in shards.items():
@@ -319,24 +325,24 @@ class FilesystemPool(StoredPool):
                             name = file_name(key)
                             place(unfinished[key], name, directory)
                             del unfinished[key]
-                            placed[key] = _changed(name, directory) if len(batch) <= _NOTED else -1
+                            placed[key] = _ctime(name, directory) if len(batch) <= _MAX_CTIME_BATCH else -1
         finally:
             for path in unfinished.values():
                 with contextlib.suppress(OSError):
                     Path(path).unlink()
 
     @contextlib.contextmanager
-    def _changing(self, *, alone: bool) -> Iterator[None]:
-        """Lock `.swap` during a rename or removal: exclusively with `alone`, else shared."""
+    def _swap_lock(self, *, exclusive: bool) -> Iterator[None]:
+        """Lock `.swap` during a rename or removal: exclusively with `exclusive`, else shared."""
         try:
             descriptor = open_shared(self.path / _SWAP, os.O_RDWR | os.O_NOFOLLOW)
         except OSError as error:
-            if alone or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            if exclusive or error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             yield  # no space even for an empty file: no swap has happened here yet, and deleting must work
             return
         with closing(descriptor):
-            _lock_within(descriptor, fcntl.LOCK_EX if alone else fcntl.LOCK_SH, self.path)
+            _lock_within(descriptor, fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH, self.path)
             try:
                 yield
             finally:
@@ -364,7 +370,7 @@ class FilesystemPool(StoredPool):
         self._check_root()
         with reported(f"delete in {self.path}"):
             try:
-                with self._changing(alone=False):
+                with self._swap_lock(exclusive=False):
                     for path in paths:
                         with contextlib.suppress(FileNotFoundError):
                             with inside(path.parent) as directory:
@@ -372,22 +378,22 @@ class FilesystemPool(StoredPool):
                             gone.append(path)
             finally:
                 shards = {path.parent.name for path in gone}
-                with self._file_system(len(shards)) as whole:
-                    self._sync(shards, whole)
+                with self._file_system(len(shards)) as syncfs_fd:
+                    self._sync(shards, syncfs_fd)
         return len(gone)
 
     def _unfinished(self) -> str:
         """Return a path with which the paths of new files can begin."""
-        alive = self._alive
-        if alive is None or self._process != os.getpid() or not Path(alive.name).exists():
+        writer_file = self._writer_file
+        if writer_file is None or self._process != os.getpid() or not Path(writer_file.name).exists():
             with self._opening:
-                alive = self._alive
-                if alive is None or self._process != os.getpid() or not Path(alive.name).exists():
+                writer_file = self._writer_file
+                if writer_file is None or self._process != os.getpid() or not Path(writer_file.name).exists():
                     self._close()
                     self._format.write()
-                    alive = self._alive = announce(self.path / TEMPORARY)
+                    writer_file = self._writer_file = announce(self.path / TEMPORARY)
                     self._process = os.getpid()
-        return f"{alive.name}.{secrets.token_hex(8)}"
+        return f"{writer_file.name}.{secrets.token_hex(8)}"
 
     def _sweep(self) -> None:
         """Remove what dead writers left. Without permission to remove, all files stay."""
@@ -397,13 +403,13 @@ class FilesystemPool(StoredPool):
                     remove_dead(path)
 
     def _close(self) -> None:
-        alive, self._alive = self._alive, None
-        if alive is not None:
+        writer_file, self._writer_file = self._writer_file, None
+        if writer_file is not None:
             with contextlib.suppress(OSError):  # an unmounted volume raised at an earlier call
                 if self._process == os.getpid():
-                    Path(alive.name).unlink()
+                    Path(writer_file.name).unlink()
             with contextlib.suppress(OSError):
-                alive.close()
+                writer_file.close()
 
 
 def _lock_within(descriptor: int, kind: int, path: Path) -> None:
@@ -421,7 +427,7 @@ def _lock_within(descriptor: int, kind: int, path: Path) -> None:
                     reason="EBUSY",
                 ) from None
         except OSError as error:
-            if kind == fcntl.LOCK_SH and error.errno in _UNLOCKABLE:
+            if kind == fcntl.LOCK_SH and error.errno in _NO_LOCK_ERRNOS:
                 return
             raise
         time.sleep(pause)
@@ -433,7 +439,7 @@ def _shard(key: bytes) -> str:
     return f"{zlib.crc32(key) & 0xFF:02x}"
 
 
-def _changed(name: str, directory: int) -> int:
+def _ctime(name: str, directory: int) -> int:
     """The ctime of a file in nanoseconds; -1 if it is gone or cannot be read."""
     try:
         return os.stat(name, dir_fd=directory, follow_symlinks=False).st_ctime_ns

@@ -78,7 +78,7 @@ class KeyValuePool(Pool):
         """Release files and connections."""
 
     @contextmanager
-    def _asking(self, doing: str, keys: Iterable[str] = ()) -> Iterator[None]:
+    def _translate_errors(self, doing: str, keys: Iterable[str] = ()) -> Iterator[None]:
         self._check_open()
         for key in keys:
             check_key(key)
@@ -91,7 +91,7 @@ class KeyValuePool(Pool):
             raise StorageError(f"cannot {doing} {self!r}: {error!r}", reason="EIO") from error
 
     def _get_many(self, keys: Sequence[str]) -> list[Encoded | None]:
-        with self._asking("read", keys):
+        with self._translate_errors("read", keys):
             found = [(key, self._read(key)) for key in keys]
             return [
                 None if data is None else unpack(data, key.encode(), f"{key!r} in {self!r}")
@@ -99,11 +99,11 @@ class KeyValuePool(Pool):
             ]
 
     def _exists_many(self, keys: Sequence[str]) -> list[bool]:
-        with self._asking("read", keys):
+        with self._translate_errors("read", keys):
             return [bool(self._exists(key)) for key in keys]
 
     def _put_many(self, items: Sequence[tuple[str, Encoded]], *, replace: bool) -> None:
-        with self._asking("write to", (key for key, _ in items)):
+        with self._translate_errors("write to", (key for key, _ in items)):
             for key, record in dict(items).items():
                 if replace or not self._exists(key):
                     self._write(key, b"".join(pack(key.encode(), record)))
@@ -115,23 +115,23 @@ class KeyValuePool(Pool):
             return unchanged
 
     def delete_many(self, keys: Sequence[str]) -> int:
-        with self._asking("delete from", keys):
+        with self._translate_errors("delete from", keys):
             present = [key for key in dict.fromkeys(keys) if self._exists(key)]
             for key in present:
                 self._delete(key)
             return len(present)
 
     def empty(self) -> None:
-        with self._asking("delete from"):
+        with self._translate_errors("delete from"):
             self._empty()
 
     def _all_keys(self) -> Iterator[str]:
-        with self._asking("list"):
+        with self._translate_errors("list"):
             return iter(list(self._keys()))
 
     def count(self) -> int:
         return len(list(self._all_keys()))
 
     def nbytes(self) -> int:
-        with self._asking("read"):
+        with self._translate_errors("read"):
             return sum(len(self._read(key) or b"") for key in list(self._keys()))

@@ -59,9 +59,9 @@ _mutexes: weakref.WeakKeyDictionary[Pool, threading.Lock] = weakref.WeakKeyDicti
 os.register_at_fork(after_in_child=_mutexes.clear)
 
 
-def list_record(texts: Iterable[str]) -> Encoded:
+def list_record(strings: Iterable[str]) -> Encoded:
     """Return the record of a list of keys or references."""
-    return Encoded(msgpack.packb(["constant", None, 0, list(texts)]))
+    return Encoded(msgpack.packb(["constant", None, 0, list(strings)]))
 
 
 def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> None:
@@ -75,7 +75,7 @@ def store(pool: Pool, references: Sequence[str], records: Sequence[Encoded]) -> 
     manifests: dict[str, list[str]] = {}
     for reference, record in zip(references, records, strict=True):
         if reference.endswith(MEMBERS):
-            manifests[reference.removesuffix(MEMBERS)] = _texts(reference, record)
+            manifests[reference.removesuffix(MEMBERS)] = _read_list(reference, record)
         else:
             keys_of[reference] = _storage_keys(reference, record)
             items.update(dict.fromkeys(keys_of[reference], record))
@@ -140,7 +140,7 @@ def _version_marker(key: str) -> str | None:
 def _refuse_other_content(pool: Pool, items: Mapping[str, Encoded]) -> None:
     markers = {marker: key for key in items if (marker := _version_marker(key))}
     for (marker, key), found in zip(markers.items(), pool._get_many(list(markers)), strict=True):
-        if found is not None and _texts(marker, found) != [record_digest(items[key])]:
+        if found is not None and _read_list(marker, found) != [record_digest(items[key])]:
             raise Immutable(
                 f"a manifest names the version {key}, so it cannot get other content; forget that manifest first, or "
                 "continue with a variable of another nickname"
@@ -200,8 +200,8 @@ def _require_stored(pool: Pool, found: Mapping[str, str | None]) -> None:
         for leaf, key in found.items()
         if split_reference(leaf)[1].startswith((COPY, DIGEST))
     }
-    there = pool.contains_many(list(keys.values()))
-    if missing := [leaf for leaf, is_there in zip(keys, there, strict=True) if not is_there]:
+    present = pool.contains_many(list(keys.values()))
+    if missing := [leaf for leaf, is_present in zip(keys, present, strict=True) if not is_present]:
         raise EntryNotFound(
             f"the manifest names {missing[0]}, which this pool does not have; make the manifest of entries instead of "
             "ids, or copy it from its pool with src_pool=",
@@ -268,18 +268,20 @@ def _lists(pool: Pool) -> dict[str, list[str]]:
 
 
 def _read_lists(pool: Pool, keys: Sequence[str]) -> dict[str, list[str]]:
-    return {key: _texts(key, found) for key, found in zip(keys, pool._get_many(keys), strict=True) if found}
+    return {
+        key: _read_list(key, found) for key, found in zip(keys, pool._get_many(keys), strict=True) if found
+    }
 
 
-def _texts(key: str, record: Encoded) -> list[str]:
+def _read_list(key: str, record: Encoded) -> list[str]:
     """Read a `list_record`. A peer may have written it, so it is checked."""
     try:
-        texts = msgpack.unpackb(record.head)[3]
+        strings = msgpack.unpackb(record.head)[3]
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
-        texts = None
-    if type(texts) is not list or not all(type(text) is str for text in texts):
+        strings = None
+    if type(strings) is not list or not all(type(text) is str for text in strings):
         raise Corrupt(f"a record of a manifest is damaged; forget {key!r}")
-    return texts
+    return strings
 
 
 # -- the lock --
@@ -292,19 +294,19 @@ def _mutex(pool: Pool) -> threading.Lock:
 @contextlib.contextmanager
 def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
     """Keep `store` from relying on entries during the block. Call the given function before each removal."""
-    mine: Encoded | None = None
+    token: Encoded | None = None
 
     def swap() -> bool:
-        nonlocal mine
+        nonlocal token
         after = list_record([random_id()])
         try:
-            if pool.capabilities.shared and not pool.swap(LOCK_KEY, mine, after):
+            if pool.capabilities.shared and not pool.swap(LOCK_KEY, token, after):
                 return False
         except (LimitExceeded, StorageError):
             # A full pool must be able to forget, and so must one on an S3 server without compare-and-swap. If the pool
             # is out of order, the removal raises its error.
             return True
-        mine = after
+        token = after
         return True
 
     def renew() -> None:
@@ -318,7 +320,7 @@ def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
         try:
             yield renew
         finally:
-            if mine is not None and pool.capabilities.shared and same(pool._get_many([LOCK_KEY])[0], mine):
+            if token is not None and pool.capabilities.shared and same(pool._get_many([LOCK_KEY])[0], token):
                 pool.delete(LOCK_KEY)
 
 

@@ -28,7 +28,7 @@ from laila.common.servers.postgres_session import (
     PostgresSessions,
 )
 from laila.common.servers.server_address import (
-    SEE_LOGIN,
+    LOGIN_ADVICE,
     UnsuitableServerError,
     client_library,
 )
@@ -90,7 +90,7 @@ _REASONS = {
     "42703": "EINVAL",
 }  # fmt: skip
 _CLASSES = {"28": "EACCES", "08": "ENOTCONN", "57": "ECONNRESET", "58": "EIO", "XX": "EIO"}
-_SPOKEN = ("ECONNREFUSED", "ECONNRESET", "EHOSTUNREACH", "ENETUNREACH", "ETIMEDOUT", "EPIPE")
+_CONNECTION_ERRNOS = ("ECONNREFUSED", "ECONNRESET", "EHOSTUNREACH", "ENETUNREACH", "ETIMEDOUT", "EPIPE")
 
 Result = TypeVar("Result")
 
@@ -184,7 +184,7 @@ class PostgresPool(StoredPool):
         self._change("delete", lambda session: session.execute(drop, self.name))
 
     def _all_keys(self) -> Iterator[str]:
-        rows = self._look("list", "SELECT key FROM laila_records WHERE pool = $1", self.name)
+        rows = self._query("list", "SELECT key FROM laila_records WHERE pool = $1", self.name)
         return self._decoded(key for (key,) in rows)
 
     def count(self) -> int:
@@ -198,7 +198,7 @@ class PostgresPool(StoredPool):
         self._use("use", lambda session: _require_fsync(session.read(_PROBE)))
 
     def _total(self, what: str) -> int:
-        rows = self._look("count", f"SELECT {what} FROM laila_records WHERE pool = $1", self.name)  # noqa: S608 - ours
+        rows = self._query("count", f"SELECT {what} FROM laila_records WHERE pool = $1", self.name)  # noqa: S608 - ours
         return int(rows[0][0])
 
     # -- reading -----------------------------------------------------------------------------------------
@@ -217,14 +217,14 @@ class PostgresPool(StoredPool):
         found: dict[bytes, tuple[Any, ...]] = {}
         ids = list({_id(key): None for key in keys})
         for start in range(0, len(ids), _GROUP):
-            some = ids[start : start + _GROUP]
+            group = ids[start : start + _GROUP]
             # A join, because comparing a list with each row takes minutes when the planner chooses badly.
-            rows = self._look(
+            rows = self._query(
                 "read",
                 f"SELECT id, {columns} FROM unnest($2::text::bytea[]) AS wanted (id) "  # noqa: S608 - ours
                 "JOIN laila_records USING (id) WHERE pool = $1",
                 self.name,
-                "{" + ",".join(f'"\\\\x{each.hex()}"' for each in some) + "}",
+                "{" + ",".join(f'"\\\\x{each.hex()}"' for each in group) + "}",
             )
             found.update({row[0]: row[1:] for row in rows})
         return found
@@ -233,9 +233,9 @@ class PostgresPool(StoredPool):
         size, content = row
         if size == len(content):
             return unpack(content, key, self._namespace.describe_entry(key))
-        return self._use("read", lambda session: self._whole(session, key))
+        return self._use("read", lambda session: self._read_chunked(session, key))
 
-    def _whole(self, session: PostgresSession, key: bytes) -> Encoded | None:
+    def _read_chunked(self, session: PostgresSession, key: bytes) -> Encoded | None:
         """Return an entry of several rows, all from one snapshot; None when it was deleted meanwhile."""
         pool, id_ = self.name, _id(key)
         session.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
@@ -263,7 +263,7 @@ class PostgresPool(StoredPool):
 
     # -- transactions ------------------------------------------------------------------------------------
 
-    def _look(self, doing: str, sql: str, *values: str | bytes | int) -> list[tuple[Any, ...]]:
+    def _query(self, doing: str, sql: str, *values: str | bytes | int) -> list[tuple[Any, ...]]:
         self._prepare()
         return self._use(doing, lambda session: session.read(sql, *values))
 
@@ -304,7 +304,7 @@ class PostgresPool(StoredPool):
         except Failed as failed:
             reason = _reason(failed)
             refused = failed.sqlstate and not failed.lost and reason != "EACCES"
-            advice = "see its log" if refused else SEE_LOGIN
+            advice = "see its log" if refused else LOGIN_ADVICE
             failure = self._namespace.error(doing, failed.error, reason, advice, unknown=failed.unknown)
         raise failure
 
@@ -335,7 +335,7 @@ def _reason(failed: Failed) -> str:
     state, text = failed.sqlstate, str(failed.error)
     if state:
         return _REASONS.get(state) or _CLASSES.get(state[:2]) or f"SQLSTATE {state}"
-    for name in _SPOKEN:
+    for name in _CONNECTION_ERRNOS:
         if os.strerror(getattr(errno, name)) in text:
             return name
     if "timeout expired" in text:

@@ -37,7 +37,7 @@ _FIXED = struct.Struct("<8sHHIIIQ")
 _CHECKED_FROM = 16  # the checksum covers what follows it
 _ALIGNMENT = 64
 _PLAIN = b"abcdefghijklmnopqrstuvwxyz0123456789-_"
-_SPELLING = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in range(256)]
+_BYTE_ESCAPES = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in range(256)]
 
 
 def pack(key: bytes, record: Encoded) -> Iterator[bytes | memoryview]:
@@ -124,7 +124,7 @@ def chunks(pieces: Iterable[Buffer], size: int) -> Iterator[bytes | memoryview]:
 
 def file_name(key: bytes, longest: int = MAX_STEM) -> str:
     plain = not key.translate(None, _PLAIN)
-    stem = key.decode() if plain else "".join(map(_SPELLING.__getitem__, key))
+    stem = key.decode() if plain else "".join(map(_BYTE_ESCAPES.__getitem__, key))
     if not stem:
         return "=" + RECORD_SUFFIX
     if len(stem) <= longest:
@@ -135,7 +135,7 @@ def file_name(key: bytes, longest: int = MAX_STEM) -> str:
 def key_of(path: Path) -> str | None:
     """Return the key of an entry's file; None for a file that is no entry, or that was removed."""
     if path.suffix != HASHED_SUFFIX:
-        return spelled_key(path.name)
+        return decode_file_name(path.name)
     try:
         with path.open("rb") as file:
             return key_in(file, path.name, path)
@@ -143,7 +143,7 @@ def key_of(path: Path) -> str | None:
         return None
 
 
-def spelled_key(name: str, longest: int = MAX_STEM) -> str | None:
+def decode_file_name(name: str, longest: int = MAX_STEM) -> str | None:
     """Return the key that a file name encodes; None when it encodes none."""
     first, *escaped = name.removesuffix(RECORD_SUFFIX).split("=")
     if name == "=" + RECORD_SUFFIX:

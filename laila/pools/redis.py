@@ -81,7 +81,7 @@ class RedisPool(StoredPool):
         self.name, self.timeout = options.name, options.timeout
         self._hash = f"laila/pool/{self.name}"
         self._client = RedisClient(options.url, self.timeout)
-        self._known_to_keep = False
+        self._eviction_checked = False
         """Whether the last reply showed a server that does not evict the hash."""
         self.server = self._client.server
         self._namespace = ServerNamespace(self.server, self.name)
@@ -136,11 +136,11 @@ class RedisPool(StoredPool):
         found: list[Buffer | None] = reply.results[0]
         if None in found:
             self._refuse_eviction("read", reply)
-        for at, room in memory.items():
+        for at, buffer in memory.items():
             value = memoryview(found[at] or b"")
-            if len(value) == len(room):  # else another program has just replaced it
-                buffers.fill(room, value)
-                found[at] = room
+            if len(value) == len(buffer):  # else another program has just replaced it
+                buffers.fill(buffer, value)
+                found[at] = buffer
         return found
 
     def _find(self, keys: list[bytes]) -> list[bool]:
@@ -166,7 +166,7 @@ class RedisPool(StoredPool):
 
     def _change(self, doing: str, *commands: Command, repeatable: bool = True) -> list[Any]:
         """Run commands that store entries. They succeed only in a server that keeps them."""
-        if not self._known_to_keep:
+        if not self._eviction_checked:
             self._refuse_eviction(doing, self._execute(doing))
         reply = self._execute(doing, *commands, repeatable=repeatable)
         self._refuse_eviction(doing, reply, unknown=True)  # the policy was set since the last request
@@ -197,13 +197,13 @@ class RedisPool(StoredPool):
                 doing, error, "ETIMEDOUT", "see that it runs", unknown=not repeatable
             )
         except (redis.ResponseError, redis.BusyLoadingError) as error:
-            word = str(error).partition(" ")[0]
-            reason = _REASONS.get(word) or _REASONS.get(type(error).__name__) or word or "EIO"
+            code = str(error).partition(" ")[0]
+            reason = _REASONS.get(code) or _REASONS.get(type(error).__name__) or code or "EIO"
             failure = self._namespace.error(doing, error, reason, "see its log")
         except redis.RedisError as error:
             failure = self._namespace.error(doing, error, system_reason(error), unknown=not repeatable)
         else:
-            self._known_to_keep = not _evicts_hash(reply)
+            self._eviction_checked = not _evicts_hash(reply)
             return reply
         raise failure
 

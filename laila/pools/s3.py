@@ -35,10 +35,10 @@ from laila.pools.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,
     chunks,
+    decode_file_name,
     file_name,
     key_in,
     pack,
-    spelled_key,
     unpack,
 )
 from laila.pools.server import ServerNamespace, ServerOptions, system_reason
@@ -51,12 +51,12 @@ between two slashes, and Garage allows 479 in all (docs/operate/servers.md).
 """
 MAX_STORED_NAME = 800
 """Longest encoded key in the name of an object that exists already."""
-AT_ONCE = 8
+MAX_PARALLEL = 8
 """Maximum number of parallel requests of a batch."""
 EXAMPLE = "s3://bucket/prefix?endpoint=https://s3.example.org&region=us-east-1"
 
 _TRIES = 3
-_SEE_RIGHTS = "see that bucket, key and rights are right"
+_ACCESS_ADVICE = "see that bucket, key and rights are right"
 _DIGEST = "laila-digest"
 _CHANGED = ("PreconditionFailed", "ConditionalRequestConflict", "412", "409")
 _UNKNOWN = ("NotImplemented", "501")
@@ -143,10 +143,10 @@ class S3Pool(StoredPool):
         self.name, self.timeout, self._options = options.name, options.timeout, options.extra
         self._login, self.bucket, prefix = _parts_of(options.url)
         self._prefix = f"{prefix}{self.name}/"
-        self._making = threading.Lock()
-        self._made: dict[bool, Any] = {}
+        self._client_lock = threading.Lock()
+        self._clients: dict[bool, Any] = {}
         self._probing = threading.Lock()
-        self._honoured: dict[bool, _Conditions] = {}
+        self._supported: dict[bool, _Conditions] = {}
         """By whether objects are uploaded in parts."""
         scheme, _, host = options.extra.get("endpoint", "https://AWS").partition("://")
         if scheme not in ("http", "https") or "@" in host:
@@ -170,21 +170,23 @@ class S3Pool(StoredPool):
 
     def _swap(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
         pieces = list(pack(key, after))
-        honoured = self._conditions(pieces)
-        self._require(honoured.creates if before is None else bool(honoured.form), pieces)
+        supported = self._conditions(pieces)
+        self._require(supported.creates if before is None else bool(supported.form), pieces)
         name = self._locate(key)
         found = self._head(name)
         if before is None:
             return found is None and self._put(name, pieces, {"IfNoneMatch": "*"}, once=True)
         if found is None or found["Metadata"].get(_DIGEST) != _digest(pack(key, before)):
             return False
-        return self._put(name, pieces, {"IfMatch": honoured.form.format(found["ETag"].strip('"'))}, once=True)
+        return self._put(
+            name, pieces, {"IfMatch": supported.form.format(found["ETag"].strip('"'))}, once=True
+        )
 
     def _remove(self, keys: list[bytes]) -> int:
         def remove(key: bytes) -> bool:
             # A put that raced with a delete can leave both names. The hidden one goes first, so it never shows.
             names = [name for name in dict.fromkeys((self._name(key), self._locate(key))) if self._head(name)]
-            with self._asking("delete"):
+            with self._translate_errors("delete"):
                 for name in names:
                     self._client().delete_object(Bucket=self.bucket, Key=name)
             return bool(names)
@@ -193,22 +195,24 @@ class S3Pool(StoredPool):
 
     def empty(self) -> None:
         names = [listed["Key"] for listed in self._list()]
-        with self._asking("delete"):
+        with self._translate_errors("delete"):
             for start in range(0, len(names), 1000):
-                some = [{"Key": name} for name in names[start : start + 1000]]
+                group = [{"Key": name} for name in names[start : start + 1000]]
                 answer = self._client().delete_objects(
-                    Bucket=self.bucket, Delete={"Objects": some, "Quiet": True}
+                    Bucket=self.bucket, Delete={"Objects": group, "Quiet": True}
                 )
                 if errors := answer.get("Errors"):  # they come with status 200
                     code = errors[0].get("Code", "EIO")
                     problem = f"{len(errors)} objects were not deleted, such as {errors[0].get('Key')}"
-                    raise self._namespace.error("delete", problem, _REASONS.get(code, code), _SEE_RIGHTS)
+                    raise self._namespace.error("delete", problem, _REASONS.get(code, code), _ACCESS_ADVICE)
 
     def _all_keys(self) -> Iterator[str]:
         names = [listed["Key"].removeprefix(self._prefix) for listed in self._list()]
         hashed = [name for name in names if name.endswith(HASHED_SUFFIX)]
-        spelled = (spelled_key(name, MAX_STORED_NAME) for name in names if not name.endswith(HASHED_SUFFIX))
-        found = [*spelled, *self._each(self._key_inside, hashed)]
+        plain = (
+            decode_file_name(name, MAX_STORED_NAME) for name in names if not name.endswith(HASHED_SUFFIX)
+        )
+        found = [*plain, *self._each(self._key_inside, hashed)]
         return iter([key for key in dict.fromkeys(found) if key is not None])
 
     def count(self) -> int:
@@ -218,7 +222,7 @@ class S3Pool(StoredPool):
         return sum(listed["Size"] for listed in self._list())
 
     def probe(self) -> None:
-        with self._asking("read"):
+        with self._translate_errors("read"):
             self._client().list_objects_v2(Bucket=self.bucket, Prefix=self._prefix, MaxKeys=1)
 
     # -- reading -----------------------------------------------------------------------------------------
@@ -234,7 +238,7 @@ class S3Pool(StoredPool):
         from botocore.exceptions import BotoCoreError, HTTPClientError
 
         name, whole = self._locate(key), memoryview(b"")
-        with self._asking("read", absent_is_none=True):
+        with self._translate_errors("read", absent_is_none=True):
             for again in range(_TRIES - 1, -1, -1):
                 found = self._client().get_object(Bucket=self.bucket, Key=name)
                 with contextlib.closing(found["Body"]) as body:
@@ -258,12 +262,12 @@ class S3Pool(StoredPool):
 
     def _head(self, name: str) -> Mapping[str, Any] | None:
         """Return an object's metadata, None for no object. HEAD would not report a missing bucket."""
-        return (self._beginning(name, 1) or (None,))[0]
+        return (self._read_prefix(name, 1) or (None,))[0]
 
-    def _beginning(self, name: str, size: int) -> tuple[Mapping[str, Any], bytes] | None:
+    def _read_prefix(self, name: str, size: int) -> tuple[Mapping[str, Any], bytes] | None:
         """Return an object's metadata and its first bytes; None for no object."""
         try:
-            with self._asking("read", absent_is_none=True):
+            with self._translate_errors("read", absent_is_none=True):
                 found = self._client().get_object(Bucket=self.bucket, Key=name, Range=f"bytes=0-{size - 1}")
                 with contextlib.closing(found["Body"]) as body:
                     return found, body.read()
@@ -275,7 +279,7 @@ class S3Pool(StoredPool):
 
     def _list(self, start: str = "") -> Iterator[Mapping[str, Any]]:
         """Yield the listing of every entry's object whose name, after the pool's prefix, begins with `start`."""
-        with self._asking("list"):
+        with self._translate_errors("list"):
             pages = self._client().get_paginator("list_objects_v2")
             # Without the delimiter, the objects of a pool whose prefix lies below this one would be listed too.
             for page in pages.paginate(Bucket=self.bucket, Prefix=self._prefix + start, Delimiter="/"):
@@ -287,7 +291,7 @@ class S3Pool(StoredPool):
 
     def _key_inside(self, name: str) -> str | None:
         """Return the key of an object whose name is a hash."""
-        found = self._beginning(self._prefix + name, MAX_KEY_BYTES * 4)
+        found = self._read_prefix(self._prefix + name, MAX_KEY_BYTES * 4)
         if found is None:
             return None
         return key_in(io.BytesIO(found[1]), name, f"{name} in {self.server}", MAX_NAME)
@@ -298,7 +302,7 @@ class S3Pool(StoredPool):
         self, name: str, pieces: list[bytes | memoryview], condition: dict[str, str], *, once: bool = False
     ) -> bool:
         """Store an object; return whether the condition was true."""
-        with self._asking("write", once=once, changed_is_none=bool(condition)):
+        with self._translate_errors("write", once=once, changed_is_none=bool(condition)):
             self._upload(name, pieces, condition, once=once, large=_size(pieces) > PART)
             return True
         return False
@@ -315,9 +319,9 @@ class S3Pool(StoredPool):
         """Upload an object, a `large` one in parts. With `once`, the request with the condition is never repeated."""
         place = {"Bucket": self.bucket, "Key": name}
         metadata = {"Metadata": {_DIGEST: _digest(pieces)}}
-        connected = self._client(once=once)
+        client = self._client(once=once)
         if not large:
-            connected.put_object(**place, **metadata, **condition, Body=b"".join(pieces))
+            client.put_object(**place, **metadata, **condition, Body=b"".join(pieces))
             return
         again = self._client()
         upload = {**place, "UploadId": again.create_multipart_upload(**place, **metadata)["UploadId"]}
@@ -330,7 +334,7 @@ class S3Pool(StoredPool):
                 for number, body in enumerate(chunks(pieces, PART), 1)
                 if body
             ]
-            connected.complete_multipart_upload(**upload, **condition, MultipartUpload={"Parts": parts})
+            client.complete_multipart_upload(**upload, **condition, MultipartUpload={"Parts": parts})
         except BaseException:
             with contextlib.suppress(Exception):  # the bucket's own rules remove incomplete uploads
                 again.abort_multipart_upload(**upload)
@@ -344,40 +348,40 @@ class S3Pool(StoredPool):
         large = _size(pieces) > PART
         with self._probing:
             for parts in (False, True)[: 1 + large]:
-                if parts in self._honoured:
+                if parts in self._supported:
                     continue
                 try:
-                    found = self._tried(parts)
+                    found = self._probe_conditions(parts)
                 except StorageError as error:
                     if error.reason not in _UNKNOWN:
                         raise
                     found = _Conditions()
-                if parts and not self._honoured[False].creates:
+                if parts and not self._supported[False].creates:
                     found = _Conditions()  # Swift refuses the second upload, but not one at the same moment
-                self._honoured[parts] = found
-            return self._honoured[large]
+                self._supported[parts] = found
+            return self._supported[large]
 
-    def _tried(self, large: bool) -> _Conditions:
+    def _probe_conditions(self, large: bool) -> _Conditions:
         place = {"Bucket": self.bucket, "Key": f"{self._prefix}{secrets.token_hex(8)}.probe"}
 
         def put(**condition: str) -> bool:
-            with self._asking("swap", changed_is_none=True):
+            with self._translate_errors("swap", changed_is_none=True):
                 # A repeated request would be refused, though the server is right.
                 self._upload(place["Key"], [b"probe"], condition, once=True, large=large)
                 return True
             return False
 
         creates = put(IfNoneMatch="*") and not put(IfNoneMatch="*")
-        with self._asking("swap", absent_is_none=True):
+        with self._translate_errors("swap", absent_is_none=True):
             tag = self._client().get_object(**place)["ETag"].strip('"')
             forms = [form for form in ('"{}"', "{}") if put(IfMatch=form.format(tag))]
-            right = bool(forms) and not put(IfMatch=forms[0].format("0" * 32))
+            enforced = bool(forms) and not put(IfMatch=forms[0].format("0" * 32))
             self._client().delete_object(**place)
-            return _Conditions(creates, forms[0] if right else "")
+            return _Conditions(creates, forms[0] if enforced else "")
         return _Conditions()
 
-    def _require(self, honoured: bool, pieces: Sequence[bytes | memoryview]) -> None:
-        if not honoured:
+    def _require(self, supported: bool, pieces: Sequence[bytes | memoryview]) -> None:
+        if not supported:
             large = f" for objects over {PART >> 20} MiB, which go in parts" if _size(pieces) > PART else ""
             raise StorageError(
                 f"{self.server} ignores If-Match or If-None-Match{large}, so nothing can be swapped there safely; "
@@ -394,7 +398,7 @@ class S3Pool(StoredPool):
         results = in_parallel(
             lambda index: operation(items[index]),
             range(len(items)),
-            max_threads=AT_ONCE,
+            max_threads=MAX_PARALLEL,
             name="laila-s3",
             fail_fast=True,
         )
@@ -402,35 +406,35 @@ class S3Pool(StoredPool):
 
     def _client(self, *, once: bool = False) -> Any:
         """Return a boto3 client; with `once`, one that never repeats a request."""
-        with self._making:
+        with self._client_lock:
             self._check_open()
-            if once not in self._made:
-                self._made[once] = self._make(1 if once else _TRIES)
-            return self._made[once]
+            if once not in self._clients:
+                self._clients[once] = self._new_client(1 if once else _TRIES)
+            return self._clients[once]
 
-    def _make(self, tries: int) -> Any:
+    def _new_client(self, tries: int) -> Any:
         import boto3
         from botocore.config import Config
         from botocore.exceptions import BotoCoreError
 
-        timeout, said = self.timeout, self._options
+        timeout, options = self.timeout, self._options
         login = dict(zip(("aws_access_key_id", "aws_secret_access_key"), self._login or (), strict=False))
         try:
             session = boto3.session.Session(
-                **login, region_name=said.get("region"), profile_name=said.get("profile")
+                **login, region_name=options.get("region"), profile_name=options.get("profile")
             )
-            if session.region_name is None and said.get("endpoint"):
+            if session.region_name is None and options.get("endpoint"):
                 login["region_name"] = "us-east-1"  # the usual region of servers other than AWS
             return session.client(
                 "s3",
-                endpoint_url=said.get("endpoint"),
+                endpoint_url=options.get("endpoint"),
                 region_name=login.get("region_name"),
                 config=Config(
                     connect_timeout=timeout,
                     read_timeout=timeout,
                     retries={"total_max_attempts": tries, "mode": "standard"},
-                    max_pool_connections=AT_ONCE * 4,
-                    s3={"addressing_style": "path"} if said.get("endpoint") else {},
+                    max_pool_connections=MAX_PARALLEL * 4,
+                    s3={"addressing_style": "path"} if options.get("endpoint") else {},
                     tcp_keepalive=True,
                     # entries have a checksum of their own; rclone sends that of the whole object with a part
                     response_checksum_validation="when_required",
@@ -440,7 +444,7 @@ class S3Pool(StoredPool):
             raise self._namespace.error("use", error, "EINVAL", f"write {EXAMPLE}") from None
 
     @contextlib.contextmanager
-    def _asking(
+    def _translate_errors(
         self, doing: str, *, once: bool = False, absent_is_none: bool = False, changed_is_none: bool = False
     ) -> Iterator[None]:
         """Translate boto's errors. With `absent_is_none` or `changed_is_none`, that error only ends the block."""
@@ -452,7 +456,7 @@ class S3Pool(StoredPool):
             code = str(error.response.get("Error", {}).get("Code", ""))
             if (absent_is_none and code in _ABSENT) or (changed_is_none and code in _CHANGED + _ABSENT):
                 return
-            reason, advice = _REASONS.get(code) or code or "EIO", _SEE_RIGHTS
+            reason, advice = _REASONS.get(code) or code or "EIO", _ACCESS_ADVICE
             failure = self._namespace.error(doing, error, reason, advice, unknown=once)
         except (BotoCoreError, HTTPClientError, OSError) as error:
             if isinstance(error, StorageError):
@@ -481,16 +485,16 @@ class S3Pool(StoredPool):
         return name
 
     def _close(self) -> None:
-        with self._making:
-            made, self._made = self._made, {}
-        for connected in made.values():
-            connected.close()
+        with self._client_lock:
+            clients, self._clients = self._clients, {}
+        for client in clients.values():
+            client.close()
 
     def leave_to_parent(self) -> None:
         """Put aside the parent's connections in a forked child."""
-        forks.inherited.extend(self._made.values())
-        self._making, self._probing = threading.Lock(), threading.Lock()
-        self._made = {}
+        forks.inherited.extend(self._clients.values())
+        self._client_lock, self._probing = threading.Lock(), threading.Lock()
+        self._clients = {}
 
 
 def _parts_of(url: str) -> tuple[tuple[str, str] | None, str, str]:

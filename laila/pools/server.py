@@ -9,7 +9,7 @@ import errno
 from dataclasses import dataclass, field
 from typing import Any
 
-from laila.common.servers.server_address import SEE_LOGIN, ServerAddress, split
+from laila.common.servers.server_address import LOGIN_ADVICE, ServerAddress, split
 from laila.errors import BadConfig, StorageError
 from laila.pools.base import NAME
 
@@ -68,14 +68,15 @@ class ServerNamespace:
         doing: str,
         error: BaseException | str,
         reason: str,
-        advice: str = SEE_LOGIN,
+        advice: str = LOGIN_ADVICE,
         *,
         unknown: bool = False,
     ) -> StorageError:
         """Return the error to raise for a failed request. `unknown` means that the server may have executed it."""
         if unknown:
             advice += "; the change may have been made: check before trying again"
-        text = f"cannot {doing} pool {self.name!r} in {self.server}: {self.server.said(error)} ({reason}); {advice}"
+        problem = self.server.describe_error(error)
+        text = f"cannot {doing} pool {self.name!r} in {self.server}: {problem} ({reason}); {advice}"
         failure = StorageError(text, reason=reason)
         return failure if isinstance(error, str) else self.server.caused(failure, error)
 

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, TypeVar
 from laila.codec import Encoded
 from laila.common import buffers
 from laila.errors import Corrupt
-from laila.pools.base import PoolCapabilities, StoredPool, chosen_path
+from laila.pools.base import PoolCapabilities, StoredPool, pool_path
 from laila.pools.record_format import chunks
 from laila.pools.sqlite_database import Database
 
@@ -51,7 +51,7 @@ class SqlitePool(StoredPool):
 
     def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:
         super().__init__(nickname)
-        self.path = chosen_path(path, nickname, ".sqlite")
+        self.path = pool_path(path, nickname, ".sqlite")
         self._where = str(self.path)
         self._database = Database(self.path)
 
@@ -118,7 +118,7 @@ class SqlitePool(StoredPool):
         def select(connection: sqlite3.Connection) -> list[Encoded | None]:
             if len(keys) == 1:  # one statement reads one snapshot by itself
                 return [self._select(connection, keys[0])]
-            return _at_one_instant(connection, lambda: [self._select(connection, key) for key in keys])
+            return _in_snapshot(connection, lambda: [self._select(connection, key) for key in keys])
 
         return self._database.read(select)
 
@@ -136,7 +136,7 @@ class SqlitePool(StoredPool):
             raise self._damaged(key)
         if len(content) < size:
             if not connection.in_transaction:  # several rows: read again, in one snapshot
-                return _at_one_instant(connection, lambda: self._select(connection, key))
+                return _in_snapshot(connection, lambda: self._select(connection, key))
             content = self._assemble(connection, key, content, size)
         if zlib.crc32(content, zlib.crc32(lengths, zlib.crc32(key))) != checksum:
             raise self._damaged(key)
@@ -173,7 +173,7 @@ class SqlitePool(StoredPool):
         self._database.close()
 
 
-def _at_one_instant(connection: sqlite3.Connection, operation: Callable[[], _Result]) -> _Result:
+def _in_snapshot(connection: sqlite3.Connection, operation: Callable[[], _Result]) -> _Result:
     """Run several statements on one snapshot."""
     connection.execute("BEGIN")
     result = operation()

@@ -170,7 +170,7 @@ class Database:
         self._check_file()
         connection = None
         try:
-            connection = self._idle_one() or self._connect(self.mode)
+            connection = self._take_idle() or self._connect(self.mode)
             yield connection
         except BaseException as error:
             if connection is not None:
@@ -182,7 +182,7 @@ class Database:
         if self._closed:
             self._drop_idle()
 
-    def _idle_one(self) -> _Connection | None:
+    def _take_idle(self) -> _Connection | None:
         with contextlib.suppress(IndexError):
             while True:
                 connection = self._idle.pop()
@@ -208,7 +208,7 @@ class Database:
         try:
             if mode is Mode.WRITABLE:
                 connection.execute(f"PRAGMA page_size = {PAGE}")  # of a new file
-                _patiently(lambda: connection.execute("PRAGMA journal_mode = WAL"))
+                _retry_while_busy(lambda: connection.execute("PRAGMA journal_mode = WAL"))
             connection.execute("PRAGMA synchronous = EXTRA")  # with a log the same as FULL
             connection.execute("PRAGMA fullfsync = ON")  # where fsync alone does not reach the disk
             connection.execute(f"PRAGMA journal_size_limit = {64 << 20}")
@@ -261,7 +261,7 @@ class Database:
                     reason="EROFS",
                 ) from error
             time.sleep(TIME_STEP)  # so that a later change gets another mtime
-            self._opened_as = self._stamp()
+            self._opened_as = self._fingerprint()
             try:
                 self._try_open(Mode.IMMUTABLE)
             except sqlite3.Error as again:
@@ -297,9 +297,9 @@ class Database:
 
     def _unchanged(self) -> bool:
         """Whether an immutable file is unchanged; in other modes SQLite itself detects changes."""
-        return self.mode is not Mode.IMMUTABLE or self._stamp() == self._opened_as
+        return self.mode is not Mode.IMMUTABLE or self._fingerprint() == self._opened_as
 
-    def _stamp(self) -> tuple[int, int, bool]:
+    def _fingerprint(self) -> tuple[int, int, bool]:
         """Return values that differ after another process has written."""
         with reported(f"read {self.path}"):
             status = self.path.stat()
@@ -324,7 +324,7 @@ class Database:
         self._writing = threading.Lock()
 
 
-def _patiently(operation: Callable[[], object]) -> None:
+def _retry_while_busy(operation: Callable[[], object]) -> None:
     """Repeat while the file is busy: changing the journal mode does not wait for other processes that open the file."""
     until = time.monotonic() + WAIT_SECONDS
     while True:

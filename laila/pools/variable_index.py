@@ -60,40 +60,42 @@ class VariableIndex:
 
     def __init__(self, pool: RecordStore) -> None:
         self._pool = pool
-        self._left = _PER_CALL
+        self._budget = _PER_CALL
 
     def candidates(self, global_id: str) -> list[str]:
         """The keys of a variable's stored versions, by rising evolution."""
-        self._left = _PER_CALL
+        self._budget = _PER_CALL
         return list(self._versions(global_id))[::-1]
 
     def latest(self, global_id: str) -> str | None:
         """The key of the version with the highest evolution, or None."""
-        self._left = _PER_CALL
+        self._budget = _PER_CALL
         return next(self._versions(global_id), None)
 
     def find(
-        self, references: Sequence[str], there: Sequence[bool], *, forgetting: bool = False
+        self, references: Sequence[str], present: Sequence[bool], *, forgetting: bool = False
     ) -> list[str | None]:
-        """The key for each reference, or None. `there` says which of them are keys themselves.
+        """The key for each reference, or None. `present` says which of them are keys themselves.
 
         For `forgetting`, an id counts that has only a history here, and nothing stands in for a manifest's copy.
         """
-        pairs = list(zip(references, there, strict=True))
+        pairs = list(zip(references, present, strict=True))
         missing = [one for one, is_key in pairs if not is_key]
         others = iter(self._resolve(missing, len(pairs) <= MAX_NICKNAMES, forgetting))
         return [one if is_key else next(others) for one, is_key in pairs]
 
     def _resolve(self, references: Sequence[str], nicknames: bool, forgetting: bool) -> list[str | None]:
         """For references that are no keys themselves, the keys that they stand for; None where no record exists."""
-        choices = [self._choices(reference, nicknames, forgetting) for reference in references]
+        choices = [self._candidate_keys(reference, nicknames, forgetting) for reference in references]
         asked = [key for one, keys in zip(references, choices, strict=True) for key in keys if key != one]
         if forgetting:
             asked += [key + INDEX for keys in choices for key in keys if len(key) <= MAX_ID]
-        there = set(compress(asked, self._pool.contains_many(asked))) if asked else set()
-        return [next((key for key in keys if key in there or key + INDEX in there), None) for keys in choices]
+        present = set(compress(asked, self._pool.contains_many(asked))) if asked else set()
+        return [
+            next((key for key in keys if key in present or key + INDEX in present), None) for keys in choices
+        ]
 
-    def _choices(self, reference: str, nicknames: bool, forgetting: bool) -> list[str]:
+    def _candidate_keys(self, reference: str, nicknames: bool, forgetting: bool) -> list[str]:
         name, selector = split_reference(reference)
         if selector.startswith((DIGEST, COPY)):
             # A pool that was copied key by key has no copies. The reader verifies the digest.
@@ -135,7 +137,7 @@ class VariableIndex:
     def _keys(self, global_id: str, ranges: Ranges) -> Iterator[str]:
         for first, last in reversed(ranges):
             for number in range(last, first - 1, -1):
-                self._spend(1)
+                self._charge(1)
                 yield f"{global_id}{EVOLUTION}{number}"
 
     def add(self, keys: Sequence[str]) -> None:
@@ -150,7 +152,7 @@ class VariableIndex:
         found: dict[str, list[int]] = {}
         for global_id, selector in (split_reference(key) for key in keys if "@" in key):
             if (number := selector.removeprefix(EVOLUTION)).isdecimal():
-                self._spend(1)
+                self._charge(1)
                 found.setdefault(global_id, []).append(int(number))
         for global_id, numbers in found.items():
             if not any(self._changed(global_id, numbers, change) for _ in range(_TRIES)):
@@ -181,7 +183,7 @@ class VariableIndex:
 
     def _ranges(self, global_id: str, index: Encoded) -> Ranges:
         """The first and last numbers in an index. A peer may have written it, so it is checked."""
-        self._spend(len(index.head) // 8)
+        self._charge(len(index.head) // 8)
         try:
             ranges = [[first, last] for first, last in msgpack.unpackb(index.head)[3]]
             valid = all(type(first) is type(last) is int and 0 <= first <= last for first, last in ranges)
@@ -191,12 +193,12 @@ class VariableIndex:
             raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")
         return _merged(ranges)
 
-    def _spend(self, versions: int) -> None:
-        self._left -= versions
-        if self._left < 0:
+    def _charge(self, versions: int) -> None:
+        self._budget -= versions
+        if self._budget < 0:
             raise LimitExceeded(
                 f"this call works on more than {_PER_CALL} versions of variables; name fewer variables in one call",
-                limit="max_versions", allowed=_PER_CALL, got=_PER_CALL - self._left,
+                limit="max_versions", allowed=_PER_CALL, got=_PER_CALL - self._budget,
             )  # fmt: skip
 
 

@@ -81,14 +81,14 @@ def test_a_value_comes_back_the_same(value: Any) -> None:
     assert essence(laila.constant(value).data) == essence(value)
     encoded = encode(value)
     for limit in ("max_items", "max_depth"):
-        assert [_passes(lambda: encode(value), limit, most) for most in range(1, 60)] == [
-            _passes(lambda: decode(encoded), limit, most) for most in range(1, 60)
+        assert [_passes(lambda: encode(value), limit, maximum) for maximum in range(1, 60)] == [
+            _passes(lambda: decode(encoded), limit, maximum) for maximum in range(1, 60)
         ]
 
 
-def _passes(call: Any, limit: str, most: int) -> bool:
+def _passes(call: Any, limit: str, maximum: int) -> bool:
     try:
-        with limited(**{limit: most}):
+        with limited(**{limit: maximum}):
             call()
     except LimitExceeded:
         return False

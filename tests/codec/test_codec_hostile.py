@@ -140,7 +140,7 @@ def test_buffers_that_do_not_fit_are_corrupt() -> None:
 
 
 def test_zones_that_are_no_zones_are_corrupt() -> None:
-    stamp = bytes([7, 232, 1, 1, 0, 0, 0, 0, 0, 0, 0])
+    packed = bytes([7, 232, 1, 1, 0, 0, 0, 0, 0, 0, 0])
     for zone in (
         b"\x08Nowhere/Land",
         b"\x08../../etc/passwd",
@@ -157,7 +157,7 @@ def test_zones_that_are_no_zones_are_corrupt() -> None:
         b"\x0a",
         b"\xfe",
     ):
-        data = stamp + zone
+        data = packed + zone
         assert corrupt(b"\xc8" + len(data).to_bytes(2, "big") + b"\x03" + data)
 
 

@@ -81,8 +81,8 @@ def refused(value: Any, advice: str) -> None:
     assert str(caught.value).startswith("value['k']")
 
 
-def corrupt(words: str, *parts: Any) -> None:
-    with pytest.raises(Corrupt, match=words):
+def corrupt(message: str, *parts: Any) -> None:
+    with pytest.raises(Corrupt, match=message):
         decode(forged(*parts))
 
 

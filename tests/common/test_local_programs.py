@@ -53,7 +53,7 @@ def test_a_program_that_ended_is_gone_though_its_child_has_its_output(opened: Op
     assert time.monotonic() - began < 45
 
 
-def test_who_is_ended_has_no_child_left(opened: Open) -> None:
+def test_an_ended_program_leaves_no_child(opened: Open) -> None:
     channel = opened(
         "import subprocess\nchild = subprocess.Popen(['sleep', '60'])\nprint(child.pid); child.wait()"
     )
@@ -75,7 +75,7 @@ def test_a_program_that_does_not_read_is_given_up(opened: Open, monkeypatch: pyt
     client.close(0.1)
 
 
-def test_the_last_complaints_are_kept_also_when_it_is_closed(opened: Open) -> None:
+def test_the_end_of_stderr_is_kept_even_after_close(opened: Open) -> None:
     channel = opened(
         "import sys\nfor turn in range(4):\n"
         "  sys.stderr.write('z' * (1 << 20)); print(turn); sys.stdin.readline()\n"

@@ -117,7 +117,7 @@ def test_what_describes_no_mount_is_refused(value: object) -> None:
 def test_a_client_that_can_be_seen_tells_its_caches(tmp_path: Path) -> None:
     """GlusterFS and sshfs keep their cache options from the kernel; their command lines have them."""
     pause = "import sys; print(flush=True); sys.stdin.read()"
-    words = [
+    argv = [
         "--attribute-timeout=0",
         "--volfile-server=n1",
         "-o",
@@ -126,7 +126,7 @@ def test_a_client_that_can_be_seen_tells_its_caches(tmp_path: Path) -> None:
         str(tmp_path),
     ]
     process = subprocess.Popen(
-        [sys.executable, "-c", pause, *words], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        [sys.executable, "-c", pause, *argv], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
     try:
         assert process.stdout is not None
@@ -159,26 +159,26 @@ from laila.common.system.mounts import mount_of
 from laila.volumecheck.verdict import VolumeVerdict, assess, find_verdict, keep
 place = Path(sys.argv[1])
 def sh(*words): subprocess.run(words, check=True)
-def said(path): return (lambda v: None if v is None else v.answer)(find_verdict(path)[0])
+def verdict_of(path): return (lambda v: None if v is None else v.answer)(find_verdict(path)[0])
 outer, inner = place / "outer", place / "outer" / "in ner"
 outer.mkdir()
 sh("mount", "-t", "tmpfs", "first", str(outer))
 inner.mkdir()
 keep(outer, VolumeVerdict("UNSAFE", "as tried", (), mount_of(outer), mounts=(mount_of(outer),)))
-print(said(outer), said(inner))
+print(verdict_of(outer), verdict_of(inner))
 sh("mount", "-t", "tmpfs", "second", str(inner))
-print(mount_of(inner).source, said(inner))
+print(mount_of(inner).source, verdict_of(inner))
 shutil.copytree(outer / ".laila", inner / ".laila")
-print(said(inner), assess(inner).answer)
+print(verdict_of(inner), assess(inner).answer)
 bound = place / "bound"
 bound.mkdir()
 sh("mount", "--bind", str(outer), str(bound))
 sh("mount", "-o", "remount,bind,ro", str(bound))
-print(said(bound), mount_of(bound).source)
+print(verdict_of(bound), mount_of(bound).source)
 shutil.copytree(outer / ".laila", place / "kept")
 sh("mount", "-t", "tmpfs", "third", str(outer))
 shutil.copytree(place / "kept", outer / ".laila")
-print(mount_of(outer).source, said(outer), said(bound))
+print(mount_of(outer).source, verdict_of(outer), verdict_of(bound))
 """
 
 
@@ -206,20 +206,20 @@ def test_a_verdict_holds_for_its_mount_only(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("word", ["{}", "{}/", "shared"])
-def test_a_mount_point_may_be_written_in_several_ways(tmp_path: Path, word: str) -> None:
+@pytest.mark.parametrize("argument", ["{}", "{}/", "shared"])
+def test_a_mount_point_may_be_written_in_several_ways(tmp_path: Path, argument: str) -> None:
     point = tmp_path / "shared"
     point.mkdir()
-    words = [
+    argv = [
         "--enable-lock-forwarding",
         "-o",
         "mfsnobsdlocks,attr_timeout=0",
         "/srv/data",
-        word.format(point),
+        argument.format(point),
     ]
     pause = "import sys; print(flush=True); sys.stdin.read()"
     process = subprocess.Popen(
-        [sys.executable, "-c", pause, *words], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=tmp_path
+        [sys.executable, "-c", pause, *argv], stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=tmp_path
     )
     try:
         assert process.stdout is not None

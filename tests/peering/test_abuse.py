@@ -85,9 +85,9 @@ def ended(sock: ssl.SSLSocket) -> bytes:
 
 
 @contextmanager
-def watched(most: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Iterator[tuple[int, int]]:
+def watched(maximum: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Iterator[tuple[int, int]]:
     """A node in its own process with a healthy peer that works all the while: its pid and port. Its memory may grow by
-    `most` bytes.
+    `maximum` bytes.
     """
     with child(dead_after=dead_after) as (process, port), DefaultPolicy(name="healthy") as healthy:
         peer = healthy.peers[healthy.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
@@ -120,7 +120,7 @@ def watched(most: int = 64 * MIB, dead_after: float = FAST.dead_after) -> Iterat
             thread.join(60)
         assert wrong == []
         assert process.poll() is None
-        assert memory(process.pid, "VmHWM") - idle < most
+        assert memory(process.pid, "VmHWM") - idle < maximum
 
 
 @pytest.mark.linux
@@ -128,11 +128,11 @@ def test_ten_thousand_connections_that_never_speak() -> None:
     """They are turned away by the oldest; a real peer still gets in; under 64 MiB over idle."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    most = min(10_000, hard - 200)
+    maximum = min(10_000, hard - 200)
     held: list[socket.socket] = []
     try:
         with watched() as (pid, port):
-            for _ in range(most):
+            for _ in range(maximum):
                 held.append(socket.create_connection(("127.0.0.1", port), timeout=60))
             with DefaultPolicy(name="late") as late:
                 late.communication.add_tcpip_peer("127.0.0.1", port, SECRET)
@@ -141,7 +141,7 @@ def test_ten_thousand_connections_that_never_speak() -> None:
         for sock in held:
             sock.close()
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert most == 10_000, "this test needs 10,000 descriptors: raise the hard limit (ulimit -Hn)"
+    assert maximum == 10_000, "this test needs 10,000 descriptors: raise the hard limit (ulimit -Hn)"
 
 
 def client_hello() -> bytes:
@@ -398,13 +398,13 @@ def test_large_answers_wait_for_room_and_large_batches_are_refused(tmp_path: Pat
             b.memorize(laila.constant(bytearray(3 * MIB), nickname=name), pool_nickname="kept").wait()
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)]
         assert b.communication._server is not None
-        budget, most = b.communication._server.answers, [0]
+        budget, maximum = b.communication._server.answers, [0]
         note = budget._note
-        budget._note = lambda area: (note(area), most.append(budget._used))  # type: ignore[assignment]
+        budget._note = lambda area: (note(area), maximum.append(budget._used))  # type: ignore[assignment]
         answers = [peer.remember(nickname=name, pool_nickname="kept") for name in names]
         assert all(len(answer.wait(60).data) == 3 * MIB for answer in answers)
         # The budget admits two reads at once. Each counts twice for a moment: 4 MiB reserved, and 3 MiB allocated.
-        assert 3 * MIB < max(most) <= 15 * MIB
+        assert 3 * MIB < max(maximum) <= 15 * MIB
         with pytest.raises(LimitExceeded, match="ask for fewer entries in one call"):
             peer.remember(nickname=names, pool_nickname="kept").wait(60)
         small = [laila.constant(bytearray(900_000), nickname=f"small {name}") for name in names]

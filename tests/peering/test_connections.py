@@ -170,7 +170,7 @@ def test_a_node_that_closes_while_it_dials_keeps_no_connection(monkeypatch: pyte
 
 
 class Faulty:
-    unhurried = False
+    low_priority = False
 
     def ready(self, mask: int) -> None: ...
 

@@ -33,8 +33,8 @@ def test_all_who_know_the_secret_get_in_at_once() -> None:
 class Pipe:
     """A handler that always has something to read, and notes its turns."""
 
-    def __init__(self, turns: list[str], name: str, *, unhurried: bool) -> None:
-        self.unhurried = unhurried
+    def __init__(self, turns: list[str], name: str, *, low_priority: bool) -> None:
+        self.low_priority = low_priority
         self.turns = turns
         self.name = name
         self.descriptor, self.other = os.pipe()
@@ -51,8 +51,8 @@ def test_a_peer_waits_for_one_handshake_at_most() -> None:
     turns: list[str] = []
     enough = threading.Event()
     reactor = Reactor("test", failed=lambda error: None)
-    strangers = [Pipe(turns, f"stranger-{n}", unhurried=True) for n in range(20)]
-    peer = Pipe(turns, "peer", unhurried=False)
+    strangers = [Pipe(turns, f"stranger-{n}", low_priority=True) for n in range(20)]
+    peer = Pipe(turns, "peer", low_priority=False)
     try:
         for one in (*strangers, peer):
             reactor.call_soon(lambda one=one: reactor.add(one.descriptor, one, READ))  # type: ignore[misc]

@@ -27,7 +27,7 @@ def no_threads(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(threading.Thread, "start", refuse)
 
 
-def test_who_is_there_does_it_all_when_no_more_can_be_started(
+def test_existing_workers_run_everything_when_no_thread_can_start(
     executor: KeyedExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on, all_done = threading.Event(), threading.Event(), threading.Event()
@@ -66,7 +66,7 @@ def test_without_any_worker_it_is_refused_and_never_done(
     assert done == ["taken"]
 
 
-def test_who_is_closed_takes_no_more(executor: KeyedExecutor) -> None:
+def test_a_closed_executor_refuses_calls(executor: KeyedExecutor) -> None:
     executor.close()
     with pytest.raises(Closed):
         executor.submit(lambda: None)

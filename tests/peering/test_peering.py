@@ -223,7 +223,7 @@ def test_defaults_are_safe() -> None:
         assert protocol.port > 0
 
 
-def test_removing_a_connection_parts_from_who_came_that_way() -> None:
+def test_removing_a_connection_closes_the_links_it_accepted() -> None:
     with node("a") as (a, _), node("b") as (b, at_b):
         a.communication.add_tcpip_peer("127.0.0.1", at_b.port, SECRET)
         b.communication.remove_connection(at_b)

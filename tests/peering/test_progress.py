@@ -98,7 +98,7 @@ def halfway(what: str = "remember x") -> Future:
 
 
 @pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"VISIBLE": True, "DELAY": 0.01, "EVERY": 0.01}.items():
         monkeypatch.setattr(progress, name, value)
     monkeypatch.setattr(progress, "display", progress._Display())
@@ -142,7 +142,7 @@ async def in_tasks(futures: list[Any]) -> None:
             group.create_task(future)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_delays")
 @pytest.mark.parametrize(
     ("wait", "line"),
     [
@@ -162,17 +162,21 @@ def test_a_long_wait_draws_one_line_and_clears_it(wait: Callable[[list[Future]],
         assert "\n" not in screen()
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_delays")
 def test_the_line_has_the_rate_and_says_when_only_the_answer_is_missing() -> None:
     call, body = Future("memorize x"), Body(2 * MIB)
     call.follow(body)
     with terminal() as screen:
-        for body.left, words in ((2 * MIB, "  0%"), (MIB, " s left"), (0, "2.0 MiB  waiting for the answer")):
-            wait_until(lambda words=words: progress.display.show(call) or words in screen())
+        for body.left, message in (
+            (2 * MIB, "  0%"),
+            (MIB, " s left"),
+            (0, "2.0 MiB  waiting for the answer"),
+        ):
+            wait_until(lambda message=message: progress.display.show(call) or message in screen())
         progress.display.hide(call)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_delays")
 def test_ctrl_c_clears_the_line() -> None:
     call = halfway()
     with terminal() as screen:
@@ -188,7 +192,7 @@ def test_ctrl_c_clears_the_line() -> None:
         wait_until(lambda: screen().endswith(CLEARED))
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_delays")
 @pytest.mark.parametrize("case", ["short", "small", "off", "dumb", "pipe", "thread", "background"])
 def test_nothing_is_drawn(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     call, pipe = Future("keys") if case == "small" else halfway(), io.StringIO()
@@ -208,7 +212,7 @@ def test_nothing_is_drawn(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
         assert (screen() + pipe.getvalue()).strip() == "end"
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_delays")
 def test_a_task_of_a_stopped_loop_does_not_keep_the_line() -> None:
     """Ctrl-C in `run_until_complete` leaves the loop so."""
     left, later = halfway(), halfway("memorize x")
@@ -222,7 +226,7 @@ def test_a_task_of_a_stopped_loop_does_not_keep_the_line() -> None:
         loop.run_until_complete(task)
 
 
-@pytest.mark.usefixtures("impatient")
+@pytest.mark.usefixtures("short_delays")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_child_shows_no_progress() -> None:
     if not (child := os.fork()):

@@ -93,7 +93,7 @@ def test_a_question_is_a_map_of_named_values() -> None:
             peer.ask("any", {1: "number"})  # type: ignore[dict-item]  # what a careless caller would do
 
 
-def test_buffers_travel_beside_the_words_both_ways_and_through_a_relay() -> None:
+def test_buffers_travel_with_the_fields_both_ways_and_through_a_relay() -> None:
     def turn(asker: Caller, question: dict[str, object], buffers: Sequence[Buffer]) -> ServiceAnswer:
         return ServiceAnswer({"count": len(buffers)}, [bytes(buffer)[::-1] for buffer in buffers])
 

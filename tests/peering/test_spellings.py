@@ -213,7 +213,7 @@ def test_an_asynchronous_guarantee_does_not_ask_for_entries(pair: Pair) -> None:
     asyncio.run(work())
 
 
-def test_a_text_that_is_no_id_is_a_nickname(place: tuple[MemoryApi, Pool]) -> None:
+def test_a_string_that_is_not_an_id_is_a_nickname(place: tuple[MemoryApi, Pool]) -> None:
     called, pool = place
     entry = laila.constant(np.arange(500_000), nickname="weights")
     called.memorize(entry)  # the next call keeps its order, although it names the entry otherwise
@@ -419,7 +419,7 @@ def test_mistakes_with_manifests(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "words"),
+    ("value", "message"),
     [
         ({"a": 1}, "not dict: wrap it"),
         ([1, 2], "not list: wrap it"),
@@ -430,8 +430,8 @@ def test_mistakes_with_manifests(pair: Pair) -> None:
         ({"a": laila.constant(1)}, "laila.manifest"),
     ],
 )
-def test_a_value_in_place_of_an_entry(pair: Pair, value: object, words: str) -> None:
-    with pytest.raises(errors.BadValue, match=words):
+def test_a_value_in_place_of_an_entry(pair: Pair, value: object, message: str) -> None:
+    with pytest.raises(errors.BadValue, match=message):
         laila.memorize(value)
 
 
@@ -485,7 +485,7 @@ def test_a_thread_that_began_inside_using_is_told_once(pair: Pair, caplog: pytes
 def test_after_terminate_a_new_memory_says_so(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in {"_policies": [], "_active": None, "_why_new": ""}.items():
+    for name, value in {"_policies": [], "_active": None, "_reset_reason": ""}.items():
         monkeypatch.setattr(policies, name, value)  # the policies of other tests stay open
     for begin_anew, count in ((DefaultPolicy, 0), (lambda: laila.memory, 0), (lambda: None, 1)):
         DefaultPolicy()

@@ -110,12 +110,12 @@ class SharedPoolConformance(PoolConformance):
                 pool.put("still writable", record())
                 pool.empty()
 
-    def kill_a_writer(self, path: Path, chance: random.Random) -> int:
+    def kill_a_writer(self, path: Path, rng: random.Random) -> int:
         """The number of the last round that it acknowledged."""
         with self.start(path, "sequence") as process:
             first = process.stdout.readline()
             assert first == b"1\n", "the writer did not start"
-            time.sleep(chance.uniform(0, 0.06))
+            time.sleep(rng.uniform(0, 0.06))
             process.kill()
             rest = process.stdout.read()
         return int((first + rest).rsplit(b"\n", 2)[-2])
@@ -271,14 +271,14 @@ class DurablePoolConformance(SharedPoolConformance):
 
     def test_damage_is_never_a_wrong_value(self, filled: Path) -> None:
         """Bits flip, tails are cut off: an entry is then right, or Corrupt, or gone, never something else."""
-        chance = random.Random(5)  # noqa: S311 - repeatable, not secret
+        rng = random.Random(5)  # noqa: S311 - repeatable, not secret
         outcomes = set()
         for file in list(self.files(filled))[:6] * (60 if self.kind == "sqlite" else 10):
             good = file.read_bytes()
             bad = bytearray(good)
-            place = chance.randrange(len(bad))
-            if chance.random() < 0.8:
-                bad[place] ^= 1 << chance.randrange(8)
+            place = rng.randrange(len(bad))
+            if rng.random() < 0.8:
+                bad[place] ^= 1 << rng.randrange(8)
             else:
                 del bad[place:]
             file.write_bytes(bad)

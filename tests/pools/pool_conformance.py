@@ -229,7 +229,7 @@ class PoolConformance:
 
     # -- keys -----------------------------------------------------------------------------------------------
 
-    def test_any_text_is_a_key(self, pool: Pool) -> None:
+    def test_any_string_is_a_key(self, pool: Pool) -> None:
         for key in STRANGE_KEYS:
             pool.put(key, record(key.encode()))
         assert sorted(pool.keys()) == sorted(STRANGE_KEYS)

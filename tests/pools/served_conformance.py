@@ -30,7 +30,7 @@ from laila.pools import Pool
 from tests.locks.servers import Server, started
 from tests.support.ports import free_port
 
-PATIENCE = 60.0
+CALL_TIMEOUT = 60.0
 
 
 class ServedPoolConformance(SharedPoolConformance):
@@ -64,7 +64,7 @@ class ServedPoolConformance(SharedPoolConformance):
 
     def warm(self, pool: Pool) -> None:
         """Let a pool with a short timeout have its connections, however busy the machine is."""
-        until = time.monotonic() + PATIENCE
+        until = time.monotonic() + CALL_TIMEOUT
         while True:
             try:
                 pool.get("k")
@@ -149,8 +149,8 @@ class ServedPoolConformance(SharedPoolConformance):
                 use()
 
     def test_a_server_that_does_not_answer_is_etimedout_within_the_timeout(self, own: Any) -> None:
-        with self.make_at(own.at(timeout=0.7)) as pool, self.make_at(own.url) as patient:
-            patient.put("k", record(b"old"))
+        with self.make_at(own.at(timeout=0.7)) as pool, self.make_at(own.url) as other_pool:
+            other_pool.put("k", record(b"old"))
             self.warm(pool)
             own.signal(signal.SIGSTOP)
             try:
@@ -159,10 +159,10 @@ class ServedPoolConformance(SharedPoolConformance):
                     with pytest.raises(errors.StorageError) as caught:
                         use()
                     assert caught.value.reason == "ETIMEDOUT", caught.value
-                    assert time.monotonic() - before < PATIENCE
+                    assert time.monotonic() - before < CALL_TIMEOUT
             finally:
                 own.signal(signal.SIGCONT)
-            assert content(patient.get("k")) in (content(record(b"old")), content(record(b"new")))
+            assert content(other_pool.get("k")) in (content(record(b"old")), content(record(b"new")))
             self.warm(pool)
 
     def test_a_swap_without_an_answer_says_that_it_may_have_been_done(self, own: Any) -> None:
@@ -183,7 +183,7 @@ class ServedPoolConformance(SharedPoolConformance):
         begun = threading.Barrier(5)
 
         def work() -> None:
-            begun.wait(PATIENCE)
+            begun.wait(CALL_TIMEOUT)
             try:
                 while True:
                     pool.put("k", record(bytes(1000)))
@@ -192,11 +192,11 @@ class ServedPoolConformance(SharedPoolConformance):
 
         with ThreadPoolExecutor(4) as threads:
             working = [threads.submit(work) for _ in range(4)]
-            begun.wait(PATIENCE)
+            begun.wait(CALL_TIMEOUT)
             time.sleep(0.2)
             pool.close()
             for each in working:
-                each.result(PATIENCE)
+                each.result(CALL_TIMEOUT)
         with pytest.raises(errors.PoolClosed):
             pool.get("k")
         with self.make_at(server.at(pool="closing")) as again:

@@ -74,7 +74,7 @@ def test_what_cannot_be_a_nickname_is_refused(nickname: object) -> None:
 
 
 @pytest.mark.parametrize("pool", [None, {}, MemoryPool])
-def test_what_is_no_pool_is_refused(pool: object) -> None:
+def test_an_object_that_is_not_a_pool_is_refused(pool: object) -> None:
     router = PoolRegistry()
     with pytest.raises(errors.BadValue, match=r"pool must be a pool such as MemoryPool\(\)"):
         router.extend(pool)

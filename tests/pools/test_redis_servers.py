@@ -25,10 +25,10 @@ def server() -> Iterator[RedisServer]:
     yield from running(RedisServer)
 
 
-def command(server: RedisServer, *words: str | int) -> object:
+def command(server: RedisServer, *argv: str | int) -> object:
     """Run a command as the server's administrator."""
     with closing(redis.Redis(port=server.port)) as admin:
-        return admin.execute_command(*words)
+        return admin.execute_command(*argv)
 
 
 def make_cache(server: RedisServer, policy: str, maxmemory: str = "8mb") -> None:

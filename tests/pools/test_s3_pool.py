@@ -201,7 +201,7 @@ def test_a_server_may_want_an_etag_without_its_quotation_marks(
         assert pool.swap("k", None, record(b"one"))
         assert pool.swap("k", record(b"one"), record(b"two"))
         assert not pool.swap("k", record(b"one"), record(b"three"))
-        assert pool._honoured[False].form == form
+        assert pool._supported[False].form == form
         pool.empty()
 
 

@@ -52,7 +52,7 @@ def test_another_schema_version_is_refused(tmp_path: Path) -> None:
         SqlitePool(tmp_path / "pool")
 
 
-def test_a_file_that_is_no_database_is_corrupt(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_database_is_corrupt(tmp_path: Path) -> None:
     (tmp_path / "pool").write_text("something else " * 1000)
     with pytest.raises(errors.Corrupt, match="pool is damaged, or not a SQLite database"):
         SqlitePool(tmp_path / "pool")

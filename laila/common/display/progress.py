@@ -165,13 +165,13 @@ class _Display:
         return True
 
     def _text(self, seconds: float) -> str:
-        words = [str(Transfer(self._done, self._total))]
+        parts = [str(Transfer(self._done, self._total))]
         if self._done == self._total:
-            words.append("waiting for the answer")
+            parts.append("waiting for the answer")
         elif self._moved and seconds:
             rate = self._moved / seconds
-            words += [f"{size(rate)}/s", f"{span((self._total - self._done) / rate)} left"]
-        return "  ".join(words)
+            parts += [f"{size(rate)}/s", f"{span((self._total - self._done) / rate)} left"]
+        return "  ".join(parts)
 
 
 def _in_main_thread() -> bool:

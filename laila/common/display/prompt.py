@@ -34,7 +34,11 @@ class Completable:
             name
             for name in super().__dir__()
             if name[:2] == "__"
-            or (name[0] != "_" and name not in hidden and type(getattr(kind, name, None)) is not _OfTheValue)
+            or (
+                name[0] != "_"
+                and name not in hidden
+                and type(getattr(kind, name, None)) is not _ValueAttribute
+            )
         ]
 
 
@@ -87,7 +91,7 @@ class Wrapper(Completable):
     """An object that has a value in `.data`. Using it as if it were that value raises an error that says so."""
 
     __slots__ = ()
-    _instead: ClassVar[str]
+    _value_hint: ClassVar[str]
     """The end of the error's sentence. The codec uses it too."""
 
     def __bool__(self) -> bool:
@@ -95,32 +99,32 @@ class Wrapper(Completable):
 
     def __format__(self, spec: str) -> str:
         if spec:
-            raise TypeError(_sentence(self, f"cannot be formatted as {spec!r}"))
+            raise TypeError(_misuse_message(self, f"cannot be formatted as {spec!r}"))
         return str(self)
 
     def __array__(self, dtype: object = None, copy: object = None) -> object:
         numpy = sys.modules["numpy"]
         if dtype is None or numpy.dtype(dtype).kind != "O":
-            raise TypeError(_sentence(self, "is not an array"))
+            raise TypeError(_misuse_message(self, "is not an array"))
         cell = numpy.empty((), object)  # an array or a column of such objects is no mistake
         cell[()] = self
         return cell
 
 
-def _sentence(wrapper: Wrapper, problem: str) -> str:
-    return f"this {type(wrapper).__name__} {problem}. It is not the value itself: {wrapper._instead}"
+def _misuse_message(wrapper: Wrapper, problem: str) -> str:
+    return f"this {type(wrapper).__name__} {problem}. It is not the value itself: {wrapper._value_hint}"
 
 
-def _refusal(operation: str, problem: str) -> Callable[..., object]:
+def _raising_method(operation: str, problem: str) -> Callable[..., object]:
     def refuse(self: Wrapper, *arguments: object) -> object:
         if operation == "radd" and isinstance(self, Iterable):
             return NotImplemented  # `a_list += group` asks the group first
-        raise TypeError(_sentence(self, problem))
+        raise TypeError(_misuse_message(self, problem))
 
     return refuse
 
 
-class _OfTheValue:
+class _ValueAttribute:
     """An attribute that common values have.
 
     `__getattr__` would catch every name, but in Python 3.11 it makes every lookup on the class take 20 ns instead of 7.
@@ -129,10 +133,10 @@ class _OfTheValue:
     def __init__(self, name: str) -> None:
         self._name = name
 
-    def __get__(self, wrapper: Wrapper | None, kind: type | None = None) -> _OfTheValue:
+    def __get__(self, wrapper: Wrapper | None, kind: type | None = None) -> _ValueAttribute:
         if wrapper is None:
             return self
-        raise AttributeError(_sentence(wrapper, f"has no attribute {self._name!r}"))
+        raise AttributeError(_misuse_message(wrapper, f"has no attribute {self._name!r}"))
 
     def __repr__(self) -> str:
         return f"<not available: use .data.{self._name}>"  # `help` lists it
@@ -156,6 +160,6 @@ _ATTRIBUTES = (
 # They are set here, so that type checkers do not see them and go on reporting these mistakes.
 for _problem, _names in _OPERATIONS.items():
     for _name in _names.split():
-        setattr(Wrapper, f"__{_name}__", _refusal(_name, _problem))
+        setattr(Wrapper, f"__{_name}__", _raising_method(_name, _problem))
 for _name in _ATTRIBUTES.split():
-    setattr(Wrapper, _name, _OfTheValue(_name))
+    setattr(Wrapper, _name, _ValueAttribute(_name))

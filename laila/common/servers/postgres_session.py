@@ -36,7 +36,7 @@ SLICE = 0.25
 MAX_TRIES = 5
 """Maximum number of restarts of a transaction."""
 EXAMPLE = "postgresql://user:password@host:5432/database"
-_BEGIN_AGAIN = ("40001", "40P01")
+_RETRY_SQLSTATES = ("40001", "40P01")
 """The server ended a transaction because of another one."""
 SYNCHRONOUS_COMMIT = (
     "set_config('synchronous_commit', "
@@ -296,7 +296,7 @@ class PostgresSessions:
                 result = operation(session)
             except Failed as failed:
                 session.close()
-                if failed.sqlstate in _BEGIN_AGAIN and ended < MAX_TRIES:
+                if failed.sqlstate in _RETRY_SQLSTATES and ended < MAX_TRIES:
                     ended += 1
                 elif failed.lost and repeatable and not lost:
                     lost = True

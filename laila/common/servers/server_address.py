@@ -17,13 +17,13 @@ from urllib.parse import quote, unquote_plus, unquote_to_bytes
 
 from laila.errors import BadConfig, LailaError, LockUnavailable
 
-SEE_LOGIN = "see that it runs and lets this user in"
+LOGIN_ADVICE = "see that it runs and lets this user in"
 _HIDDEN = "***"
 Raised = TypeVar("Raised", bound=LailaError)
 _HOST = r"(?:\[[^]@/?#]*\]|[^]:@/?#,[]*)(?::\d*)?"
 _PLACE = re.compile(rf"({_HOST}(?:,{_HOST})*)((?:/[^?#]*)?)(?:\?(?:\w+=.*)?)?", re.DOTALL)
 """Hosts, path and options: what follows a login."""
-_LEAST_SECONDS = {"ttl": 0.5, "timeout": 0.05}
+_MIN_SECONDS = {"ttl": 0.5, "timeout": 0.05}
 
 
 def quoted(url: str) -> str:
@@ -36,7 +36,7 @@ def quoted(url: str) -> str:
     end = _login_end(rest) if mark else 0
     if not end:
         return url
-    login = (quote(unquote_to_bytes(word), safe="") for word in rest[: end - 1].split(":", 1))
+    login = (quote(unquote_to_bytes(part), safe="") for part in rest[: end - 1].split(":", 1))
     return f"{scheme}://{':'.join(login)}@{rest[end:]}"
 
 
@@ -82,7 +82,7 @@ def split(
         scheme, _, rest = url.partition("://")
         if _login_end(rest):
             raise BadConfig("the address of a server has a user already; give user and password once")
-        url = f"{scheme}://{':'.join(quote(word, safe='') for word in login)}@{rest}"
+        url = f"{scheme}://{':'.join(quote(part, safe='') for part in login)}@{rest}"
     before, mark, query = url.partition("?")
     options: dict[str, Any] = {}
     kept = []
@@ -90,16 +90,20 @@ def split(
         name, _, value = part.partition("=")
         if name in names:
             options[name] = unquote_plus(value)
-            if name in _LEAST_SECONDS:
+            if name in _MIN_SECONDS:
                 with contextlib.suppress(ValueError):  # the text is refused below
                     options[name] = float(options[name])
         else:
             kept.append(part)
     options.update({name: value for name, value in arguments.items() if value is not None})
-    for name, least in _LEAST_SECONDS.items():
-        seconds = options.get(name, least)
-        if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least <= seconds <= 86400:
-            raise BadConfig(f"{name} of {owner} is {least:g} to 86400 seconds, not {seconds!r}")
+    for name, minimum in _MIN_SECONDS.items():
+        seconds = options.get(name, minimum)
+        if (
+            isinstance(seconds, bool)
+            or not isinstance(seconds, int | float)
+            or not minimum <= seconds <= 86400
+        ):
+            raise BadConfig(f"{name} of {owner} is {minimum:g} to 86400 seconds, not {seconds!r}")
     return options, before + (mark + "&".join(kept) if any(kept) else "")
 
 
@@ -133,7 +137,7 @@ class ServerAddress:
             text = text.replace(secret, _HIDDEN)
         return text
 
-    def said(self, error: BaseException | str) -> str:
+    def describe_error(self, error: BaseException | str) -> str:
         """The error of the client library in one line, without a full stop."""
         return self.hide(one_line(error)).rstrip(".")
 
@@ -144,9 +148,11 @@ class ServerAddress:
         found.__suppress_context__ = True
         return found
 
-    def cannot_lock(self, error: BaseException, reason: str = "", advice: str = SEE_LOGIN) -> LockUnavailable:
+    def cannot_lock(
+        self, error: BaseException, reason: str = "", advice: str = LOGIN_ADVICE
+    ) -> LockUnavailable:
         """Return the error to raise for a failed request of a lock service. `reason` replaces the error's own text."""
-        text = f"{self} cannot lock now: {self.said(reason or error)}; {advice}"
+        text = f"{self} cannot lock now: {self.describe_error(reason or error)}; {advice}"
         return self.caused(LockUnavailable(text), error)
 
 

@@ -31,7 +31,7 @@ _NO_FLUSH = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 """Errors of file systems without F_FULLFSYNC, such as network volumes. There fsync is all that can be done."""
 _DISK_FULL = "free space on it; the files there are unchanged"
 _NOT_ALLOWED = "ask its owner for the right to do that, or run as another user"
-_GONE = "the volume was unmounted or its server is away: see to the mount, then try again"
+_UNREACHABLE = "the volume was unmounted or its server is away: see to the mount, then try again"
 _ADVICE = {
     errno.ENOSPC: _DISK_FULL,
     errno.EDQUOT: _DISK_FULL,
@@ -39,12 +39,12 @@ _ADVICE = {
     errno.EPERM: _NOT_ALLOWED,
     errno.EROFS: "it is mounted read-only: only reading works there",
     errno.ENOTDIR: "a file is where a directory is expected",
-    errno.ESTALE: _GONE,
-    errno.ENOTCONN: _GONE,
-    errno.EIO: _GONE,
-    errno.EHOSTDOWN: _GONE,
-    errno.ETIMEDOUT: _GONE,
-    errno.ENODEV: _GONE,
+    errno.ESTALE: _UNREACHABLE,
+    errno.ENOTCONN: _UNREACHABLE,
+    errno.EIO: _UNREACHABLE,
+    errno.EHOSTDOWN: _UNREACHABLE,
+    errno.ETIMEDOUT: _UNREACHABLE,
+    errno.ENODEV: _UNREACHABLE,
     errno.EBADF: "this mount emulates locks and refuses this one: see `laila volume check`",
     errno.ENOLCK: "this mount has no locks to give: see `laila volume check`",
 }
@@ -78,9 +78,9 @@ def share(path: Path | int, directory: Path) -> bool:
     these permissions already.
     """
     with contextlib.suppress(OSError):  # a volume without modes, or a file that another user has replaced
-        rights = directory.stat().st_mode & 0o070
+        group_bits = directory.stat().st_mode & 0o070
         mode = os.stat(path).st_mode  # noqa: PTH116  # the path may be a descriptor
-        wanted = mode | (rights if stat.S_ISDIR(mode) else rights & 0o060)
+        wanted = mode | (group_bits if stat.S_ISDIR(mode) else group_bits & 0o060)
         if wanted == mode:
             return False
         os.chmod(path, stat.S_IMODE(wanted))  # noqa: PTH101  as above
@@ -382,7 +382,7 @@ def private_directory(base: Path, name: str) -> Path:
     advice = "give a local_cache, or set LAILA_STATE_DIR or XDG_CACHE_HOME, where this user may write"
     with reported(f"make the private directory {base} ({advice})"):
         make_directory(base, private=True)
-        _refuse_foreign(base, base.stat(), sticky_will_do=True)
+        _require_private(base, base.stat(), allow_sticky=True)
         directory = base / name
         directory.mkdir(mode=0o700, exist_ok=True)
         status = directory.lstat()
@@ -390,14 +390,14 @@ def private_directory(base: Path, name: str) -> Path:
         raise StorageError(
             f"{directory} is not a directory; remove it, or give another local_cache", reason="ENOTDIR"
         )
-    _refuse_foreign(directory, status, sticky_will_do=False)
+    _require_private(directory, status, allow_sticky=False)
     return directory
 
 
-def _refuse_foreign(path: Path, status: os.stat_result, *, sticky_will_do: bool) -> None:
-    me = os.geteuid()
-    sticky = sticky_will_do and bool(status.st_mode & stat.S_ISVTX)
-    if status.st_uid not in ((me, 0) if sticky_will_do else (me,)):
+def _require_private(path: Path, status: os.stat_result, *, allow_sticky: bool) -> None:
+    uid = os.geteuid()
+    sticky = allow_sticky and bool(status.st_mode & stat.S_ISVTX)
+    if status.st_uid not in ((uid, 0) if allow_sticky else (uid,)):
         raise BadConfig(
             f"{path} belongs to user {status.st_uid}, who could change files that are trusted here; give a local_cache "
             "that belongs to this user"

@@ -16,7 +16,7 @@ IS_MACOS = os.uname().sysname == "Darwin"
 _STATFS = struct.Struct("72x 16s 1024s 1024s 32x")
 """`struct statfs` with 64-bit inodes: only f_fstypename, f_mntonname and f_mntfromname."""
 _PATH = 1024
-_DEFAULT_FILES, _MOST_FILES = 256, 10240
+_DEFAULT_FILES, _MAX_FILES = 256, 10240
 
 
 def file_system(place: str | os.PathLike[str] | int) -> tuple[str, str, str]:
@@ -56,9 +56,9 @@ def raise_file_limit() -> None:
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == _DEFAULT_FILES:
-        most = _MOST_FILES if hard == resource.RLIM_INFINITY else min(hard, _MOST_FILES)
+        limit = _MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_FILES)
         with contextlib.suppress(OSError, ValueError):  # a sandbox may refuse it
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
 @functools.cache

@@ -42,7 +42,7 @@ _PROC = Path("/proc")
 _MACOS_DATA = "/System/Volumes/Data"
 """macOS shows the directories of this volume below `/`, as /Users and /private."""
 _ESCAPE = re.compile(r"\\([0-7]{3})")
-_MATTERS = {
+_RELEVANT_OPTIONS = {
     "nfs": {
         "vers", "nolock", "local_lock", "noac", "actimeo", "acregmin", "acregmax", "acdirmin", "acdirmax",
         "lookupcache", "soft", "softerr", "nosharecache", "nocto", "fsc",
@@ -52,8 +52,8 @@ _MATTERS = {
     "lustre": {"flock", "localflock", "noflock"},
     "ceph": {"noasyncreaddir", "nocto"},
 }  # fmt: skip
-_MATTERS |= {"nfs4": _MATTERS["nfs"], "smb3": _MATTERS["cifs"]}
-_CLIENT = {
+_RELEVANT_OPTIONS |= {"nfs4": _RELEVANT_OPTIONS["nfs"], "smb3": _RELEVANT_OPTIONS["cifs"]}
+_FUSE_OPTIONS = {
     "direct-io-mode", "attribute-timeout", "entry-timeout", "negative-timeout",
     "attr_timeout", "entry_timeout", "negative_timeout", "ac_attr_timeout", "auto_cache", "kernel_cache",
     "direct_io", "cache", "dir_cache", "dcache_timeout", "cache_timeout", "use_cache", "stat_cache_expire",
@@ -131,11 +131,11 @@ def parse(table: str) -> dict[int, Mount]:
         left, right = before.split(" "), after.split(" ")
         if not dash or len(left) < 6 or len(right) < 2 or not left[0].isdigit():
             continue
-        root, point = _plain(left[3]), _plain(left[4])
-        fstype, source = _plain(right[0]), _plain(right[1])
+        root, point = _unescape(left[3]), _unescape(left[4])
+        fstype, source = _unescape(right[0]), _unescape(right[1])
         options = {*left[5].split(","), *(right[2] if len(right) > 2 else "").split(",")}
-        kept = {option for option in options if option.partition("=")[0] in _MATTERS.get(fstype, ())}
-        found[int(left[0])] = Mount(fstype, source, tuple(sorted(map(_plain, kept))), left[2], root, point)
+        kept = {option for option in options if option.partition("=")[0] in _RELEVANT_OPTIONS.get(fstype, ())}
+        found[int(left[0])] = Mount(fstype, source, tuple(sorted(map(_unescape, kept))), left[2], root, point)
     return found
 
 
@@ -146,10 +146,10 @@ def fstab_points(file: Path) -> list[str]:
     except OSError:
         return []
     fields = [line.split() for line in lines if not line.lstrip().startswith("#")]
-    return [_plain(field[1]) for field in fields if len(field) > 2 and field[1].startswith("/")]
+    return [_unescape(field[1]) for field in fields if len(field) > 2 and field[1].startswith("/")]
 
 
-def _plain(text: str) -> str:
+def _unescape(text: str) -> str:
     """Decode a field: the kernel writes space, tab, newline, backslash and `#` as three octal digits."""
     return _ESCAPE.sub(lambda found: chr(int(found[1], 8)), text)
 
@@ -162,8 +162,8 @@ def _existing(path: Path) -> Path:
 def _mount_number(path: Path) -> int:
     # "/." triggers an automount
     with closing(os.open(f"{path}/." if path.is_dir() else path, os.O_PATH | os.O_CLOEXEC)) as descriptor:
-        facts = (_PROC / "self/fdinfo" / str(descriptor)).read_bytes().decode()
-    return next((int(line[7:]) for line in facts.splitlines() if line.startswith("mnt_id:")), -1)
+        fdinfo = (_PROC / "self/fdinfo" / str(descriptor)).read_bytes().decode()
+    return next((int(line[7:]) for line in fdinfo.splitlines() if line.startswith("mnt_id:")), -1)
 
 
 def _by_statfs(path: str | os.PathLike[str] | int) -> Mount:
@@ -191,24 +191,27 @@ def _client_options(point: str) -> set[str]:
         if not process.name.isdigit():
             continue
         with contextlib.suppress(OSError):  # the process ended, or belongs to another user
-            words = (process / "cmdline").read_bytes().decode("utf-8", "backslashreplace").split("\0")
-            near = (process / "ns/mnt").stat().st_ino == (_PROC / "self/ns/mnt").stat().st_ino
-            if any(_names(word, point, near) for word in words[1:]):
+            argv = (process / "cmdline").read_bytes().decode("utf-8", "backslashreplace").split("\0")
+            same_namespace = (process / "ns/mnt").stat().st_ino == (_PROC / "self/ns/mnt").stat().st_ino
+            if any(_names_mount_point(argument, point, same_namespace) for argument in argv[1:]):
                 options = [
-                    part for word in words[1:] for part in word.removeprefix("-o").lstrip("-").split(",")
+                    part
+                    for argument in argv[1:]
+                    for part in argument.removeprefix("-o").lstrip("-").split(",")
                 ]
-                kept |= {option for option in options if option.partition("=")[0] in _CLIENT}
+                kept |= {option for option in options if option.partition("=")[0] in _FUSE_OPTIONS}
     return kept
 
 
-def _names(word: str, point: str, near: bool) -> bool:
-    """Whether a word of a command line may be this mount point: also with a slash at its end, or relative. `near`: the
-    process sees the same mounts; `shared` in a container is another directory.
+def _names_mount_point(argument: str, point: str, same_namespace: bool) -> bool:
+    """Return whether a command-line argument may name this mount point, possibly with a trailing slash.
+
+    A relative path counts only with `same_namespace`: in a container, `shared` is a different directory.
     """
-    if not word or word.startswith("-"):
+    if not argument or argument.startswith("-"):
         return False
-    plain = os.path.normpath(word)
-    return plain == point if word.startswith("/") else near and point.endswith(f"/{plain}")
+    plain = os.path.normpath(argument)
+    return plain == point if argument.startswith("/") else same_namespace and point.endswith(f"/{plain}")
 
 
 def _translators(mount: Mount) -> set[str]:

@@ -17,12 +17,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 FILE_SYSTEMS = frozenset({"ext4", "xfs"})
-FEWEST = 4
+MIN_FSYNCS = 4
 """Fewer fsyncs are not replaced: one sync of the file system took as long as two to three of them."""
 _KERNEL = (5, 17)
 _MEMINFO = Path("/proc/meminfo")
 _KIB_PER_FSYNC = 256  # a disk writes about so much in the time of one fsync
-_MOST_KIB = 256 << 10
+_MAX_DIRTY_KIB = 256 << 10
 
 
 def is_safe(fstype: str) -> bool:
@@ -33,13 +33,13 @@ def is_safe(fstype: str) -> bool:
 
 def is_faster(fsyncs: int) -> bool:
     """Whether `sync` can be called, and probably takes less time now than so many fsyncs."""
-    if fsyncs < FEWEST or _function() is None:
+    if fsyncs < MIN_FSYNCS or _function() is None:
         return False
     try:
         unwritten = re.findall(rb"^(?:Dirty|Writeback): +(\d+) kB", _MEMINFO.read_bytes(), re.MULTILINE)
     except OSError:
         return False
-    return len(unwritten) == 2 and sum(map(int, unwritten)) <= min(fsyncs * _KIB_PER_FSYNC, _MOST_KIB)
+    return len(unwritten) == 2 and sum(map(int, unwritten)) <= min(fsyncs * _KIB_PER_FSYNC, _MAX_DIRTY_KIB)
 
 
 def sync(directory: int) -> None:

@@ -9,7 +9,7 @@ place. So `import laila` still reaches the check in `errors` after laila-core ha
 
 from __future__ import annotations
 
-from laila.macros.modules import refuse
+from laila.macros.modules import raise_missing
 from laila.peering.policy import Policy as DefaultPolicy
 from laila.peering.transport.tcp import Listener as DefaultTCPIPProtocol
 from laila.pools.memory import MemoryPool as DefaultPool
@@ -30,7 +30,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> None:
-    refuse(__name__, name)
+    raise_missing(__name__, name)
 
 
 def __dir__() -> list[str]:

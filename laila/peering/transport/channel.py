@@ -44,7 +44,7 @@ RECEIVE = 64 * 1024
 _HANDSHAKE_RECEIVE = 16 * 1024
 _READ_ROUNDS = 4
 """Number of reads that the I/O thread does for one large body before it serves other links."""
-_BLOCK = 0.2
+_POLL_TIMEOUT = 0.2
 """Seconds after which a blocked reading thread checks for changes by other threads."""
 
 
@@ -61,9 +61,31 @@ class Channel(ABC):
 
     # Slots, because Python 3.11 looks up attributes and methods more slowly in an object with over 30 attributes.
     __slots__ = (
-        "_blocked", "_claimed", "_connecting", "_context", "_driven", "_driver", "_ended", "_fd", "_in_read",
-        "_patrolled", "_poller", "_reactor", "_reading", "_shared", "_sock", "_spinner", "_stream", "bytes_in",
-        "closed", "dialed", "last_contact", "lock", "requests_in", "session", "unhurried",
+        "_blocked",
+        "_claimed",
+        "_connecting",
+        "_context",
+        "_driven",
+        "_driver",
+        "_ended",
+        "_fd",
+        "_in_read",
+        "_patrolled",
+        "_poller",
+        "_reactor",
+        "_reading",
+        "_shared",
+        "_sock",
+        "_spinner",
+        "_stream",
+        "bytes_in",
+        "closed",
+        "dialed",
+        "last_contact",
+        "lock",
+        "low_priority",
+        "requests_in",
+        "session",
     )  # fmt: skip
 
     def __init__(
@@ -76,7 +98,7 @@ class Channel(ABC):
         reactor: Reactor,
         spin: float,
     ) -> None:
-        self.unhurried = True
+        self.low_priority = True
         self.lock = new_mutex()
         self.session = Session(hello)
         self.closed = False
@@ -109,7 +131,7 @@ class Channel(ABC):
         reactor.add(self._fd, self, WRITE if dialed else READ)
 
     @abstractmethod
-    def proved(self, certificate: bytes | None) -> None:
+    def on_authenticated(self, certificate: bytes | None) -> None:
         """TLS is up, and the other side has proved the secret. Raise LailaError to refuse it."""
 
     @abstractmethod
@@ -117,7 +139,7 @@ class Channel(ABC):
         """Handle one event. Raise LailaError when that fails."""
 
     @abstractmethod
-    def broke(self, error: Exception | None) -> None:
+    def on_error(self, error: Exception | None) -> None:
         """The connection ended (None), failed, or the other side broke a rule."""
 
     @abstractmethod
@@ -233,7 +255,7 @@ class Channel(ABC):
                 if deadline is None or future.done or time.monotonic() < deadline:
                     continue
                 return  # bytes that come without a pause must not extend the wait
-            timeout = _BLOCK if deadline is None else min(_BLOCK, deadline - time.monotonic())
+            timeout = _POLL_TIMEOUT if deadline is None else min(_POLL_TIMEOUT, deadline - time.monotonic())
             if timeout <= 0:
                 return
             poller = self._poller
@@ -297,7 +319,7 @@ class Channel(ABC):
         self._connecting = False
         code = self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         if code:
-            self.broke(Unreachable(os.strerror(code)))
+            self.on_error(Unreachable(os.strerror(code)))
             return False
         with self.lock:
             self._blocked = False
@@ -340,7 +362,7 @@ class Channel(ABC):
                 self._update_mask()
         except (OSError, ValueError) as error:
             # This must not be handled under the lock, so the I/O thread does it later.
-            self._reactor.call_soon(partial(self.broke, error))
+            self._reactor.call_soon(partial(self.on_error, error))
         except BaseException as error:
             # The signal may have come between encrypting and sending. Then the other side could not decrypt what
             # follows.
@@ -352,20 +374,20 @@ class Channel(ABC):
     def _read(self) -> bool:
         """Read once and handle the events; False when there was nothing to read. The caller holds the reading role."""
         view = _scratch.view
-        most = _HANDSHAKE_RECEIVE if self.unhurried else MAX_CHUNK if self.session.receiving else RECEIVE
+        limit = _HANDSHAKE_RECEIVE if self.low_priority else MAX_CHUNK if self.session.receiving else RECEIVE
         self._in_read = True
         try:
-            count = self._sock.recv_into(view, most)
+            count = self._sock.recv_into(view, limit)
         except BlockingIOError:
             self._in_read = False
             return False
         except OSError as error:
-            self.broke(error)
+            self.on_error(error)
         else:
             if count:
                 self._received(view[:count])
             else:
-                self.broke(None)
+                self.on_error(None)
         self._in_read = False
         return True
 
@@ -385,7 +407,7 @@ class Channel(ABC):
             for event in events:
                 self.handle(event)
         except (ssl.SSLError, LailaError) as error:
-            self.broke(error)
+            self.on_error(error)
         if self.session.out_bytes or self.session.sending:  # as `has_output`, without a call
             self.flush()
 
@@ -397,8 +419,8 @@ class Channel(ABC):
             with contextlib.suppress(OSError):  # the other side is gone, and the next read says so
                 stream.send()  # this also sends the TLS alert with the reason of a failure
         if done:
-            self.proved(stream.certificate())
-            self.unhurried = False
+            self.on_authenticated(stream.certificate())
+            self.low_priority = False
             if self.dialed:
                 self.session.send_hello()
         return done

@@ -31,10 +31,10 @@ from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Hello
 from laila.peering.wire.session import Phase
 
-_LEAST_TICKS = 4
+_MIN_TICKS = 4
 _IDLE_BYTES = 128
 """Pings and their answers alone are fewer bytes than this between two ticks."""
-_ENDS = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
+_EOF_ERRORS = (ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 
 class LinkListener(Protocol):
@@ -43,11 +43,11 @@ class LinkListener(Protocol):
     def authenticated(self, link: Link) -> None:
         """The other side proved the secret and `link.peer_id`. Raise AuthenticationFailed to refuse it."""
 
-    def greeted(self, link: Link, hello: Hello) -> None:
+    def hello_received(self, link: Link, hello: Hello) -> None:
         """The other side said hello. Raise LinkError to refuse it."""
 
     def opened(self, link: Link) -> None: ...
-    def may_part(self, link: Link) -> bool:
+    def may_close(self, link: Link) -> bool:
         """Whether a retired link may be closed: not before the link that replaces it is up."""
 
     def lost(self, link: Link, error: LailaError) -> None: ...
@@ -57,7 +57,15 @@ class Link(Multiplexer):
     """One connection to another node."""
 
     __slots__ = (
-        "_asked_at", "_counted", "_owner", "_ticks", "error", "reason", "retired_as", "retired_at", "since",
+        "_counted",
+        "_owner",
+        "_pinged_at",
+        "_ticks",
+        "error",
+        "reason",
+        "retired_as",
+        "retired_at",
+        "since",
     )  # fmt: skip
 
     def __init__(
@@ -82,7 +90,7 @@ class Link(Multiplexer):
         """The code of the goodbye that was sent or received."""
         self.retired_at = 0.0
         self._owner = owner
-        self._asked_at: float | None = None
+        self._pinged_at: float | None = None
         """When the silent peer was asked for a sign of life."""
         self._ticks = 0
         self._counted = 0, 0, 0
@@ -90,17 +98,17 @@ class Link(Multiplexer):
         super().__init__(sock, address, context, dialed, hello, server, reactor, limits, budget)
 
     def __repr__(self) -> str:
-        way = "to" if self.dialed else "from"
-        return f"<Link {way} {self.address} {self.state.value} peer={self.peer_id or '?'}>"
+        direction = "to" if self.dialed else "from"
+        return f"<Link {direction} {self.address} {self.state.value} peer={self.peer_id or '?'}>"
 
     # ---- what the channel reads ----
 
-    def proved(self, certificate: bytes | None) -> None:
+    def on_authenticated(self, certificate: bytes | None) -> None:
         self.peer_id = peer_identity(certificate)
         self.state = LinkState.HELLO
         self._owner.authenticated(self)
 
-    def controlled(self, event: wire.Event) -> None:
+    def on_control(self, event: wire.Event) -> None:
         if type(event) is wire.Pong:
             with contextlib.suppress(ValueError):
                 self.round_trips.answered(float(event.token), time.monotonic())
@@ -109,15 +117,15 @@ class Link(Multiplexer):
         elif type(event) is Hello:
             self._on_hello(event)
 
-    def broke(self, error: Exception | None) -> None:
+    def on_error(self, error: Exception | None) -> None:
         if isinstance(error, Unreachable):
             self.fail(Unreachable(f"{self.address} cannot be reached: {error.message}"), "unreachable")
         elif isinstance(error, LailaError):
             self.refuse(error)
-        elif isinstance(error, ssl.SSLError) and not isinstance(error, _ENDS):
+        elif isinstance(error, ssl.SSLError) and not isinstance(error, _EOF_ERRORS):
             reason, text = explain(error, self.address)
             self.fail(AuthenticationFailed(text), reason)
-        elif isinstance(error, OSError) and not isinstance(error, _ENDS):
+        elif isinstance(error, OSError) and not isinstance(error, _EOF_ERRORS):
             self.fail(self._end_error(error.strerror or str(error)), "broken")
         else:
             self.fail(self._end_error("it closed the connection"), "goodbye" if self.retired_as else "closed")
@@ -148,19 +156,19 @@ class Link(Multiplexer):
         if self.state is not LinkState.HELLO and event.code in {"closing", "duplicate", Closed.__name__}:
             self.retired_as, self.retired_at = event.code, time.monotonic()
             self.error = error
-            self.part_when_idle()
+            self.close_when_idle()
         else:
             self.fail(error, event.code)
 
     def _on_hello(self, hello: Hello) -> None:
-        self._owner.greeted(self, hello)
+        self._owner.hello_received(self, hello)
         with self.lock:
             if self.state is not LinkState.HELLO:
                 return
             # The answers must not be more bodies than this node takes at once.
-            most = min(hello.max_requests, self._limits.max_requests)
-            self.peer = hello._replace(max_requests=most)
-            self._batch_room = most
+            max_requests = min(hello.max_requests, self._limits.max_requests)
+            self.peer = hello._replace(max_requests=max_requests)
+            self._batch_limit = max_requests
             self.state = LinkState.OPEN
             if not self.dialed:
                 self.session.send_hello()
@@ -184,13 +192,13 @@ class Link(Multiplexer):
         self.check_outbox()
         if self.closed:
             return
-        self._check_life(now)
+        self._check_liveness(now)
         self.check_progress(now)
         self._confirm_receipt()
         if self.retired_as:
-            self.part_when_idle()
+            self.close_when_idle()
 
-    def _check_life(self, now: float) -> None:
+    def _check_liveness(self, now: float) -> None:
         """Ask a silent peer; take it for dead when it does not answer.
 
         Ticks are counted as well as seconds. After a process was stopped for a while, it must first read the bytes that
@@ -198,14 +206,14 @@ class Link(Multiplexer):
         """
         limits, silence = self._limits, now - self.last_contact
         if silence < limits.ping_interval:
-            self._asked_at = None
-        elif self._asked_at is None or self.last_contact > self._asked_at:
-            self._asked_at, self._ticks = now, 0
+            self._pinged_at = None
+        elif self._pinged_at is None or self.last_contact > self._pinged_at:
+            self._pinged_at, self._ticks = now, 0
             self.ping(now)
         else:
             self._ticks += 1
-            waited = now - self._asked_at >= limits.dead_after - limits.ping_interval
-            if waited and self._ticks >= _LEAST_TICKS:
+            waited = now - self._pinged_at >= limits.dead_after - limits.ping_interval
+            if waited and self._ticks >= _MIN_TICKS:
                 text = f"{self.where()} has been silent for {silence:.1f} s and is taken for dead"
                 self.fail(PeerLost(text), "silent")
 
@@ -230,7 +238,7 @@ class Link(Multiplexer):
             self.session.goodbye(code, text)
             self.flush_locked()
 
-    def step_aside(self) -> bool:
+    def retire_duplicate(self) -> bool:
         """Say goodbye because the two nodes have another link, but not before all calls have their answers. Return
         whether this link takes no more calls.
         """
@@ -245,9 +253,9 @@ class Link(Multiplexer):
             self.flush_locked()
             return True
 
-    def part_when_idle(self) -> None:
+    def close_when_idle(self) -> None:
         """Close the link if both sides said goodbye and nothing is in flight."""
-        if not self._owner.may_part(self):
+        if not self._owner.may_close(self):
             return
         with self.lock:
             if self.state is not LinkState.OPEN or not self._idle_locked():

@@ -64,7 +64,7 @@ class RequestServer(Protocol):
     """Answers the requests of the other side. Its methods are called in the reading thread and must not block."""
 
     def requested(self, link: Multiplexer, request: wire.Request) -> None: ...
-    def answer_at_once(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
+    def answer_inline(self, link: Multiplexer, op: Opcode, name: str | None, items: list[Any]) -> list[Any]:
         """The values for the first items of a batch. The other items come to `requested`, one by one."""
 
 
@@ -72,7 +72,7 @@ class Multiplexer(Channel):
     """The layer of a link that matches answers to calls, and passes requests to a server."""
 
     __slots__ = (
-        "_accepted", "_answering", "_batch_room", "_budget", "_burst", "_checked_at", "_limits", "_order",
+        "_accepted", "_answering", "_batch_limit", "_budget", "_burst", "_checked_at", "_limits", "_order",
         "_progressed_at", "_receipts", "_receiving_since", "_renewed", "_served", "_server", "activities", "address",
         "errors", "peer", "peer_id", "pending", "requests_out", "round_trips", "serving", "state",
     )  # fmt: skip
@@ -96,7 +96,7 @@ class Multiplexer(Channel):
         self._server = server
         self._burst = False
         """Whether the last call of a batch began while others had no answer. Then more are likely after the next."""
-        self._batch_room = 0
+        self._batch_limit = 0
         """Calls may join batches while fewer than this many are pending; 0 until the link is open."""
         self.requests_out = self.errors = 0
         self.serving = 0
@@ -124,7 +124,7 @@ class Multiplexer(Channel):
         super().__init__(sock, context, dialed=dialed, hello=hello, reactor=reactor, spin=limits.spin)
 
     @abstractmethod
-    def controlled(self, event: wire.Event) -> None:
+    def on_control(self, event: wire.Event) -> None:
         """Handle a hello, a pong or a goodbye."""
 
     @abstractmethod
@@ -201,7 +201,7 @@ class Multiplexer(Channel):
             item, size = (item, head), size + len(head)
         with self.lock:
             pending, session = self.pending, self.session
-            if len(pending) >= self._batch_room or self._order.last or session.said_goodbye or self.closed:
+            if len(pending) >= self._batch_limit or self._order.last or session.said_goodbye or self.closed:
                 return False
             request_id = session.collect(op, pool, item, size)
             if not request_id:
@@ -244,18 +244,18 @@ class Multiplexer(Channel):
             request_id = self.session.request(envelope, buffers)
             self.pending[request_id] = (call, time.monotonic() + timeout)
             if self.session.waiting:
-                _follow(call, self.session.waiting.get((FrameKind.REQUEST_BODY, request_id)))
+                _track_progress(call, self.session.waiting.get((FrameKind.REQUEST_BODY, request_id)))
             self.requests_out += 1
             self.send_locked(alone or self.session.out_bytes >= _COALESCE)
 
-    def _make_room(self, most: int, timeout: float) -> None:
-        """Wait until fewer than `most` calls have no answer. Calls that wait for others count too: the reading thread
+    def _make_room(self, limit: int, timeout: float) -> None:
+        """Wait until fewer than `limit` calls have no answer. Calls that wait for others count too: the reading thread
         sends these, and it cannot wait until the peer takes more.
         """
         if self._reactor.inside:
-            raise Busy(f"{self.where()} has {most} requests in flight already; try again later")
+            raise Busy(f"{self.where()} has {limit} requests in flight already; try again later")
         deadline = time.monotonic() + timeout
-        while len(self.pending) + self._order.waiting >= most and self.state is LinkState.OPEN:
+        while len(self.pending) + self._order.waiting >= limit and self.state is LinkState.OPEN:
             oldest = next(iter(list(self.pending.values())), None)
             if oldest is not None and isinstance(oldest[0], Future):
                 self.drive(oldest[0], deadline)
@@ -263,7 +263,7 @@ class Multiplexer(Channel):
                 time.sleep(0.001)  # the oldest calls are relayed ones, which the I/O thread completes
             deadline = max(deadline, self._progressed_at + timeout)
             if time.monotonic() > deadline:
-                raise DeadlineExceeded(f"{self.where()} had {most} requests in flight all the time")
+                raise DeadlineExceeded(f"{self.where()} had {limit} requests in flight all the time")
 
     def cancel(self, future: Future) -> None:
         """Give up a call that was sent, so that the other side stops its work and its bytes. The call may have run."""
@@ -358,12 +358,12 @@ class Multiplexer(Channel):
             if activity := self.activities.get(event.request_id):
                 activity.abandoned = True
         else:
-            self.controlled(event)
+            self.on_control(event)
 
     def _on_batch(self, batch: wire.Batch) -> None:
         first, op, pool, items = batch
         self.serving += 1  # the link is not idle meanwhile
-        values = self._server.answer_at_once(self, op, pool, items)
+        values = self._server.answer_inline(self, op, pool, items)
         self.requests_in += len(values)
         with self.lock:
             if values and self.state is _OPEN:
@@ -393,12 +393,12 @@ class Multiplexer(Channel):
                 allowed=self._limits.max_body,
                 got=event.size,
             )
-            self._turn_down(event, error)
+            self._decline(event, error)
         elif event.kind is FrameKind.REPLY_BODY and event.request_id not in self.pending:
-            self._turn_down(event, DeadlineExceeded("its caller no longer waits"))
+            self._decline(event, DeadlineExceeded("its caller no longer waits"))
         else:
             if event.kind is FrameKind.REPLY_BODY and (entry := self.pending.get(event.request_id)):
-                _follow(entry[0], self.session.receiving.get((event.kind, event.request_id)))
+                _track_progress(entry[0], self.session.receiving.get((event.kind, event.request_id)))
             self._budget.ask(event.size, lambda: self._accept(event))
 
     def _accept(self, event: wire.BodyOffered) -> bool:
@@ -416,7 +416,7 @@ class Multiplexer(Channel):
             self.refuse(error)
             return False
         except (MemoryError, OSError) as error:
-            self._turn_down(event, Busy(f"this node has no memory for {event.size} bytes now ({error})"))
+            self._decline(event, Busy(f"this node has no memory for {event.size} bytes now ({error})"))
             return False
         try:
             for one in events:
@@ -425,7 +425,7 @@ class Multiplexer(Channel):
             self.refuse(error)
         return True
 
-    def _turn_down(self, event: wire.BodyOffered, error: LailaError) -> None:
+    def _decline(self, event: wire.BodyOffered, error: LailaError) -> None:
         with self.lock:
             self.session.refuse_body(event.kind, event.request_id, pack_error(error))
             self.flush_locked()
@@ -486,7 +486,7 @@ class Multiplexer(Channel):
             entry[0].progressed(now)
 
 
-def _follow(call: PendingCall, body: wire.OutgoingBody | wire.IncomingBody | None) -> None:
+def _track_progress(call: PendingCall, body: wire.OutgoingBody | wire.IncomingBody | None) -> None:
     """Give the future of a call the body whose progress it reports."""
     future = getattr(call, "answer", call)  # `EntryOrder` wraps a large call
     if body is not None and isinstance(future, Future):

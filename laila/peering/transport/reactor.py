@@ -19,16 +19,16 @@ from typing import Protocol
 
 from laila.peering.transport.pollers import new_poller
 
-_MOST_SKIPS = 256
-_FEW = 3
-_LAST_ROUNDS = 5
+_MAX_SKIPS = 256
+_MAX_SPIN_SOCKETS = 3
+_SHUTDOWN_ROUNDS = 5
 """How often the calls are run at the end: a call may add others, such as the one that closes its link's socket."""
-_CENSUS = 64
+_RECOUNT_ROUNDS = 64
 """Number of rounds after which the busy sockets are counted again."""
-_IDLE = 3600.0
+_IDLE_TIMEOUT = 3600.0
 """Seconds of one wait without a timer."""
-_PATROL = 0.005
-_PATROL_MOST = 0.02
+_PATROL_INTERVAL = 0.005
+_MAX_PATROL_INTERVAL = 0.02
 """Seconds between patrols, at most. Patrols become rarer while callers finish their own work."""
 
 
@@ -44,7 +44,7 @@ class Patrol(Enum):
 
 
 class Handler(Protocol):
-    unhurried: bool
+    low_priority: bool
     """Whether no peer waits for this handler: it is a listening port, or a connection that has not proved the secret.
     One such handler is served each time after all others, so that a flood of handshakes delays a peer by one handshake
     only.
@@ -83,7 +83,7 @@ class Spinner:
         while True:
             events = poll(0)
             if time.perf_counter() > end:
-                self._skip, self._skips = self._skips, min(_MOST_SKIPS, self._skips * 2)
+                self._skip, self._skips = self._skips, min(_MAX_SKIPS, self._skips * 2)
                 return events
             if events:
                 self._skips = (self._skips + 1) // 2
@@ -103,11 +103,11 @@ class Reactor:
         self._rounds = 0
         self._turn = 0
         self._busy: set[int] = set()
-        self._crowded = False
+        self._many_busy = False
         self._failed = failed
         self._patrolled: set[Handler] = set()
         self._next_patrol = 0.0
-        self._pause = _PATROL
+        self._pause = _PATROL_INTERVAL
         self.stopping = False
         self.thread_id: int | None = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
@@ -174,13 +174,13 @@ class Reactor:
             busy = self._handle(events)
             if self._calls:
                 self._run_calls()
-        for _ in range(_LAST_ROUNDS):
+        for _ in range(_SHUTDOWN_ROUNDS):
             self._run_calls()
 
     def _wait(self, busy: bool) -> list[tuple[int, int]]:
         """Run the timers and patrols that are due, or else wait until the next of them. Return the ready sockets."""
         now = time.monotonic()
-        until = self._timers[0][0] if self._timers else now + _IDLE
+        until = self._timers[0][0] if self._timers else now + _IDLE_TIMEOUT
         if self._patrolled and self._next_patrol < until:
             until = self._next_patrol
         poll = self._poll.poll
@@ -190,14 +190,14 @@ class Reactor:
             return poll(0)
         if self._calls:  # queued during the calls before; `call_soon` wakes this thread only for the first
             return poll(0)
-        if busy and not self._crowded and (events := self._spinner.spin(poll)):
+        if busy and not self._many_busy and (events := self._spinner.spin(poll)):
             return events
         return poll(until - now)
 
     def _handle(self, events: list[tuple[int, int]]) -> bool:
         """Serve the ready sockets; whether there were any."""
         busy = False
-        unhurried: list[tuple[int, int, Handler]] = []
+        low_priority: list[tuple[int, int, Handler]] = []
         for descriptor, mask in events:
             handler = self._handlers.get(descriptor)
             if handler is None:
@@ -206,22 +206,22 @@ class Reactor:
                 continue
             busy = True
             self._busy.add(descriptor)
-            if handler.unhurried:
-                unhurried.append((descriptor, mask, handler))
+            if handler.low_priority:
+                low_priority.append((descriptor, mask, handler))
                 continue
             try:
                 handler.ready(mask)
             except Exception as error:  # an error of one link must not end the thread of all links
                 self._failed(error)
-        if unhurried:
+        if low_priority:
             self._turn += 1
             # The others stay ready for the next rounds.
-            descriptor, mask, chosen = unhurried[self._turn % len(unhurried)]
+            descriptor, mask, chosen = low_priority[self._turn % len(low_priority)]
             if self._handlers.get(descriptor) is chosen:
                 self._guarded(partial(chosen.ready, mask))
         self._rounds += 1
-        if self._rounds >= _CENSUS:
-            self._crowded = len(self._busy) > _FEW
+        if self._rounds >= _RECOUNT_ROUNDS:
+            self._many_busy = len(self._busy) > _MAX_SPIN_SOCKETS
             self._busy.clear()
             self._rounds = 0
         return busy
@@ -249,7 +249,9 @@ class Reactor:
             late = late or found is Patrol.LATE
             if found is not Patrol.BUSY:
                 self._patrolled.discard(handler)
-        self._pause = _PATROL if late or not self._patrolled else min(_PATROL_MOST, self._pause * 2)
+        self._pause = (
+            _PATROL_INTERVAL if late or not self._patrolled else min(_MAX_PATROL_INTERVAL, self._pause * 2)
+        )
         self._next_patrol = now + self._pause
 
     def _guarded(self, call: Callable[[], object]) -> None:

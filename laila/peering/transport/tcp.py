@@ -20,10 +20,10 @@ from laila.peering.transport.pollers import READ
 from laila.peering.transport.reactor import Patrol, Reactor
 from laila.peering.transport.tls import make_context
 
-_ACCEPTS = 8
-_RENEW = 24 * 3600.0
-_PAUSE = 0.1
-_CROWDED = 0.01
+_ACCEPTS_PER_EVENT = 8
+_RENEW_AFTER = 24 * 3600.0
+_NO_DESCRIPTORS_PAUSE = 0.1
+_BACKPRESSURE_PAUSE = 0.01
 """Seconds without accepting connections when too many have not proved the secret yet."""
 
 
@@ -35,14 +35,14 @@ class ContextCache:
     secret: str
     also: Sequence[str]
     server: bool
-    _made: float = field(default=0.0, compare=False)
+    _created_at: float = field(default=0.0, compare=False)
     _context: ssl.SSLContext | None = field(default=None, compare=False)
 
     def __call__(self) -> ssl.SSLContext:
         now = time.time()  # the leaf's validity is wall time
-        if self._context is None or not 0 <= now - self._made < _RENEW:
+        if self._context is None or not 0 <= now - self._created_at < _RENEW_AFTER:
             self._context = make_context(self.identity, self.secret, self.also, server=self.server)
-            self._made = now
+            self._created_at = now
         return self._context
 
 
@@ -82,7 +82,7 @@ class Listener:
         allow: Collection[str] | None = None,
         advertise: str | None = None,
     ) -> None:
-        check_address(host, port, least=0)
+        check_address(host, port, min_port=0)
         self.host = host
         self.port = port
         self.peer_secret_key = new_secret() if peer_secret_key is None else check_secret(peer_secret_key)
@@ -132,11 +132,11 @@ class Listener:
 
 
 class Acceptor:
-    """A listening port. It passes connections to `accepted` while `room` allows it; others wait in the
+    """A listening port. It passes connections to `accepted` while `has_room` allows it; others wait in the
     system's queue.
     """
 
-    unhurried = True
+    low_priority = True
 
     def __init__(
         self,
@@ -144,14 +144,14 @@ class Acceptor:
         identity: Identity,
         reactor: Reactor,
         accepted: Callable[[socket.socket, str, Acceptor], None],
-        room: Callable[[], bool],
+        has_room: Callable[[], bool],
     ) -> None:
         self.protocol = protocol
         self.context = ContextCache(identity, protocol.peer_secret_key, protocol.also_accept, server=True)
         self.context()  # a wrong secret or clock must fail here, not at the first connection
         self._reactor = reactor
         self._accepted = accepted
-        self._room = room
+        self._has_room = has_room
         self._socket = bind(protocol.host, protocol.port)
         protocol.port = self._socket.getsockname()[1]
         self._fd = self._socket.fileno()
@@ -159,9 +159,9 @@ class Acceptor:
         reactor.add(self._fd, self, READ)
 
     def ready(self, mask: int) -> None:
-        for _ in range(_ACCEPTS):
-            if not self._room():
-                self._pause(_CROWDED)
+        for _ in range(_ACCEPTS_PER_EVENT):
+            if not self._has_room():
+                self._pause(_BACKPRESSURE_PAUSE)
                 return
             try:
                 sock, address = self._socket.accept()
@@ -169,7 +169,7 @@ class Acceptor:
                 return
             except OSError as error:
                 if error.errno in {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}:
-                    self._pause(_PAUSE)
+                    self._pause(_NO_DESCRIPTORS_PAUSE)
                     return
                 continue  # that client has disconnected already
             if not address:  # macOS gives none for a connection that was reset while it waited
@@ -208,10 +208,10 @@ def bind(host: str, port: int) -> socket.socket:
     """A listening socket. Raises Unreachable when the name does not resolve, BadConfig when it cannot be bound."""
     where = format_address(host, port)
     family, address = resolve(host, port, flags=socket.AI_PASSIVE, doing="cannot listen on ")[0]
-    both = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # `::` takes IPv4 connections too
+    dual_stack = family == socket.AF_INET6 and socket.has_dualstack_ipv6()  # `::` takes IPv4 connections too
     try:
         # The backlog is at most what net.core.somaxconn allows.
-        sock = socket.create_server(address, family=family, backlog=4096, dualstack_ipv6=both)
+        sock = socket.create_server(address, family=family, backlog=4096, dualstack_ipv6=dual_stack)
     except OSError as error:
         advice = {
             errno.EADDRINUSE: "another program has this port; stop it or choose another port (0 takes a free one)",
@@ -265,14 +265,14 @@ def start_connect(family: socket.AddressFamily, address: tuple[object, ...]) -> 
     return sock
 
 
-def check_address(host: object, port: object, *, least: int = 1) -> None:
+def check_address(host: object, port: object, *, min_port: int = 1) -> None:
     """Check that these are a host and a port. Raises BadConfig."""
     if not isinstance(host, str) or not host:
-        raise BadConfig(f"a host is a name or an address, not {_shown(host)}")
-    if isinstance(port, bool) or not isinstance(port, int) or not least <= port <= 65535:
-        raise BadConfig(f"a port is a number from {least} to 65535, not {_shown(port)}")
+        raise BadConfig(f"a host is a name or an address, not {_redacted(host)}")
+    if isinstance(port, bool) or not isinstance(port, int) or not min_port <= port <= 65535:
+        raise BadConfig(f"a port is a number from {min_port} to 65535, not {_redacted(port)}")
 
 
-def _shown(value: object) -> str:
+def _redacted(value: object) -> str:
     # When arguments are in the wrong order, this value may be the secret: show only its type.
     return str(value) if isinstance(value, int) else f"a {type(value).__name__}"

@@ -119,12 +119,12 @@ class OutgoingBody:
         self.left = sum(view.nbytes for view in self._views)
         """The bytes that are still to be sent."""
 
-    def take(self, most: int) -> memoryview:
-        """The next bytes, at most `most`, never across two buffers. Only while `left` is above 0."""
+    def take(self, limit: int) -> memoryview:
+        """The next bytes, at most `limit`, never across two buffers. Only while `left` is above 0."""
         piece = self._views.popleft()  # a buffer that was sent is freed
-        if piece.nbytes > most:
-            self._views.appendleft(piece[most:])
-            piece = piece[:most]
+        if piece.nbytes > limit:
+            self._views.appendleft(piece[limit:])
+            piece = piece[:limit]
         self.left -= piece.nbytes
         return piece
 
@@ -153,9 +153,9 @@ class IncomingBody:
         self.buffers = tuple(map(allocate, self.sizes))
         self._unfilled = deque(view for view in self.buffers if view.nbytes)
 
-    def view(self, most: int) -> memoryview:
-        """Where the next bytes go, at most `most`; never empty while `left` is above 0."""
-        return self._unfilled[0][:most]
+    def view(self, limit: int) -> memoryview:
+        """Where the next bytes go, at most `limit`; never empty while `left` is above 0."""
+        return self._unfilled[0][:limit]
 
     def advance(self, count: int) -> None:
         """`count` bytes were written at `view`."""

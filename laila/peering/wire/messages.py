@@ -23,8 +23,8 @@ VERSION_FIRST = VERSION_LAST = 2
 MAX_BATCH_ITEMS = 4096
 MAX_BATCH_POOL = 255
 """Most characters of the pool's nickname in a batch: an error for each item may repeat it."""
-_TEXT = 4000
-_LONG = 64 * 1024
+_MAX_TEXT = 4000
+_LARGE_ENVELOPE = 64 * 1024
 MAX_ITEMS = 3_000_100
 """Most values in one envelope: id, head and count of a million entries. Limits the memory that a short envelope can
 need.
@@ -46,7 +46,7 @@ class Opcode(IntEnum):
 MEMORIZE, REMEMBER, FORGET, EXISTS = Opcode.MEMORIZE, Opcode.REMEMBER, Opcode.FORGET, Opcode.EXISTS
 KEYS, POOLS, PEERS, INVOKE = Opcode.KEYS, Opcode.POOLS, Opcode.PEERS, Opcode.INVOKE
 WRITES = frozenset({Opcode.MEMORIZE, Opcode.FORGET, Opcode.INVOKE})
-_TEXTS = frozenset({str})
+_STR_ONLY = frozenset({str})
 new_tuple = tuple.__new__
 """Makes a named tuple from all its fields, without the Python function that its class calls."""
 _OPS = {int(op): op for op in Opcode}
@@ -79,7 +79,7 @@ def pack(value: Any) -> bytes:
     except IndexError:
         packer = msgpack.Packer()
     data: bytes = packer.pack(value)
-    if len(data) <= _LONG:  # else the packer would keep a large buffer
+    if len(data) <= _LARGE_ENVELOPE:  # else the packer would keep a large buffer
         _packers.append(packer)
     return data
 
@@ -87,7 +87,7 @@ def pack(value: Any) -> bytes:
 def unpack(data: bytes) -> Any:
     """The one msgpack value in `data`. Raises ProtocolError."""
     try:
-        if len(data) > _LONG:
+        if len(data) > _LARGE_ENVELOPE:
             prove(data, MAX_ITEMS)
         return msgpack.unpackb(data, strict_map_key=False, max_ext_len=0)
     except Exception as error:
@@ -114,16 +114,16 @@ def unpack_hello(payload: bytes) -> Hello:
     value = unpack(payload)
     try:
         value = {"listen": "", "software": "", **value}
-        texts = [value[name] for name in ("id", "name", "instance", "listen", "software")]
+        strings = [value[name] for name in ("id", "name", "instance", "listen", "software")]
         first, last = value["v"]
         numbers = [first, last, value["max_requests"], value["max_body"]]
     except (TypeError, KeyError, ValueError) as error:
         raise ProtocolError("the other side's hello lacks a field") from error
-    if not all(type(text) is str for text in texts) or not all(type(n) is int and n >= 0 for n in numbers):
+    if not all(type(text) is str for text in strings) or not all(type(n) is int and n >= 0 for n in numbers):
         raise ProtocolError("the other side's hello has a field of the wrong type")
     if not value["max_requests"]:
         raise ProtocolError("the other side's hello allows no requests")
-    return Hello(*texts, *numbers)
+    return Hello(*strings, *numbers)
 
 
 def pack_goodbye(code: str, text: str) -> bytes:
@@ -214,7 +214,7 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
         if type(arguments) is not list or len(arguments) != 2 or type(arguments[1]) is not bool:
             raise ProtocolError("the other side sent a forget that cannot be read")
         return _ids(arguments[0]), arguments[1]
-    if op is INVOKE and (type(arguments) is not dict or not _TEXTS.issuperset(map(type, arguments))):
+    if op is INVOKE and (type(arguments) is not dict or not _STR_ONLY.issuperset(map(type, arguments))):
         raise ProtocolError("the other side asked a service with something that is no map of named values")
     return arguments if op is INVOKE else None
 
@@ -288,7 +288,7 @@ def pack_error(error: BaseException) -> bytes:
     kept = {}
     for name, value in error.fields().items():
         kept[name] = (
-            value[:_TEXT] if isinstance(value, str) else value[:20] if isinstance(value, list) else value
+            value[:_MAX_TEXT] if isinstance(value, str) else value[:20] if isinstance(value, list) else value
         )
     return cast(bytes, msgpack.packb([type(error).__name__, kept], unicode_errors="replace"))
 
@@ -299,7 +299,7 @@ def unpack_error(envelope: bytes) -> LailaError:
         code, fields = unpack(envelope)
         kind = _CLASSES.get(code)
         if kind is None:
-            return RemoteError(str(fields.get("message", code))[:_TEXT], kind=str(code)[:200])
+            return RemoteError(str(fields.get("message", code))[:_MAX_TEXT], kind=str(code)[:200])
         if type(fields.get("message")) is not str:
             raise ProtocolError("an error without a message")
         return kind(**{str(name): value for name, value in fields.items()})

@@ -199,13 +199,13 @@ class Outbox:
         if len(head) + total <= MAX_INLINE:
             self._queue(frame(kind, request_id, b"".join([head, *buffers]), Flag.BODY | Flag.INLINE))
             return
-        most = 2 * self.hello.max_requests
-        if kind == _REPLY and len(self.waiting) + len(self.sending) >= most:
+        limit = 2 * self.hello.max_requests
+        if kind == _REPLY and len(self.waiting) + len(self.sending) >= limit:
             raise LimitExceeded(
-                f"{most} large answers or calls wait for you already: take them first",
+                f"{limit} large answers or calls wait for you already: take them first",
                 limit="max_requests",
-                allowed=most,
-                got=most + 1,
+                allowed=limit,
+                got=limit + 1,
             )
         body_kind = _BODY_OF[FrameKind(kind)]
         if len(head) <= MAX_INLINE:

@@ -172,7 +172,7 @@ class Session(Outbox):
         events: list[Event] = []
         if self._sink is not None:
             self._sink.advance(count)
-            self._chunk_got(count, events)
+            self._chunk_received(count, events)
             return events
         start = self._start
         end = self._end = self._end + count
@@ -182,7 +182,7 @@ class Session(Outbox):
                 if kind in _BODIES:
                     start = self._start_chunk(kind, request_id, length, start + HEADER_SIZE, end, events)
                     continue
-                if zero or length > self._most or kind not in self._allowed:
+                if zero or length > self._max_length or kind not in self._allowed:
                     self._refuse_header(length, kind, zero)
                 stop = start + HEADER_SIZE + length
                 if stop > end:
@@ -212,17 +212,17 @@ class Session(Outbox):
     def _enter(self, phase: Phase) -> None:
         """Set the phase, and with it the kinds of frames that are allowed and the longest payload."""
         self.phase, self._allowed = phase, ALLOWED[phase]
-        self._most = MAX_HELLO if phase is Phase.HELLO else MAX_FRAME
+        self._max_length = MAX_HELLO if phase is Phase.HELLO else MAX_FRAME
 
     def _refuse_header(self, length: int, kind: int, zero: int) -> None:
         if kind not in set(FrameKind) or zero:
             raise ProtocolError(
                 f"the other side sent a frame of unknown kind {kind}: it does not speak this protocol"
             )
-        most = self._most
-        if length > most:
+        limit = self._max_length
+        if length > limit:
             raise ProtocolError(
-                f"the other side announced a {FrameKind(kind).name} frame of {length} bytes; at most {most} are allowed"
+                f"the other side announced a {FrameKind(kind).name} frame of {length} bytes; the limit is {limit}"
             )
         raise ProtocolError(f"the other side sent {FrameKind(kind).name} in phase {self.phase.value}")
 
@@ -238,10 +238,10 @@ class Session(Outbox):
         count = min(length, end - start)
         if count:
             body.fill(self._view[start : start + count])
-            self._chunk_got(count, events)
+            self._chunk_received(count, events)
         return start + count
 
-    def _chunk_got(self, count: int, events: list[Event]) -> None:
+    def _chunk_received(self, count: int, events: list[Event]) -> None:
         body = self._sink
         assert body is not None
         self._chunk_left -= count

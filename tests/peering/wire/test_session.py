@@ -269,7 +269,7 @@ def test_a_call_on_a_million_entries_is_no_breach() -> None:
     assert events == [wire.BodyOffered(FrameKind.REQUEST_BODY, 1, 400_000_000)]
 
 
-def test_a_table_that_lies_is_a_breach() -> None:
+def test_an_inconsistent_table_is_a_protocol_error() -> None:
     """Sizes inside a streamed table must add up to what was announced."""
     left, right = opened()
     left.request(b"e" * (MAX_INLINE + 1), [b"abc"])
