@@ -1,8 +1,8 @@
-"""The controller's side of a client program: each call ends, and its outcome is data.
+"""The controller's end of the connection to a client program. Every call returns, and its outcome is data.
 
-An `Outcome` is ok, a typed error of the node, or one of two errors that only the controller can see: `ClientGone` (the
-program beside the node ended) and `NoAnswer` (it did not answer within the operation's timeout plus a margin, so it
-hangs). Times are from the controller's monotonic clock, so that all outcomes of a run can be compared.
+An `Outcome` is a success, a typed error from the node, or one of two errors that only the controller can detect:
+`ClientGone` (the program exited) and `NoAnswer` (it did not reply within the operation's timeout plus a margin). Times
+are on the controller's monotonic clock, so all outcomes of a run are comparable.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from laila.common.line_channel import JsonLineClient, LineChannel
 from laila.errors import LabError, LinkError
 
 BAD_ANSWER = "BadAnswer"
-"""The error of a malformed answer: its parts do not have the types that the protocol requires."""
+"""The error for a reply whose fields do not have the types that the protocol requires."""
 DEAD = ("ClientGone", "NoAnswer")
-"""Errors of a call after which the client does not work any more."""
+"""Errors after which the client is unusable."""
 MARGIN = 3.0
-"""Seconds that an answer may be late before it counts as a hang: time for scheduling and for the way there and back."""
+"""Seconds that a reply may be late before it counts as a hang. Allows for scheduling and the round trip."""
 AGENT_START = 30.0
 """Seconds that a fault agent may take to start."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The outcome of one operation. `error` is the class name of the error raised beside the node, empty when ok."""
+    """The outcome of one operation. `error` is the class name of the error raised on the node; empty on success."""
 
     started: float
     ended: float
@@ -49,23 +49,23 @@ class Outcome:
 
 
 class RemoteClient(JsonLineClient):
-    """A client program beside `node` that has already started: see `Driver.client`. Thread-safe."""
+    """A connection to a running client program on `node`. Thread-safe."""
 
-    def call(self, op: str, *, timeout: float = 10.0, **words: Any) -> Outcome:
-        """Run one operation beside the node and wait for its outcome, at most timeout + MARGIN."""
+    def call(self, op: str, *, timeout: float = 10.0, **fields: Any) -> Outcome:
+        """Run one operation and return its outcome, waiting at most `timeout + MARGIN` seconds."""
         started = time.monotonic()
         try:
-            answer = self.exchange({"op": op, "timeout": timeout, **words}, timeout + MARGIN)
+            answer = self.exchange({"op": op, "timeout": timeout, **fields}, timeout + MARGIN)
         except LinkError as gone:
             return Outcome(started, time.monotonic(), error="ClientGone", message=str(gone))
         except TimeoutError:
-            late = f"no answer to {op} for {timeout + MARGIN:g} s, though it was bounded by {timeout:g} s"
+            late = f"no answer to {op} within {timeout + MARGIN:g} s (its timeout was {timeout:g} s)"
             return Outcome(started, time.monotonic(), error="NoAnswer", message=late)
         ended = time.monotonic()
         done, result, error = answer.get("ok", False), answer.get("result") or {}, answer.get("error") or {}
         if not isinstance(done, bool) or not isinstance(result, dict) or not isinstance(error, dict):
-            said = json.dumps(answer)[:200]
-            return Outcome(started, ended, error=BAD_ANSWER, message=f"not an answer to {op}: {said}")
+            details = json.dumps(answer)[:200]
+            return Outcome(started, ended, error=BAD_ANSWER, message=f"malformed answer to {op}: {details}")
         if done:
             return Outcome(started, ended, result=result)
         return Outcome(
@@ -77,43 +77,43 @@ class RemoteClient(JsonLineClient):
             reason=str(error.get("reason") or ""),
         )
 
-    def must(self, op: str, *, timeout: float = 10.0, **words: Any) -> dict[str, Any]:
-        """The result of an operation that must succeed. Raises LabError with the node and the reason."""
-        outcome = self.call(op, timeout=timeout, **words)
+    def must(self, op: str, *, timeout: float = 10.0, **fields: Any) -> dict[str, Any]:
+        """Run an operation that must succeed and return its result. Raises LabError otherwise."""
+        outcome = self.call(op, timeout=timeout, **fields)
         if not outcome.ok:
-            raise LabError(f"{op} beside {self.node}: {outcome}{self.complaints()}")
+            raise LabError(f"{op} on {self.node}: {outcome}{self.last_stderr()}")
         return outcome.result
 
     def greet(
         self, what: str, timeout: float, *, optional: bool = False, wanted: Callable[[], bool] = lambda: True
     ) -> dict[str, Any]:
-        """Wait for the program's answer to `hello`, as long as it is `wanted`, and return the result.
+        """Send `hello` and return the result, waiting only while `wanted()` is true.
 
-        Without one, it ends the program and raises LabError: `what` did not start. `optional`: an error is an answer
-        too, because not every client knows `hello`.
+        If there is no reply, stops the program and raises LabError saying that `what` did not start. With `optional`,
+        an error counts as a reply, because not every client implements `hello`.
         """
         answers: list[Outcome] = []
-        asking = threading.Thread(
+        caller = threading.Thread(
             target=lambda: answers.append(self.call("hello", timeout=timeout)), daemon=True
         )
-        asking.start()
-        asking.join(0.25)
-        while asking.is_alive() and wanted():
-            asking.join(0.25)
+        caller.start()
+        caller.join(0.25)
+        while caller.is_alive() and wanted():
+            caller.join(0.25)
         if answers and (answers[0].ok or (optional and answers[0].error not in DEAD)):
             return answers[0].result
-        said = self.complaints() or "".join(f" ({hello})" for hello in answers)
+        details = self.last_stderr() or "".join(f" ({hello})" for hello in answers)
         self.close(0.5)
-        raise LabError(f"{what} did not start{said}")
+        raise LabError(f"{what} did not start{details}")
 
-    def complaints(self) -> str:
-        """The program's last line on stderr, in parentheses, for messages."""
+    def last_stderr(self) -> str:
+        """Return the program's last line on stderr, in parentheses, for use in messages."""
         lines = self._channel.stderr().strip().splitlines()
         return f" ({lines[-1]})" if lines else ""
 
 
 class AgentClient(RemoteClient):
-    """The controller's side of a fault agent. `must` raises LabError with the agent's message."""
+    """A connection to a fault agent. `must` raises LabError with the agent's message."""
 
     def __init__(self, channel: LineChannel, node: str) -> None:
         super().__init__(channel, node)
@@ -124,14 +124,14 @@ class AgentClient(RemoteClient):
 
     @property
     def stale(self) -> bool:
-        """Whether the agent has ended, or its node has another network now."""
+        """Whether the agent has exited or its node now has a different network namespace."""
         if self.gone:
             return True
         hello = self.call("hello")
         return not (hello.ok and hello.result["alive"])
 
     def close(self, timeout: float = 10.0) -> None:
-        """End the agent. It undoes its faults, and has `timeout` seconds for it."""
+        """Stop the agent, giving it `timeout` seconds to undo its faults."""
         self._closed.set()
         super().close(timeout)
 

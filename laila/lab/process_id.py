@@ -1,7 +1,7 @@
-"""Identify a process for good: a pid is reused, a pid together with its start time is not.
+"""Identify a process uniquely: a pid may be reused, but a pid together with its start time is not.
 
-On Linux the start time is the kernel's (field 22 of /proc/PID/stat, ticks since boot) together with the boot's id; on
-other systems it comes from `ps`.
+On Linux the start time comes from the kernel (field 22 of /proc/PID/stat, in ticks since boot) and is paired with the
+boot id. On other systems it comes from `ps`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from laila.lab.remote import supervisor
 
 @dataclass(frozen=True, slots=True)
 class ProcessId:
-    """One process of one machine, also after its pid was reused."""
+    """The identity of a process, valid even after its pid has been reused."""
 
     pid: int
     started: str
@@ -22,12 +22,12 @@ class ProcessId:
 
     @classmethod
     def of(cls, pid: int) -> ProcessId:
-        """The process that has this pid now; `started` is empty when there is none."""
+        """Return the identity of the process that currently has this pid; `started` is empty if there is none."""
         return cls(pid, _start_time(pid), _host())
 
     @classmethod
     def from_text(cls, text: str) -> ProcessId | None:
-        """Parse the text that `str` makes; None for other text."""
+        """Parse the output of `str()`. Returns None for any other string."""
         pid, _, rest = text.partition("/")
         started, _, host = rest.partition("/")
         return cls(int(pid), started, host) if pid.isdigit() and host else None
@@ -37,7 +37,7 @@ class ProcessId:
 
     @property
     def here(self) -> bool:
-        """Whether it was started on this machine, since this boot or before."""
+        """Whether the process was started on this machine, possibly before the last reboot."""
         return self.host.partition(":")[0] == _host().partition(":")[0]
 
     @property
@@ -48,9 +48,9 @@ class ProcessId:
 def _start_time(pid: int) -> str:
     if (supervisor.PROC / "self" / "stat").exists():
         return (supervisor.stat_of(pid) or ("", ""))[1]
-    # Another command must get the same text, whatever its language and time zone: else `gc` would end a living run.
-    words = ["env", "LC_ALL=C", "TZ=UTC", "ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)]
-    state, *started = supervisor.run_program(words, 60).stdout.split() or ["Z"]
+    # The output must not depend on the caller's locale or time zone; otherwise `gc` would remove a live run.
+    argv = ["env", "LC_ALL=C", "TZ=UTC", "ps", "-o", "state=", "-o", "lstart=", "-p", str(pid)]
+    state, *started = supervisor.run_program(argv, 60).stdout.split() or ["Z"]
     return "" if state.startswith("Z") else "-".join(started)
 
 

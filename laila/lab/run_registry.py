@@ -1,9 +1,9 @@
-"""The registry of this machine's labs: one small directory per run, written before anything is started.
+"""The registry of the labs on this machine: one small directory per run, written before anything is started.
 
-`<home>/<run-id>/run.json` has the run's controller, driver and topology, and the facts by which the driver finds its
-nodes. So another command (`laila lab status`, `down`, `gc`) finds all of them, also after the first command was killed.
-The process driver keeps its nodes' files beside it. Home is LAILA_LAB_HOME, else XDG_STATE_HOME/laila/lab, else
-~/.local/state/laila/lab.
+`<home>/<run-id>/run.json` records the run's controller, driver and topology, and what the driver needs to find its
+nodes. This lets other commands (`laila lab status`, `down`, `gc`) find them even after the controller was killed. The
+process driver keeps its nodes' files in the same directory. `<home>` is $LAILA_LAB_HOME, $XDG_STATE_HOME/laila/lab or
+~/.local/state/laila/lab, whichever is defined first.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _RUN_IDS = f"{'[0-9]' * 8}-{'[0-9]' * 6}-{'[0-9a-f]' * 8}"
 
 
 def home() -> Path:
-    """The directory of the registry; made when missing, with access for its owner only."""
+    """Return the registry's directory, creating it with owner-only access if necessary."""
     if chosen := os.environ.get("LAILA_LAB_HOME"):
         path = Path(chosen)
     else:
@@ -49,7 +49,7 @@ def home() -> Path:
 
 
 def home_id(*, make: bool = False) -> str:
-    """The random id of this registry, to mark its objects where several registries have some; empty if never made."""
+    """Return the random id that labels this registry's objects in a shared cluster; empty if none has been created."""
     path = home() / "id"
     if make and not path.exists():
         fresh = home() / f".id-{secrets.token_hex(8)}"
@@ -60,13 +60,13 @@ def home_id(*, make: bool = False) -> str:
 
 
 def new_run_id() -> str:
-    """A unique id that sorts by time: `20250131-142501-9f3a61c2`."""
+    """Return a unique id that sorts by time, such as `20250131-142501-9f3a61c2`."""
     return f"{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}-{secrets.token_hex(4)}"
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One registered run. `mode` is check or up; `state` is working, and standing once the lab is meant to stay."""
+    """A registered run. `mode` is check or up. `state` is working, or persistent if it may outlive its controller."""
 
     run_id: str
     driver: str
@@ -76,7 +76,7 @@ class Run:
     state: str = "working"
     created: float = field(default_factory=time.time)
     facts: Mapping[str, Any] = field(default_factory=dict)
-    """Data by which the driver finds its nodes again."""
+    """What the driver needs to find its nodes again."""
 
     @property
     def path(self) -> Path:
@@ -84,34 +84,34 @@ class Run:
 
     @property
     def abandoned(self) -> bool:
-        """Whether its controller has ended and the run is not meant to stay."""
+        """Whether the controller has exited although the run is not persistent."""
         return self.state == "working" and self.controller.here and not self.controller.alive
 
     def save(self) -> None:
-        """Write the record atomically: a reader sees the old text or the new one."""
+        """Write the record atomically."""
         text = json.dumps(dataclasses.asdict(self), indent=1)
         with _home_locked(fcntl.LOCK_SH):  # `sweep` must not see the directory without a record
             self.path.mkdir(mode=0o700, exist_ok=True)
             replace_durably(self.path / "run.json", text.encode(), 0o600)
 
     def forget(self) -> None:
-        """Remove the record, and every file that the run kept beside it."""
+        """Remove the record and all other files in the run's registry directory."""
         shutil.rmtree(self.path, ignore_errors=True)
         if self.path.exists():
-            raise LabError(f"cannot remove {self.path}; remove it by hand")
+            raise LabError(f"cannot remove {self.path}; remove it manually")
 
 
 def load(run_id: str) -> Run:
-    """The run with this id. Raises BadConfig, which lists the known runs, when there is none."""
+    """Return the run with this id. Raises BadConfig, listing the known runs, if there is none."""
     path = home() / run_id / "run.json"
     if "/" in run_id or not path.is_file():
         known = ", ".join(run.run_id for run in runs()) or "none"
-        raise BadConfig(f"no lab {run_id!r} on this machine; there are: {known}")
+        raise BadConfig(f"no lab {run_id!r} on this machine; known labs: {known}")
     return _read(path)
 
 
 def runs() -> list[Run]:
-    """All registered runs, oldest first. A directory with an unreadable record is skipped."""
+    """Return all registered runs, oldest first, skipping unreadable records."""
     found = []
     for path in sorted(home().glob("*/run.json")):
         try:
@@ -122,20 +122,20 @@ def runs() -> list[Run]:
 
 
 def sweep() -> None:
-    """Remove the directories of runs that were killed before their first record was whole. They had started nothing.
+    """Remove the directories of runs that were killed before their first record was complete, and so started nothing.
 
-    While a process saves a record, nothing is removed.
+    Does nothing while another process is saving a record.
     """
     with _home_locked(fcntl.LOCK_EX | fcntl.LOCK_NB) as locked:
         for path in home().glob(_RUN_IDS) if locked else ():
-            with contextlib.suppress(OSError):  # a run that ends just now
+            with contextlib.suppress(OSError):  # the run may be ending right now
                 if all(file.match(f"run.json.*{TEMPORARY}") for file in path.iterdir()):
                     shutil.rmtree(path)
 
 
 @contextlib.contextmanager
 def _home_locked(operation: int) -> Iterator[bool]:
-    """Lock the registry's directory (flock) for the block. False if it is taken, or the file system refuses."""
+    """Hold a flock on the registry's directory. Yields False if the lock is taken or not supported."""
     with closing(os.open(home(), os.O_RDONLY | os.O_DIRECTORY)) as directory:
         try:
             fcntl.flock(directory, operation)
@@ -152,8 +152,8 @@ def _read(path: Path) -> Run:
         raise LabError(f"{path} is damaged: {error}; if that run is over, remove {path.parent}") from error
 
 
-def stand(run: Run) -> Run:
-    """Mark a run as meant to stay: `laila lab gc` leaves it alone from now on."""
-    standing = dataclasses.replace(run, state="standing")
-    standing.save()
-    return standing
+def make_persistent(run: Run) -> Run:
+    """Mark a run as persistent, so that `laila lab gc` leaves it alone. Returns the updated record."""
+    persistent = dataclasses.replace(run, state="persistent")
+    persistent.save()
+    return persistent

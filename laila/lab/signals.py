@@ -1,4 +1,4 @@
-"""How a run of the lab handles the signals that end a program."""
+"""Signal handling during a lab run."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 
 def interruptible() -> AbstractContextManager[None]:
-    """SIGTERM and SIGHUP end a run as Ctrl-C does."""
+    """Return a context manager in which SIGTERM and SIGHUP raise KeyboardInterrupt, like Ctrl-C."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt(signal.Signals(number).name)
@@ -19,14 +19,14 @@ def interruptible() -> AbstractContextManager[None]:
     return _handled(interrupt)
 
 
-def undisturbed() -> AbstractContextManager[None]:
-    """Ignore SIGTERM, SIGHUP and Ctrl-C during the removal, which is short and bounded."""
+def uninterruptible() -> AbstractContextManager[None]:
+    """Return a context manager that ignores SIGTERM, SIGHUP and Ctrl-C. For cleanup, which is short and bounded."""
     return _handled(signal.SIG_IGN)
 
 
 @contextmanager
 def _handled(handler: Any) -> Iterator[None]:
-    """Handle the signals that end a run. Main thread only: other threads cannot set signal handlers."""
+    """Install a handler for the termination signals. Does nothing outside the main thread, which alone can do so."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return

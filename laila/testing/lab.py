@@ -28,7 +28,7 @@ from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.runner import attempt, begin, write_result
 from laila.lab.run.steps import CheckContext, CheckFailed, Step, thresholds_for
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.signals import undisturbed
+from laila.lab.signals import uninterruptible
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import ClientId, Workload
 from laila.selfcheck.steps import links
@@ -371,7 +371,7 @@ class Lab:
     def keep(self) -> str:
         """Leave the nodes running after this process ends. Returns how to look at them, and how to end them."""
         self.manual.close()
-        self.driver.run = run_registry.stand(self.driver.run)
+        self.driver.run = run_registry.make_persistent(self.driver.run)
         run_id = self.driver.run.run_id
         self.driver.close()
         return f"look at it with `laila lab status {run_id}`, end it with `laila lab down {run_id}`"
@@ -380,7 +380,7 @@ class Lab:
         """Heal and remove everything. Raises LabError with what could not be removed."""
         with closing(self.driver):
             self.manual.close()
-            with undisturbed():
+            with uninterruptible():
                 left = healing.end(self.driver)
         if left:
             raise LabError(f"left behind: {', '.join(left)}; try laila lab gc")

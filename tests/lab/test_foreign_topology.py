@@ -314,7 +314,7 @@ def test_a_client_that_is_none_says_nothing(
     outcome = ask(client, "read", "x", timeout=60.0 if error != "NoAnswer" else 0.2)
     assert (outcome.error, told("read", outcome)[0]) == (error, "unknown")
     if "no such server" in program:
-        assert client.complaints() == " (no such server)"
+        assert client.last_stderr() == " (no such server)"
     client.close(0.2)
     other.close()
 

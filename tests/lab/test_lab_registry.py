@@ -86,13 +86,13 @@ def test_gc_leaves_runs_whose_controllers_finish_while_it_asks_the_engine(
 
     def finish() -> dict[str, bool]:
         in_engine.remove(removed)
-        run_registry.stand(staying)
+        run_registry.make_persistent(staying)
         return {}
 
     monkeypatch.setattr(persistent_labs, "labelled", lambda: list(in_engine))
     monkeypatch.setattr(persistent_labs, "_other_jobs", finish)
     assert persistent_labs.collect() == []
-    assert [run.state for run in run_registry.runs()] == ["standing"]
+    assert [run.state for run in run_registry.runs()] == ["persistent"]
 
 
 @pytest.mark.real
@@ -122,7 +122,7 @@ def test_a_run_is_abandoned_when_its_controller_is_dead_and_it_was_not_meant_to_
         assert not run.abandoned
         process.communicate(b"\n")
     assert run.abandoned
-    assert not run_registry.stand(run).abandoned
+    assert not run_registry.make_persistent(run).abandoned
 
 
 def test_another_process_with_the_same_pid_is_another_process() -> None:

@@ -229,7 +229,7 @@ def test_an_interrupted_up_leaves_nothing() -> None:
 def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path: Path) -> None:
     """Three labs stand side by side meanwhile."""
     up = typed("up", "--nodes", "2", "--driver", "process", "--json")
-    standing_run = json.loads(up.stdout)["run_id"]
+    persistent_run = json.loads(up.stdout)["run_id"]
     words = command("check", "replicated", "--nodes", "2", "--driver", "process", "--out", str(tmp_path))
     with (
         subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as killed,
@@ -247,7 +247,7 @@ def test_gc_removes_what_a_killed_run_left_and_leaves_living_runs_alone(tmp_path
         assert processes_of(dead_run.run_id) == []
         assert living.communicate(timeout=120)[0]
         assert living.returncode == 0
-    assert [run.run_id for run in run_registry.runs()] == [standing_run]
+    assert [run.run_id for run in run_registry.runs()] == [persistent_run]
     assert lab("gc").stdout == "nothing to remove\n"
     assert lab("gc", "--all").returncode == 0
     assert run_registry.runs() == []
@@ -303,7 +303,7 @@ def test_keep_leaves_the_nodes_until_they_are_taken_down(tmp_path: Path) -> None
         ),
         (["up", "nope"], "there are replicated, shared-volume"),
         (["down", "nope"], "no lab 'nope'"),
-        (["exec", "node1"], "the command is missing"),
+        (["exec", "node1"], "no command given"),
     ],
 )
 def test_what_cannot_be_done_is_said_in_one_line_with_exit_2(words: list[str], message: str) -> None:

@@ -1,7 +1,7 @@
 """The command `laila lab`. Exit codes: 0 ok, 1 a check failed, 2 unknown or an error.
 
-The functions behind the commands are in the modules of this package. Each is imported when its command runs, because
-they need the package's extras, and `laila lab client` runs in images without these.
+The subcommands are implemented in the modules of this package. Each module is imported only when its command runs,
+because it needs optional dependencies that are missing from the images in which `laila lab client` runs.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from laila.selfcheck import clients
 from laila.selfcheck.clients.base import run as run_client
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
-    "check": ("commands.check", "start a topology, run operations and faults on it, and judge the results"),
-    "up": ("commands.up", "start a lab that stays"),
-    "status": ("standing.status", "the nodes of a lab that stays, and their peers"),
-    "down": ("standing.down", "end a lab that stays"),
-    "logs": ("standing.logs", "the log of a node"),
-    "exec": ("standing.execute", "run a command beside a node"),
-    "gc": ("standing.gc", "remove the remains of killed runs, and heal the faults of killed commands"),
-    "fault": ("", "break the nodes of a lab that stays, and heal them"),
-    "fault inject": ("standing.inject", "inject a fault, and prove that it took effect"),
-    "fault heal": ("standing.heal", "heal faults"),
-    "fault list": ("standing.list_faults", "the kinds of faults, and those in effect now"),
-    "recheck": ("judging.recheck", "judge the history of a run again"),
-    "judge": ("judging.judge", "judge a history file of laila, Jepsen or Porcupine"),
-    "report": ("judging.report", "draw the report of a run again, from its files"),
-    "doctor": ("doctor.doctor", "what this machine can and cannot do, with reasons and remedies"),
+    "check": ("commands.check", "start a topology, inject faults under load, and check the results"),
+    "up": ("commands.up", "start a persistent lab"),
+    "status": ("persistent.status", "show the nodes of a persistent lab and their peers"),
+    "down": ("persistent.down", "stop and remove a persistent lab"),
+    "logs": ("persistent.logs", "print the log of a node"),
+    "exec": ("persistent.execute", "run a command on a node"),
+    "gc": ("persistent.gc", "remove what killed runs left behind, and heal their faults"),
+    "fault": ("", "inject and heal faults in a persistent lab"),
+    "fault inject": ("persistent.inject", "inject a fault and verify that it took effect"),
+    "fault heal": ("persistent.heal", "heal active faults"),
+    "fault list": ("persistent.list_faults", "list the kinds of fault, and the faults that are active"),
+    "recheck": ("histories.recheck", "check the saved history of a run again"),
+    "judge": ("histories.judge", "check a history file from laila, Jepsen or Porcupine"),
+    "report": ("histories.report", "regenerate the HTML report of a run"),
+    "doctor": ("doctor.doctor", "show which drivers and faults this machine supports"),
     "client": ("client", "work beside a node: JSON lines in, JSON lines out (see docs/lab/guide.md)"),
     "worker": (
         "worker",
@@ -49,20 +49,20 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
 
 EXAMPLES: Mapping[str, str] = {
     "lab": """\
-  laila lab check replicated                      three nodes under faults: they peer, and their replicas agree
-  laila lab check replicated --driver process     the same with plain processes
-  laila lab check shared-volume                   three nodes on one volume: locks, artifacts, agents, damage
-  laila lab check shared-volume --volume glusterfs  the same on a network volume, across three containers
-  laila lab check replicated --faults kill,partition --time 60   one trial, faults in turns, for a minute
-  laila lab check mine.toml --keep                your own topology; the nodes stay afterwards
-  laila lab recheck lab-runs/RUN                  judge a run's history again
-  laila lab judge history.edn --as cas            judge a history of Jepsen or Porcupine
-  laila lab doctor                                what this machine can and cannot do
-  laila lab up && laila lab status                a lab that stays
-  laila lab fault inject pause@node2              break it by hand; laila lab fault heal heals it
-  laila lab exec node1 -- laila peers             a command beside a node
-  laila lab down
-  laila lab gc                                    remove what killed runs left
+  laila lab check replicated                      check three replicated nodes under faults
+  laila lab check replicated --driver process     use local processes instead of containers
+  laila lab check shared-volume                   check three nodes that share a volume
+  laila lab check replicated --faults kill,partition --time 60
+                                                  alternate two faults for a minute
+  laila lab check mine.toml --keep                check your own topology and keep its nodes running
+  laila lab recheck lab-runs/RUN                  check a saved history again
+  laila lab judge history.edn --as cas            check a Jepsen or Porcupine history
+  laila lab doctor                                show what this machine supports
+  laila lab up && laila lab status                start a persistent lab and list its nodes
+  laila lab fault inject pause@node2              inject a fault; undo it with laila lab fault heal
+  laila lab exec node1 -- laila peers             run a command on a node
+  laila lab down                                  remove the persistent lab
+  laila lab gc                                    clean up after killed runs
 
 exit codes: 0 ok, 1 a check failed, 2 unknown or error
 """,
@@ -74,6 +74,11 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
   laila lab check mine.toml --faults all --time 300 --duration 20
   laila lab check mine.toml --faults isolate@leader:until=new-leader,kill@replica:for=30
   laila lab check mine.toml --workloads transactions:isolation=snapshot-isolation,bank --clients 3
+
+Any of --faults, --duration, --settle, --time, --workloads and --clients runs a single trial instead of the
+topology's standard check.
+
+exit codes: 0 ok, 1 a check failed, 2 unknown or error
 """,
     "up": "  laila lab up\n  laila lab up shared-volume --driver process --json",
     "status": "  laila lab status\n  laila lab status RUN --json",
@@ -82,10 +87,10 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
     "exec": "  laila lab exec node1 -- laila peers\n  laila lab exec --json node1 -- laila health",
     "gc": "  laila lab gc\n  laila lab gc --all --json",
     "fault": """\
-  laila lab fault list                               what can be broken, and what this machine cannot do
-  laila lab fault inject partition@node1/node2.node3  until it is healed
-  laila lab fault inject latency:ms=300@node2 --for 30
-  laila lab fault heal                               all that is broken
+  laila lab fault list                                  list the faults and whether they are supported
+  laila lab fault inject partition@node1/node2.node3    cut off node1 until the fault is healed
+  laila lab fault inject latency:ms=300@node2 --for 30  delay the traffic of node2 for 30 seconds
+  laila lab fault heal                                  heal all active faults
 """,
     "recheck": "  laila lab recheck lab-runs/RUN\n  laila lab recheck lab-runs/RUN --write --json",
     "judge": """\
@@ -99,10 +104,10 @@ exit codes: 0 ok, 1 illegal, 2 unknown or error
     "report": "  laila lab report lab-runs/RUN\n  laila lab report lab-runs/RUN --out report.html",
     "doctor": """\
   laila lab doctor
-  laila lab doctor mine.toml          the same for your own topology, its hosts and its compose file
+  laila lab doctor mine.toml          examine your own topology, with its hosts and compose file
   laila lab doctor --json
 
-exit codes: 0 a driver can have these nodes here, 2 none can
+exit codes: 0 at least one driver can run the topology, 2 none can
 """,
     "client": '  echo \'{"op": "peers"}\' | laila lab client',
     "worker": '  echo \'{"op": "names", "path": "."}\' | laila lab worker --volume /mnt/shared',
@@ -118,85 +123,94 @@ def _near(variable: str, otherwise: str) -> str:
 
 _OWN, _STATUS = _near("LAILA_LISTEN", "127.0.0.1:7400"), _near("LAILA_STATUS", "127.0.0.1:7480")
 _SECRET = os.environ.get("LAILA_SECRET_FILE", "/run/secrets/laila_secret")
-_RUN = option("--run RUN", "which lab (default: the only one)", dest="run_id")
-_WHICH = option("[RUN]", "which lab (default: the only one)", dest="run_id")
-_FOLDER = option("FOLDER", "the folder of a run")
+_RUN = option("--run RUN", "id of the lab (default: the only persistent lab)", dest="run_id")
+_RUN_ARGUMENT = option("[RUN]", "id of the lab (default: the only persistent lab)", dest="run_id")
+_DIRECTORY = option("DIRECTORY", "output directory of a run, such as lab-runs/RUN")
 _TOPOLOGY = (
-    option("[TOPOLOGY]=replicated", "replicated, shared-volume, or a .toml file"),
-    option("--driver DRIVER=auto", "auto (default), docker, process, compose, ssh, kubernetes"),
-    option("--context NAME", "which cluster of the kubeconfig (default: the present one)"),
-    option("--storage-class NAME", "the storage class for the nodes' state (default: the cluster's default)"),
-    option("--shared-class NAME", "the cluster's storage class with ReadWriteMany, for shared volumes"),
+    option("[TOPOLOGY]=replicated", "replicated (default), shared-volume, or a .toml file"),
+    option(
+        "--driver DRIVER=auto",
+        "how to run the nodes: auto (default), docker, process, compose, ssh or kubernetes",
+    ),
+    option("--context NAME", "kubeconfig context (default: the current context)"),
+    option("--storage-class NAME", "storage class for node state (default: the cluster's default class)"),
+    option("--shared-class NAME", "ReadWriteMany storage class for shared volumes"),
     option(
         "--volume KIND",
-        "the volume of shared-volume: docker (default, one file system of this machine), glusterfs, "
-        "glusterfs-default, sshfs, s3fs",
+        "volume type for shared-volume: docker (default, a local file system), glusterfs, glusterfs-default, "
+        "sshfs or s3fs",
     ),
-    option("--nodes N", "how many (default: 3)"),
-    option("--image NAME", "the node image for containers (default: laila-node:dev)"),
+    option("--nodes N", "number of nodes (default: 3)"),
+    option("--image NAME", "container image of the nodes (default: laila-node:dev)"),
 )
 OPTIONS: Mapping[str, Sequence[Option]] = {
     "check": [
         *_TOPOLOGY,
         option(
             "--faults FAULTS",
-            "a trial with these faults alone: KIND[:OPTION=VALUE][@NODE or ROLE][:for=SECONDS], `,` one after "
-            "another, `+` at once; `all` that can be done here, or `none` (laila lab fault list shows them)",
+            "faults to inject, each as KIND[:OPTION=VALUE][@NODE or ROLE][:for=SECONDS]; `,` runs them in "
+            "sequence and `+` together; or `all` supported faults, or `none` (see laila lab fault list)",
         ),
-        option("--duration SECONDS", "of each fault without for= (default: as the topology says)"),
-        option("--settle SECONDS", "of work after the last fault; then every node must run (default: 5)"),
-        option("--time SECONDS", "a trial for at least that long; the faults begin again"),
+        option(
+            "--duration SECONDS", "duration of each fault that has no for= (default: set by the topology)"
+        ),
+        option(
+            "--settle SECONDS",
+            "how long clients keep working after the last fault; all nodes must then be running (default: 5)",
+        ),
+        option("--time SECONDS", "minimum duration of the trial; the faults repeat until it has passed"),
         option(
             "--workloads NAMES",
-            "a trial with these, by commas, each as NAME[:OPTION=VALUE] (default: all that the topology offers)",
+            "comma-separated workloads, each as NAME[:OPTION=VALUE] (default: all that the topology supports)",
         ),
-        option("--clients N", "a trial with so many of each workload beside each node (default: 1)"),
-        option("--out DIR=lab-runs", "where the run's folder goes (default: lab-runs)"),
-        option("--keep", "leave the nodes running afterwards; end them with `lab down`"),
-        option("--fail-fast", "skip the remaining steps after the first one that failed"),
-        option("--seed N", "repeat the choices of an earlier run"),
+        option("--clients N", "number of clients per workload and node (default: 1)"),
+        option("--out DIR=lab-runs", "parent directory for the run's report and logs (default: lab-runs)"),
+        option("--keep", "keep the nodes running afterwards; remove them with `laila lab down`"),
+        option("--fail-fast", "skip the remaining steps after the first failure"),
+        option("--seed N", "random seed, to reproduce an earlier run (default: random)"),
     ],
     "up": _TOPOLOGY,
-    "status": [_WHICH],
-    "down": [_WHICH],
-    "logs": [option("NODE", ""), _RUN],
+    "status": [_RUN_ARGUMENT],
+    "down": [_RUN_ARGUMENT],
+    "logs": [option("NODE", "name of the node"), _RUN],
     "exec": [
         _RUN,
-        option("--timeout SECONDS=60", ""),
-        option("NODE", ""),
-        option("ARGV", "for example: -- laila peers", nargs=argparse.REMAINDER, metavar="-- COMMAND"),
+        option("--timeout SECONDS=60", "how long to wait for the command (default: 60)"),
+        option("NODE", "name of the node"),
+        option("ARGV", "the command and its arguments", nargs=argparse.REMAINDER, metavar="-- COMMAND"),
     ],
-    "gc": [option("--all", "also labs that were meant to stay", dest="everything")],
+    "gc": [option("--all", "also remove persistent labs", dest="everything")],
     "fault inject": [
-        option("FAULT", "KIND[:OPTION=VALUE][@NODE]"),
-        option("--for SECONDS", "heal it by itself after that time", dest="seconds"),
-        option("--seed N", "for nodes that are not named"),
+        option("FAULT", "the fault, as KIND[:OPTION=VALUE][@NODE]"),
+        option("--for SECONDS", "heal the fault automatically after this time", dest="seconds"),
+        option("--seed N", "random seed for choosing nodes when the fault names none"),
         _RUN,
     ],
     "fault heal": [
-        option("[ID...]", "which (default: all)", dest="ids"),
-        option("--after SECONDS=0", "wait so long first"),
+        option("[ID...]", "ids of the faults to heal (default: all)", dest="ids"),
+        option("--after SECONDS=0", "wait this long before healing"),
         _RUN,
     ],
     "fault list": [_RUN],
-    "recheck": [_FOLDER, option("--write", "write the new verdicts into report and junit.xml")],
+    "recheck": [_DIRECTORY, option("--write", "update report.html and junit.xml with the new verdicts")],
     "judge": [
-        option("FILE", "laila's JSON lines, Jepsen's EDN, or log lines as in Porcupine's tests"),
+        option("FILE", "the history: laila's JSON lines, Jepsen's EDN, or Porcupine's test log format"),
         option(
             "--as MODEL",
-            "register, cas, set, or append (transactions over lists)",
+            "the model to check against: register, cas, set, or append (transactions on lists)",
             dest="model",
             required=True,
         ),
-        option("--initial VALUE=nil", "the value of each register at the beginning, in EDN (default: nil)"),
+        option("--initial VALUE=nil", "initial value of each register, in EDN (default: nil)"),
         option(
             "--isolation LEVEL",
-            "for append: read-committed, snapshot-isolation, serializable (default), strict-serializable",
+            "isolation level for append: read-committed, snapshot-isolation, serializable (default) or "
+            "strict-serializable",
         ),
-        option("--search SECONDS=20", "the most processor time for the search of one key (default: 20)"),
+        option("--search SECONDS=20", "CPU time limit for the search on each key (default: 20)"),
     ],
-    "report": [_FOLDER, option("--out FILE", "where to (default: report.html in the folder)")],
-    "doctor": [option("[TOPOLOGY]", "a .toml file, or a shipped topology")],
+    "report": [_DIRECTORY, option("--out FILE", "output file (default: DIRECTORY/report.html)")],
+    "doctor": [option("[TOPOLOGY]", "a .toml file or a built-in topology (default: replicated)")],
     "client": [
         option(f"--connect HOST:PORT={_OWN}", "the node (default: %(default)s)"),
         option(f"--status HOST:PORT={_STATUS}", "its status port (default: %(default)s)"),
@@ -211,36 +225,36 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
 }
 
 
-def _command(words: str) -> Command:
-    """The command `laila lab WORDS`, from the tables above."""
-    run, summary = COMMANDS[words]
-    within, _, name = words.rpartition(" ")
+def _command(path: str) -> Command:
+    """Build the command `laila lab PATH` from the tables above."""
+    run, summary = COMMANDS[path]
+    parent, _, name = path.rpartition(" ")
     description = summary[0].upper() + summary[1:] + "."
-    examples = "examples:\n" + (EXAMPLES.get(words) or EXAMPLES[within])
+    examples = "examples:\n" + (EXAMPLES.get(path) or EXAMPLES[parent])
     if not run:
-        actions = [_command(one) for one in COMMANDS if one.startswith(f"{words} ")]
+        actions = [_command(one) for one in COMMANDS if one.startswith(f"{path} ")]
         return group(name, description, examples, actions, summary)
-    as_json = "one JSON object on stdout" if "." in run else ""  # programs beside nodes speak JSON anyway
-    declare = command(description, examples, *OPTIONS[words], name=name, summary=summary, json=as_json)
+    as_json = "print the result as JSON" if "." in run else ""  # programs beside nodes speak JSON anyway
+    declare = command(description, examples, *OPTIONS[path], name=name, summary=summary, json=as_json)
     return declare(guarded(run))
 
 
 def guarded(run: str) -> Run:
-    """The function `module.function`. Errors of the lab exit with 2. Exit code 1 means that a check failed."""
+    """Return a function that imports and calls `module.function`, and turns laila's errors into exit code 2."""
 
     def guarded(options: argparse.Namespace) -> int:
         if isinstance(sys.stdout, io.TextIOWrapper):
-            sys.stdout.reconfigure(errors="backslashreplace")  # a client's texts may have lone surrogates
+            sys.stdout.reconfigure(errors="backslashreplace")  # client output may contain lone surrogates
         module, _, function = run.rpartition(".")
         try:
             return int(getattr(import_module(f"{__name__}.{module}".strip(".")), function)(options) or 0)
         except LailaError as error:
             if getattr(options, "json", False):
-                said = {"kind": type(error).__name__, "message": str(error)}
-                print(json.dumps({"verdict": "unknown", "error": said}))
+                details = {"kind": type(error).__name__, "message": str(error)}
+                print(json.dumps({"verdict": "unknown", "error": details}))
             print(f"laila lab: {' '.join(str(error).split())}", file=sys.stderr)
         except KeyboardInterrupt:
-            print("laila lab: interrupted; all that it made is removed", file=sys.stderr)
+            print("laila lab: interrupted; cleaned up", file=sys.stderr)
         return 2
 
     return guarded
@@ -248,9 +262,9 @@ def guarded(run: str) -> Run:
 
 GROUP = group(
     "lab",
-    "Start real nodes, run operations and faults on them, and judge the results.",
+    "Start real nodes, inject faults while clients use them, and check the results.",
     "examples:\n" + EXAMPLES["lab"],
-    [_command(words) for words in COMMANDS if " " not in words],
+    [_command(path) for path in COMMANDS if " " not in path],
 )
 
 

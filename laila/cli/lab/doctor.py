@@ -1,4 +1,4 @@
-"""`laila lab doctor`: which parts of the lab work on this machine, with reasons and remedies. Starts nothing."""
+"""`laila lab doctor`: report which parts of the lab work on this machine, and how to fix the rest. Starts nothing."""
 
 from __future__ import annotations
 
@@ -23,24 +23,24 @@ from laila.lab.topology import Topology, replicated
 
 PROGRAMS: Mapping[str, str] = {
     "nsenter": "entering a container's namespaces (Debian: util-linux)",
-    "iptables": "faults of the network in containers and on hosts (Debian: iptables)",
-    "losetup": "disks that can be full or lose power (Debian: mount)",
-    "mkfs.ext4": "disks that can be full or lose power (Debian: e2fsprogs)",
-    "cc": "clocks that jump (Debian: gcc and libc6-dev)",
+    "iptables": "network faults in containers and on hosts (Debian: iptables)",
+    "losetup": "disk-full and power-loss faults (Debian: mount)",
+    "mkfs.ext4": "disk-full and power-loss faults (Debian: e2fsprogs)",
+    "cc": "clock faults (Debian: gcc and libc6-dev)",
 }
 MODULES: Mapping[str, tuple[str, str]] = {
-    "docker": ("the drivers docker and compose", "lab"),
-    "paramiko": ("the driver ssh", "lab"),
-    "kubernetes": ("the driver kubernetes", "kubernetes"),
+    "docker": ("the docker and compose drivers", "lab"),
+    "paramiko": ("the ssh driver", "lab"),
+    "kubernetes": ("the kubernetes driver", "kubernetes"),
     "rich": ("live progress", "lab"),
     "pytest": ("the pytest plugin laila.testing", "test"),
 }
-"""The purpose of each package, and the extra that has it."""
+"""The purpose of each package, and the extra that installs it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """The result for one thing that was examined. `remedy` says what to do when it is missing."""
+    """The result of one examination. `remedy` says what to do if it failed."""
 
     about: str
     what: str
@@ -67,12 +67,10 @@ def doctor(options: argparse.Namespace) -> int:
 
 
 def _machine() -> Iterator[Diagnosis]:
-    lacking = (
-        "the process driver and faults of disks, mounts and clocks need Linux (docs/library/platforms.md)"
-    )
-    yield Diagnosis("machine", "system", platform.system() == "Linux", platform.platform(), lacking)
+    missing = "the process driver and disk, mount and clock faults require Linux (docs/library/platforms.md)"
+    yield Diagnosis("machine", "system", platform.system() == "Linux", platform.platform(), missing)
     root = os.geteuid() == 0
-    if not IS_MACOS:  # there root can do no more for the lab than any user
+    if not IS_MACOS:  # on macOS, root enables nothing more
         yield Diagnosis(
             "machine",
             "root",
@@ -92,9 +90,9 @@ def _tools() -> Iterator[Diagnosis]:
         found = shutil.which(program, path=path)
         yield Diagnosis("program", program, found is not None, found or "absent", f"needed for {purpose}")
     for module, (purpose, extra) in MODULES.items():
-        there = util.find_spec(module) is not None
+        installed = util.find_spec(module) is not None
         remedy = f"needed for {purpose}: pip install 'laila-kit[{extra}]'"
-        yield Diagnosis("package", module, there, "installed" if there else "absent", remedy)
+        yield Diagnosis("package", module, installed, "installed" if installed else "absent", remedy)
 
 
 def _drivers(shape: Topology) -> Iterator[Diagnosis]:
@@ -105,11 +103,11 @@ def _drivers(shape: Topology) -> Iterator[Diagnosis]:
         try:
             if name == "ssh" and not any(node.host for node in shape.nodes):
                 connection.library()  # raises LabError when the driver's package is missing
-                remedy = "ask again with a topology that names hosts: laila lab doctor mine.toml"
+                remedy = "pass a topology that names hosts: laila lab doctor mine.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
             if name == "compose" and not (shape.compose or shape.attach or SHIPPED_FILES.is_dir()):
-                remedy = "ask again with a topology that names your compose file: laila lab doctor app.toml"
+                remedy = "pass a topology that names your compose file: laila lab doctor app.toml"
                 yield Diagnosis("driver", name, None, text, remedy)
                 continue
             drivers.choose(name, shape)
@@ -146,8 +144,8 @@ def _lines(findings: Sequence[Diagnosis]) -> Iterator[str]:
         yield "\n" + table(["fault", *by_driver], rows)
     for driver, found in by_driver.items():
         for why in dict.fromkeys(one.detail for one in found.values() if not one.fine):
-            lacking = [kind for kind, one in found.items() if not one.fine and one.detail == why]
-            yield f"{driver}, {', '.join(lacking)}: {why}"
+            missing = [kind for kind, one in found.items() if not one.fine and one.detail == why]
+            yield f"{driver}, {', '.join(missing)}: {why}"
 
 
 def _mark(fine: bool | None) -> str:

@@ -139,7 +139,7 @@ class ProgramClient(Client):
         outcome = self.client.call(invocation.op, timeout=timeout, **words)
         told = answer(invocation, outcome)
         if outcome.error in DEAD or told.lie:
-            told = replace(told, died=f"{outcome.message or told.lie}{self.client.complaints()}")
+            told = replace(told, died=f"{outcome.message or told.lie}{self.client.last_stderr()}")
         return told
 
     @property

@@ -1,8 +1,8 @@
-"""Clients that cannot work: a trial ends after a second, and does not wait a minute for their first operation.
+"""Detect broken clients, so that a trial fails within a second instead of waiting a minute for their first operation.
 
-A step is the start of a client, or one kind of operation of a workload. It has a defect when it has never succeeded,
-and fails again and again in a way that no state of the system explains: the program does not start, its answer is
-invalid, or its code raises an error such as AttributeError.
+An action is either starting a client or one kind of operation of a workload. It has a defect if it has never succeeded
+and keeps failing in a way that no state of the system explains: the program does not start, its reply is invalid, or
+its code raises an error such as AttributeError.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from dataclasses import dataclass, field
 from laila.errors import LabError
 
 GRACE = 1.0
-"""Seconds from the first failure of a step in which it may still succeed."""
+"""Seconds after its first failure during which an action may still succeed."""
 TRIES = 3
-"""The failures that are needed, however long they take."""
+"""The minimum number of failures that count as a defect."""
 
-Step = tuple[str, str]
-"""A workload and a kind of operation, or the name of a client and an empty text for its start."""
+Action = tuple[str, str]
+"""A workload and a kind of operation, or a client's name and an empty string for its start."""
 
 
 @dataclass(slots=True)
@@ -31,27 +31,27 @@ class _Failures:
 
 @dataclass(slots=True)
 class Defects:
-    """The steps that have only failed so far. All clients of a trial share it. Thread-safe."""
+    """The actions that have only failed so far. Shared by all clients of a trial; thread-safe."""
 
-    _worked: set[Step] = field(default_factory=set)
-    _failing: dict[Step, _Failures] = field(default_factory=dict)
+    _worked: set[Action] = field(default_factory=set)
+    _failing: dict[Action, _Failures] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def worked(self, step: Step) -> None:
-        """Record a success. Later failures of this step may come from faults."""
-        if step not in self._worked:
+    def worked(self, action: Action) -> None:
+        """Record a success. Later failures of this action may be caused by faults."""
+        if action not in self._worked:
             with self._lock:
-                self._worked.add(step)
-                self._failing.pop(step, None)
+                self._worked.add(action)
+                self._failing.pop(action, None)
 
-    def failed(self, step: Step, text: str) -> None:
+    def failed(self, action: Action, text: str) -> None:
         """Record a failure that the client itself caused."""
         with self._lock:
-            if step not in self._worked:
-                self._failing.setdefault(step, _Failures(text, time.monotonic())).count += 1
+            if action not in self._worked:
+                self._failing.setdefault(action, _Failures(text, time.monotonic())).count += 1
 
     def check(self, wait: bool = True) -> None:
-        """Raise LabError when a step has a defect. `wait`: until the GRACE of every failing step is over."""
+        """Raise LabError if an action has a defect. With `wait`, first let every grace period run out."""
         while True:
             with self._lock:
                 failing = list(self._failing.values())

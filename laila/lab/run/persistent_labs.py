@@ -15,7 +15,7 @@ from laila.lab.drivers.base import ALIVE, Driver, NodeState
 from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import at_once
 from laila.lab.process_id import ProcessId
-from laila.lab.signals import undisturbed
+from laila.lab.signals import uninterruptible
 from laila.lab.topology import replicated
 from laila.node.settings import ListenAddress
 
@@ -27,7 +27,7 @@ def find(run_id: str | None) -> run_registry.Run:
     """The lab with this id, or the only standing one. Raises BadConfig that lists the standing labs."""
     if run_id is not None:
         return run_registry.load(run_id)
-    standing = [run for run in run_registry.runs() if run.state == "standing"]
+    standing = [run for run in run_registry.runs() if run.state == "persistent"]
     if len(standing) == 1:
         return standing[0]
     if not standing:
@@ -44,7 +44,7 @@ def attached(run: run_registry.Run) -> closing[Driver]:
 
 def down(run: run_registry.Run) -> None:
     """End a lab. Raises LabError with a list of what could not be removed."""
-    with attached(run) as driver, undisturbed():
+    with attached(run) as driver, uninterruptible():
         if left := healing.end(driver):
             raise LabError(f"could not remove {', '.join(left)}; try again")
 
@@ -113,7 +113,7 @@ def collect(*, everything: bool = False) -> list[Collected]:
     for run in run_registry.runs():
         alive = not job_ended[run.run_id] if run.run_id in job_ended else run.controller.alive
         gone = abandoned(run) or (everything and not (run.state == "working" and alive))
-        if gone or run.state == "standing":
+        if gone or run.state == "persistent":
             done += _collected(run, gone)
     orphans = {run.run_id for run in found if abandoned(run) and (run.mode == "check" or everything)}
     orphans -= {run.run_id for run in run_registry.runs()} | {one.run_id for one in done}

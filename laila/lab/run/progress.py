@@ -1,7 +1,4 @@
-"""Progress of a check: a live table on a terminal, plain lines everywhere else.
-
-All displays have the same methods, so a check does not depend on the kind of display. Everything goes to one stream.
-"""
+"""Progress displays for a run: a live table on a terminal, plain lines everywhere else."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ _STYLES = {
 
 @dataclass(slots=True)
 class Row:
-    """One step as shown."""
+    """The displayed state of one step."""
 
     title: str
     state: str = "waiting"
@@ -32,14 +29,14 @@ class Row:
 
 
 class ProgressDisplay:
-    """The steps by key, in order. This display shows nothing."""
+    """Tracks the steps of a run by key. This base class displays nothing."""
 
     def __init__(self) -> None:
         self.rows: dict[str, Row] = {}
         self._running = Row("")
 
     def plan(self, steps: dict[str, str]) -> None:
-        """All steps, key to title, before the first begins."""
+        """Announce all steps, as a mapping from key to title, before the first one begins."""
         self.rows = {key: Row(title) for key, title in steps.items()}
 
     def begin(self, key: str) -> None:
@@ -47,7 +44,7 @@ class ProgressDisplay:
         self._running.state, self._running.began = "working", time.monotonic()
 
     def tell(self, detail: str) -> None:
-        """Set a detail of the step that runs. Only a live display shows it."""
+        """Set the status of the running step. Only a live display shows it."""
         self._running.detail = detail
 
     def end(self, key: str, state: str, detail: str) -> None:
@@ -59,11 +56,11 @@ class ProgressDisplay:
         """Print a line outside the table."""
 
     def close(self) -> None:
-        """End the display."""
+        """Stop the display."""
 
 
 class LineProgress(ProgressDisplay):
-    """One line when a step ends: for CI, files and pipes."""
+    """Prints one line when a step ends. For CI, files and pipes."""
 
     def __init__(self, stream: IO[str]) -> None:
         super().__init__()
@@ -104,7 +101,7 @@ class Live(ProgressDisplay):
         table.add_column("", width=1)
         table.add_column("step", no_wrap=True)
         table.add_column("time", justify="right", width=8)
-        table.add_column("what was seen", overflow="fold")
+        table.add_column("result", overflow="fold")
         for row in self.rows.values():
             seconds = time.monotonic() - row.began if row.state == "working" else row.seconds
             style = _STYLES.get(row.state, "dim")
@@ -114,7 +111,7 @@ class Live(ProgressDisplay):
 
 
 def for_stream(stream: IO[str], title: str) -> ProgressDisplay:
-    """The display for this stream: live on a terminal outside CI if rich is installed, else lines."""
+    """Return a live display if the stream is a terminal outside CI and rich is installed, otherwise a line display."""
     if stream.isatty() and not os.environ.get("CI"):
         try:
             return Live(stream, title)

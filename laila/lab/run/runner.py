@@ -32,7 +32,7 @@ from laila.lab.run import trial_steps as trials
 from laila.lab.run.plan import CheckPlan, starting_steps
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.steps import CheckContext, CheckFailed, Step, Thresholds, Unsupported
-from laila.lab.signals import interruptible, undisturbed
+from laila.lab.signals import interruptible, uninterruptible
 from laila.lab.topology import Topology
 
 SHOWN = 8
@@ -184,7 +184,7 @@ class _Work:
                 unused.pop_all()
                 self._steps(prepare)
             finally:
-                with undisturbed():
+                with uninterruptible():
                     self._one(remove)
         except KeyboardInterrupt as interrupt:
             why = f"interrupted{f' by {interrupt}' if str(interrupt) else ''}"
@@ -247,7 +247,7 @@ class _Work:
                 run_folder.save_logs(self.folder, self.driver)
             needed = "start" if self.folder is not None else self.plan.steps[-1].key
             if self.order.keep and any((one.key, one.state) == (needed, "ok") for one in self.results):
-                self.driver.run = run_registry.stand(self.driver.run)
+                self.driver.run = run_registry.make_persistent(self.driver.run)
                 return f"kept, as asked; end it with: laila lab down {self.driver.run.run_id}"
             self.left = healing.end(self.driver)
         except (LailaError, OSError) as error:

@@ -34,10 +34,10 @@ def test_a_trial_of_nothing_is_refused(
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("inject", "pause", "--for", "nan"), "--for takes seconds above 0, not nan"),
-        (("heal", "--after", "nan"), "--after takes seconds from 0 to 86400, not nan"),
-        (("heal", "--after", "inf"), "--after takes seconds from 0 to 86400, not inf"),
-        (("heal", "--after=-1"), "--after takes seconds from 0 to 86400, not -1"),
+        (("inject", "pause", "--for", "nan"), "--for must be greater than 0, not nan"),
+        (("heal", "--after", "nan"), "--after must be between 0 and 86400 seconds, not nan"),
+        (("heal", "--after", "inf"), "--after must be between 0 and 86400 seconds, not inf"),
+        (("heal", "--after=-1"), "--after must be between 0 and 86400 seconds, not -1"),
     ],
 )
 def test_times_that_are_none_are_refused(

@@ -350,8 +350,8 @@ def test_doctor_of_a_topology_that_is_not_there() -> None:
 
 
 @pytest.fixture(scope="module")
-def standing_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    home = tmp_path_factory.mktemp("standing")
+def persistent_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    home = tmp_path_factory.mktemp("persistent")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LAILA_LAB_HOME", str(home))
         up = typed("up", *PROCESS, "--json")
@@ -366,9 +366,9 @@ def standing_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 @pytest.fixture
-def standing(standing_home: Path, lab_home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def persistent(persistent_home: Path, lab_home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A lab of plain processes that stays, with nothing broken before and after."""
-    monkeypatch.setenv("LAILA_LAB_HOME", str(standing_home))
+    monkeypatch.setenv("LAILA_LAB_HOME", str(persistent_home))
     assert broken() == []
     yield
     assert lab("fault", "heal").returncode == 0
@@ -376,7 +376,7 @@ def standing(standing_home: Path, lab_home: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def broken() -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = told(lab("fault", "list", "--json"))["broken"]
+    found: list[dict[str, Any]] = told(lab("fault", "list", "--json"))["active"]
     return found
 
 
@@ -387,25 +387,25 @@ def state_of(node: str) -> str:
 def test_faults_are_listed_without_a_lab() -> None:
     done, listed = lab("fault", "list"), told(lab("fault", "list", "--json"))
     assert done.returncode == 0
-    assert "No lab stands here (laila lab up)" in done.stderr
+    assert "No persistent lab is running (laila lab up)" in done.stderr
     assert [one["kind"] for one in listed["kinds"]] == list(faults.KINDS)
-    assert {one["hindrance"] for one in listed["kinds"]} == {None}
+    assert {one["unsupported_reason"] for one in listed["kinds"]} == {None}
     assert all(line.split()[0] in done.stdout for line in faults.KINDS)
-    assert (listed["run_id"], listed["broken"]) == (None, [])
+    assert (listed["run_id"], listed["active"]) == (None, [])
 
 
-@pytest.mark.usefixtures("standing")
+@pytest.mark.usefixtures("persistent")
 def test_with_a_lab_the_list_says_what_cannot_be_done_on_it() -> None:
     listed = {one["kind"]: one for one in told(lab("fault", "list", "--json"))["kinds"]}
-    assert listed["pause"]["hindrance"] == ""
-    assert NO_PACKETS in listed["loss"]["hindrance"]
+    assert listed["pause"]["unsupported_reason"] == ""
+    assert NO_PACKETS in listed["loss"]["unsupported_reason"]
     assert listed["latency"]["options"]["ms"].endswith("(default 100.0 ms)")
     rows = {line.split()[0]: line for line in lab("fault", "list").stdout.splitlines() if line.strip()}
     assert rows["pause"].rstrip().endswith("yes")
     assert NO_PACKETS in rows["loss"]
 
 
-@pytest.mark.usefixtures("standing")
+@pytest.mark.usefixtures("persistent")
 def test_a_fault_by_hand_bites_until_it_is_healed() -> None:
     done = lab("fault", "inject", "pause@node2", "--json")
     assert done.returncode == 0, done.stderr
@@ -414,19 +414,19 @@ def test_a_fault_by_hand_bites_until_it_is_healed() -> None:
     assert "node2 is paused" in made["proof"]
     assert state_of("node2") == "paused"
     assert [(one["id"], one["fault"]) for one in broken()] == [(made["id"], "pause@node2")]
-    assert f"broken now: {made['id']} pause@node2 on node2" in lab("fault", "list").stdout
+    assert f"active: {made['id']} pause@node2 on node2" in lab("fault", "list").stdout
     wrong = lab("fault", "heal", "nobody")
     assert wrong.returncode == 2
-    assert f"no fault 'nobody' is in effect; there are {made['id']}" in wrong.stderr
+    assert f"no active fault has the id 'nobody'; active faults: {made['id']}" in wrong.stderr
     assert state_of("node2") == "paused"
     healed = lab("fault", "heal", made["id"])
     assert (healed.returncode, healed.stdout) == (0, "healed: pause@node2\n")
     assert state_of("node2") == "running"
     again = lab("fault", "heal")
-    assert (again.returncode, again.stdout) == (0, "nothing is broken\n")
+    assert (again.returncode, again.stdout) == (0, "no active faults\n")
 
 
-@pytest.mark.usefixtures("standing")
+@pytest.mark.usefixtures("persistent")
 def test_a_fault_by_hand_follows_a_restart_by_another_command() -> None:
     (node,) = told(lab("fault", "inject", "pause", "--json"))["nodes"]
     kill = told(lab("fault", "inject", f"kill@{node}", "--json"))
@@ -435,7 +435,7 @@ def test_a_fault_by_hand_follows_a_restart_by_another_command() -> None:
     assert [(one["fault"], one["restarted"]) for one in broken()] == [("pause", [])]
 
 
-@pytest.mark.usefixtures("standing")
+@pytest.mark.usefixtures("persistent")
 def test_a_fault_for_some_seconds_ends_by_itself() -> None:
     done = lab("fault", "inject", "pause@node3", "--for", "8")
     assert done.returncode == 0, done.stderr
@@ -447,7 +447,7 @@ def test_a_fault_for_some_seconds_ends_by_itself() -> None:
     wait_until(lambda: not broken(), "nothing to be broken")
 
 
-@pytest.mark.usefixtures("standing")
+@pytest.mark.usefixtures("persistent")
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -455,7 +455,7 @@ def test_a_fault_for_some_seconds_ends_by_itself() -> None:
         (["kill@node9"], "there is no node node9; there are node1, node2, node3"),
         (["latency:ms=1e9"], "ms must be 2 to 10000"),
         (["loss"], "loss cannot be done here: "),
-        (["pause@node1", "--for", "0"], "--for takes seconds above 0, not 0"),
+        (["pause@node1", "--for", "0"], "--for must be greater than 0, not 0"),
         (["Kill!"], "is no fault; write KIND, KIND@NODE"),
     ],
 )

@@ -134,10 +134,10 @@ class TestContainers:
             command("inject", fault)
         assert not self.reaches(lab, "a", "b")
         assert not self.reaches(lab, "a", "c")
-        assert "may be gone" not in command("list")
+        assert "may no longer apply" not in command("list")
         lab.driver.kill("a")
         lab.driver.start("a")
-        assert "may be gone, because a restarted" in command("list")
+        assert "may no longer apply, because a restarted" in command("list")
         command("heal")
         wait_until(
             lambda: self.reaches(lab, "a", "b") and self.reaches(lab, "a", "c"), "the links to be healed"

@@ -312,8 +312,8 @@ def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
         ("", ("cas", "--isolation", "serializable"), "--isolation goes with --as append"),
         ("", ("queue",), "--as takes register, cas, set"),
         ("", ("set", "--initial", "0"), "--initial is for registers"),
-        ("", ("cas", "--initial", "[1"), "--initial takes one value"),
-        ("", ("cas", "--search", "nan"), "--search takes seconds above 0"),
+        ("", ("cas", "--initial", "[1"), "--initial must be one EDN value"),
+        ("", ("cas", "--search", "nan"), "--search must be greater than 0"),
     ],
     ids=lambda value: value[-30:] if isinstance(value, str) else "",
 )

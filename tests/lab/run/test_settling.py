@@ -67,7 +67,7 @@ class Nodes:
 @pytest.fixture
 def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
     """Runs a trial in which west dies at the very end of the first `deaths` settling times. Returns their number."""
-    monkeypatch.setattr(exits, "EVERY", 0.05)
+    monkeypatch.setattr(exits, "POLL_INTERVAL", 0.05)
 
     def played(deaths: int, restarts: bool) -> int:
         nodes: Any = Nodes(restarts)

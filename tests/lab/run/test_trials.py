@@ -410,8 +410,8 @@ def test_an_answer_that_is_none_is_unknown_and_told(tmp_path: Path) -> None:
         ("if turn > 30: sys.exit('out of cheese')", r"out of cheese"),
         ("if turn > 30: sys.stderr.write('oh dear\\n'); print('hello')", r"oh dear"),
         ("if turn > 30 and op == 'read': answer['result'] = {'colour': 'red'}", r"'value'"),
-        ("if turn == 30: answer['result'] = 'red'", r"not an answer"),
-        ("if turn == 30: answer['ok'] = 'no'", r"not an answer"),
+        ("if turn == 30: answer['result'] = 'red'", r"malformed answer"),
+        ("if turn == 30: answer['ok'] = 'no'", r"malformed answer"),
         ("if turn == 30: answer = '[' * 200_000; print(answer); continue", r"a line that is no answer"),
         ("answer['clock'] = 5", ""),
         (

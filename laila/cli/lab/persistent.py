@@ -1,6 +1,6 @@
-"""The commands for labs that stay: `status`, `logs`, `exec`, `fault` and `down`; and `gc` for abandoned runs.
+"""The commands for persistent labs (`status`, `logs`, `exec`, `fault`, `down`), and `gc` for abandoned runs.
 
-They are short, and so import neither the checks nor the checkers.
+They should start quickly, so this module imports neither the trials nor the checkers.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def logs(options: argparse.Namespace) -> None:
 def execute(options: argparse.Namespace) -> int:
     argv = options.argv[1:] if options.argv[:1] == ["--"] else options.argv
     if not argv:
-        raise BadConfig("the command is missing; for example: laila lab exec node1 -- laila peers")
+        raise BadConfig("no command given; for example: laila lab exec node1 -- laila peers")
     with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver:
         output = driver.exec(options.node, argv, timeout=options.timeout)
     if options.json:
@@ -90,24 +90,24 @@ def gc(options: argparse.Namespace) -> int:
 def inject(options: argparse.Namespace) -> None:
     spec = FaultSpec.parse(options.fault)
     if options.seconds is not None and not options.seconds > 0:
-        raise BadConfig(f"--for takes seconds above 0, not {options.seconds:g}")
+        raise BadConfig(f"--for must be greater than 0, not {options.seconds:g}")
     if spec.timing.later or spec.timing.until:
         raise BadConfig(
-            f"{spec}: when, delay, until and repeat are for the schedule of `laila lab check --faults`"
+            f"{spec}: when, delay, until and repeat can only be used with `laila lab check --faults`"
         )
     if options.seconds and spec.timing.lasts:
-        raise BadConfig(f"{spec} has a duration already; leave out --for")
+        raise BadConfig(f"{spec} already has a duration; omit --for")
     seconds = options.seconds or spec.timing.lasts or None
     with persistent_labs.attached(persistent_labs.find(options.run_id)) as driver, interruptible():
         seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
         faults.validate_spec(context := _context(driver, seed), spec)
-        with _following(driver):
-            entry, proof = _inject_to_stay(driver, seed, Roles(context).resolved(spec), seconds)
+        with _reapplying_faults(driver):
+            entry, proof = _inject_persistent(driver, seed, Roles(context).resolved(spec), seconds)
     until = (
         f" for {seconds:g} s" if seconds else "; heal it with `laila lab fault heal`" * (spec.kind != HOOK)
     )
-    told = {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "proof": proof}
-    tell(options, told, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
+    output = {"id": entry.id, "fault": entry.spec, "nodes": entry.nodes, "proof": proof}
+    tell(options, output, f"{entry.id}: {entry.spec} on {', '.join(entry.nodes)}{until}\n{proof}")
 
 
 def _context(driver: Driver, seed: int, until: float = 0.0) -> FaultContext:
@@ -116,14 +116,15 @@ def _context(driver: Driver, seed: int, until: float = 0.0) -> FaultContext:
 
 
 @contextmanager
-def _following(driver: Driver, but: Collection[str] = ()) -> Iterator[None]:
-    """Let the faults of earlier commands follow the restarts since then, and those in the block. `but` has the ids of
-    faults that the block heals. Raises LabError when a fault cannot be applied again.
+def _reapplying_faults(driver: Driver, exclude: Collection[str] = ()) -> Iterator[None]:
+    """Reapply the faults of earlier commands to nodes that have restarted since, or that restart inside the block.
+
+    `exclude` lists the ids of faults that the block heals. Raises LabError if a fault cannot be reapplied.
     """
     watch = RestartWatch(driver, driver.topology.names)
     with ExitStack() as stack:
         for entry in fault_journal.open_entries(driver.run):
-            if entry.starts and entry.id not in but:
+            if entry.starts and entry.id not in exclude:
                 fault = faults.make(_context(driver, entry.seed, entry.until), FaultSpec.parse(entry.spec))
                 fault.id, fault.facts = entry.fault_id, entry.facts
                 watch.add(follower := Follower(fault, entry.starts))
@@ -135,7 +136,7 @@ def _following(driver: Driver, but: Collection[str] = ()) -> Iterator[None]:
 
 
 def _hand_over_again(follower: Follower, entry: JournalEntry) -> None:
-    """Let what a follower has applied outlast this command; undo it if the fault was healed meanwhile."""
+    """Make a reapplied fault outlive this command, or undo it if the fault has been healed in the meantime."""
     context = follower.fault.context
     try:
         if follower.gaps and not entry.path.exists():
@@ -146,7 +147,7 @@ def _hand_over_again(follower: Follower, entry: JournalEntry) -> None:
     finally:
         context.close_agents()
     if follower.error is not None:
-        raise LabError(f"{entry.spec} could not be applied again after a restart; heal it: {follower.error}")
+        raise LabError(f"{entry.spec} could not be reapplied after a restart; heal it: {follower.error}")
 
 
 def _detach_agents(context: FaultContext) -> None:
@@ -155,13 +156,13 @@ def _detach_agents(context: FaultContext) -> None:
             agent.must("detach", seconds=max(0.0, context.until - time.time()))
 
 
-def _inject_to_stay(
+def _inject_persistent(
     driver: Driver, seed: int, spec: FaultSpec, seconds: float | None
 ) -> tuple[JournalEntry, str]:
-    """Inject a fault that outlasts this command, until it is healed or its time is over, and prove it.
+    """Inject and prove a fault that outlives this command, until it is healed or expires.
 
-    Returns its journal entry and the proof. Raises FaultHadNoEffect after undoing it, and LabError when it cannot be
-    injected here.
+    Returns its journal entry and the proof. Raises FaultHadNoEffect (after undoing the fault), or LabError if the
+    fault is not supported here.
     """
     lasts = min(seconds or LONGEST, LONGEST)
     context = _context(driver, seed, time.time() + lasts)
@@ -186,10 +187,10 @@ def _inject_to_stay(
 
 
 def _heal_later(context: FaultContext, entry: JournalEntry, seconds: float) -> None:
-    """Start a separate program that heals the fault in time, because not every fault ends by itself."""
-    words = ["lab", "fault", "heal", "--run", context.driver.run.run_id, "--after", f"{seconds:g}", entry.id]
+    """Start a background process that heals the fault after `seconds`; not every fault expires on its own."""
+    argv = ["lab", "fault", "heal", "--run", context.driver.run.run_id, "--after", f"{seconds:g}", entry.id]
     subprocess.Popen(
-        [sys.executable, "-m", "laila.cli.main", *words],
+        [sys.executable, "-m", "laila.cli.main", *argv],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -199,34 +200,36 @@ def _heal_later(context: FaultContext, entry: JournalEntry, seconds: float) -> N
 
 def heal(options: argparse.Namespace) -> None:
     if not 0 <= options.after <= LONGEST:
-        raise BadConfig(f"--after takes seconds from 0 to {LONGEST:g}, not {options.after:g}")
+        raise BadConfig(f"--after must be between 0 and {LONGEST:g} seconds, not {options.after:g}")
     time.sleep(options.after)
     run = persistent_labs.find(options.run_id)
     known = {entry.id: entry for entry in fault_journal.open_entries(run)}
     if unknown := [one for one in options.ids if one not in known]:
-        raise BadConfig(f"no fault {unknown[0]!r} is in effect; there are {', '.join(known) or 'none'}")
-    with persistent_labs.attached(run) as driver, _following(driver, but=options.ids or known):
+        raise BadConfig(
+            f"no active fault has the id {unknown[0]!r}; active faults: {', '.join(known) or 'none'}"
+        )
+    with persistent_labs.attached(run) as driver, _reapplying_faults(driver, exclude=options.ids or known):
         left = healing.heal_all(driver, options.ids or None)
     if left:
         raise LabError(f"could not undo {'; '.join(left)}")
     healed = [known[one].spec for one in options.ids or known]
-    tell(options, {"healed": healed}, "\n".join(f"healed: {one}" for one in healed) or "nothing is broken")
+    tell(options, {"healed": healed}, "\n".join(f"healed: {one}" for one in healed) or "no active faults")
 
 
 def list_faults(options: argparse.Namespace) -> None:
-    """List the kinds of faults; with a lab, also whether it can have them, and those in effect."""
+    """List the kinds of fault. If there is a lab, also show which it supports and which are active."""
     run = None
-    if options.run_id or sum(one.state == "standing" for one in run_registry.runs()) == 1:
+    if options.run_id or sum(one.state == "persistent" for one in run_registry.runs()) == 1:
         run = persistent_labs.find(options.run_id)
-    hindrances: dict[str, str] = {}
-    broken: list[dict[str, Any]] = []
+    reasons: dict[str, str] = {}
+    active: list[dict[str, Any]] = []
     if run is not None:
         with persistent_labs.attached(run) as driver:
-            hindrances = {name: fault.hindrance(driver) for name, fault in faults.KINDS.items()}
+            reasons = {name: fault.hindrance(driver) for name, fault in faults.KINDS.items()}
             starts = start_ids(driver, driver.topology.names)
         for entry in fault_journal.open_entries(run):
             seconds = round(entry.until - time.time(), 1) if entry.until else None
-            broken.append(
+            active.append(
                 {
                     "id": entry.id,
                     "fault": entry.spec,
@@ -238,19 +241,19 @@ def list_faults(options: argparse.Namespace) -> None:
     kinds, rows = [], []
     for name, fault in faults.KINDS.items():
         known = {key: f"{one.text} (default {one.default}{one.unit})" for key, one in fault.options.items()}
-        why = hindrances.get(name)
-        kinds.append({"kind": name, "breaks": fault.summary, "options": known, "hindrance": why})
+        why = reasons.get(name)
+        kinds.append({"kind": name, "breaks": fault.summary, "options": known, "unsupported_reason": why})
         rows.append([name, fault.summary, " ".join(known) or "-", "" if run is None else why or "yes"])
-    lines = [table(["fault", "what breaks", "options", "" if run is None else "can be done here"], rows)]
-    for one in broken:
+    lines = [table(["fault", "effect", "options", "" if run is None else "supported"], rows)]
+    for one in active:
         left = f", {one['seconds_left']} s left" if one["seconds_left"] else ""
         if one["restarted"]:
-            left += f"; it may be gone, because {', '.join(one['restarted'])} restarted since the last inject or heal"
-        lines.append(f"broken now: {one['id']} {one['fault']} on {', '.join(one['nodes'])}{left}")
-    told = {"run_id": run.run_id if run else None, "kinds": kinds, "broken": broken}
-    tell(options, told, "\n".join(lines))
+            left += f"; it may no longer apply, because {', '.join(one['restarted'])} restarted since the last inject or heal"
+        lines.append(f"active: {one['id']} {one['fault']} on {', '.join(one['nodes'])}{left}")
+    output = {"run_id": run.run_id if run else None, "kinds": kinds, "active": active}
+    tell(options, output, "\n".join(lines))
     if run is None and not options.json:
         print(
-            "\nNo lab stands here (laila lab up); laila lab doctor says what this machine can do.",
+            "\nNo persistent lab is running (laila lab up); laila lab doctor shows what this machine supports.",
             file=sys.stderr,
         )

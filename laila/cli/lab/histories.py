@@ -1,6 +1,4 @@
-"""The commands that start no node: `recheck` judges the history of a run again, `report` draws its page again, and
-`judge` takes a history file of any tool.
-"""
+"""The commands that work on saved histories and start no nodes: `recheck`, `report` and `judge`."""
 
 from __future__ import annotations
 
@@ -19,20 +17,27 @@ from laila.lab.report import run_folder
 
 
 def recheck(options: argparse.Namespace) -> int:
-    found = rechecking.recheck(options.folder, write=options.write)
+    found = rechecking.recheck(options.directory, write=options.write)
     judged = [one.to_dict() for one in found.judgements]
-    told = {"verdict": found.verdict.value, "same": found.same, "judgements": judged, "causes": found.causes}
-    tell(options, told, found.text)
+    output = {
+        "verdict": found.verdict.value,
+        "same": found.same,
+        "judgements": judged,
+        "causes": found.causes,
+    }
+    tell(options, output, found.text)
     return found.verdict.exit_code
 
 
 def judge(options: argparse.Namespace) -> int:
     if not 0 < options.search < math.inf:
-        raise BadConfig(f"--search takes seconds above 0, not {options.search:g}")
+        raise BadConfig(f"--search must be greater than 0, not {options.search:g}")
     try:
         ((_, initial),) = edn.values(options.initial)
     except ValueError:
-        raise BadConfig(f'--initial takes one value, such as 0 or "a", not {options.initial!r}') from None
+        raise BadConfig(
+            f'--initial must be one EDN value, such as 0 or "a", not {options.initial!r}'
+        ) from None
     found = judge_file(
         options.file, options.model, JudgeOptions(initial, Bounds(options.search), options.isolation or "")
     )
@@ -42,9 +47,9 @@ def judge(options: argparse.Namespace) -> int:
 
 
 def report(options: argparse.Namespace) -> None:
-    out = Path(options.out) if options.out else Path(options.folder, run_folder.REPORT)
+    out = Path(options.out) if options.out else Path(options.directory, run_folder.REPORT)
     try:
-        out.write_text(page.from_folder(options.folder), encoding="utf-8")
+        out.write_text(page.from_folder(options.directory), encoding="utf-8")
     except OSError as error:
         raise BadConfig(f"cannot write {out}: {error.strerror}; choose another with --out") from error
     tell(options, {"report": str(out)}, f"report: {out}")
