@@ -21,7 +21,7 @@ from laila.lab.report import run_folder
 from laila.lab.report.result import StepResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, environment
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.client import Client, ObjectClient, raised
+from laila.lab.run.client import Client, ObjectClient, describe_error
 from laila.lab.run.client_programs import chosen
 from laila.lab.run.plan import for_faults, starting_steps
 from laila.lab.run.progress import ProgressDisplay
@@ -248,7 +248,7 @@ class Lab:
             order = replace(order, faults=self.topology.faults or "none")
         order = replace(self._with_functions(order), during=during and partial(_keeping, errors, during))
         for turn in order.schedule() or ():
-            self.manual.need(turn)
+            self.manual.validate(turn)
         self._count += 1
         subjects, made = self._workloads(names, client)
         folder = run_folder.make(self.out, f"{self.name or self.driver.run.run_id}-{self._count}")
@@ -299,7 +299,7 @@ class Lab:
         try:
             return ObjectClient(factory(self.nodes[client_id.node]))
         except Exception as error:  # whatever the user's class raises
-            raise LabError(f"no client of {client_id.node}: {raised(error)}") from error
+            raise LabError(f"no client of {client_id.node}: {describe_error(error)}") from error
 
     def _played(self, trial: Step, folder: Path) -> TrialResult:
         with History(folder / HISTORY) as history, closing(self._check_context(history)) as context:

@@ -1,4 +1,4 @@
-"""The faults and actions of a test itself. They stand in the lab's history, and in that of a running trial."""
+"""Faults and node actions that a test performs itself, recorded in the lab's history and in a running trial's."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from laila.lab.history.record import History
 from laila.lab.report.run_folder import HISTORY
 from laila.lab.run.trial import Trial
 
-_OF_TRIAL = (
+_TRIAL_CALLBACKS = (
     "wait_ready",
     "close_clients",
     "before_kill",
@@ -28,16 +28,16 @@ _OF_TRIAL = (
     "unaffected_volumes",
     "idle",
 )
-"""The fields of `FaultContext` by which faults work with the clients of a trial."""
+"""The fields of `FaultContext` through which faults interact with the clients of a trial."""
 
 
 class ManualActions:
-    """The actions of one test. `ready` waits until a node that was started works."""
+    """The manual actions of one test. `ready` waits until a node that was started is working."""
 
     def __init__(self, driver: Driver, seed: int, ready: Callable[[str], None]) -> None:
         self.driver = driver
         self.history = History(driver.run.path / HISTORY)
-        """It is copied to the evidence only if the test fails."""
+        """Copied to the output directory only if the test fails."""
         self.injected: list[ScheduledFault] = []
         self._stopped: dict[str, FaultRecord] = {}
         """The nodes that the test has killed or paused."""
@@ -49,7 +49,7 @@ class ManualActions:
         self.history.event(what, text[:300], node=node, at=at)
 
     def close(self) -> None:
-        """End the fault agents, and close the history."""
+        """Stop the fault agents and close the history."""
         self.context.close_agents()
         self.history.close()
 
@@ -57,21 +57,21 @@ class ManualActions:
 
     @property
     def lasting(self) -> list[FaultRecord]:
-        """The faults that are not healed."""
+        """The faults that have not been healed."""
         return [one for one in (*self.injected, *self._stopped.values()) if not one.healed]
 
     def idle(self) -> set[str]:
-        """The nodes that the test has ended or paused now."""
+        """Return the nodes that the test currently keeps stopped or paused."""
         return {node for record in self.lasting for node in record.idle}
 
     @contextmanager
     def during(self, trial: Trial) -> Iterator[None]:
-        """Tell a trial of the faults that last, and of those that begin in the block."""
+        """Report the active faults, and those injected inside the block, to a trial."""
         for record in self.lasting:
             trial.fault_injected(record)
-        before = {name: getattr(self.context, name) for name in _OF_TRIAL}
+        before = {name: getattr(self.context, name) for name in _TRIAL_CALLBACKS}
         self._trial = trial
-        for name in _OF_TRIAL:
+        for name in _TRIAL_CALLBACKS:
             setattr(self.context, name, getattr(trial.context, name))
         try:
             yield
@@ -82,8 +82,8 @@ class ManualActions:
 
     # -- faults
 
-    def need(self, specs: Sequence[FaultSpec]) -> None:
-        """Raises BadConfig for a fault that is wrongly written, and LabError for one that is not possible here."""
+    def validate(self, specs: Sequence[FaultSpec]) -> None:
+        """Raise BadConfig for an invalid fault, and LabError for one that is not supported here."""
         for spec in specs:
             validate_spec(self.context, spec)
             if why := fault_class(spec).hindrance(self.driver, spec):
@@ -91,47 +91,47 @@ class ManualActions:
 
     @contextmanager
     def fault(self, text: str) -> Iterator[list[str]]:
-        """See `Lab.fault`."""
+        """Inject faults for the duration of the block, and yield their proofs. See `laila.testing.Lab.fault`."""
         turns = schedule(text)
         if len(turns) != 1 or any(spec.timing.later for spec in turns[0]):
             raise BadConfig(
-                f"one after the other is for lab.run(faults={text!r}); a block has faults joined by +, "
+                f"use lab.run(faults={text!r}) for a sequence of faults; a block takes faults joined by +, "
                 "without when, delay and repeat"
             )
-        self.need(turns[0])
-        mine: list[ScheduledFault] = []
+        self.validate(turns[0])
+        injected: list[ScheduledFault] = []
         begun = False
         try:
             with run_turn(
-                self.context, turns[0], partial(self._on_inject, mine=mine), before_heal=self._ending
+                self.context, turns[0], partial(self._on_inject, injected=injected), before_heal=self._ending
             ) as records:
                 begun = True
                 yield [record.proof for record in records]
         except LailaError as error:
             if not begun:
-                asked, said = "+".join(map(str, turns[0])), str(error)
-                self.note("note", said if said.startswith(asked) else f"{asked}: {said}")
+                requested, message = "+".join(map(str, turns[0])), str(error)
+                self.note("note", message if message.startswith(requested) else f"{requested}: {message}")
             raise
         finally:
-            for record in mine:
+            for record in injected:
                 for node in record.nodes:
                     self.note("heal", f"{record.spec} is over", node, record.healed)
             self.refresh()
 
     def refresh(self) -> None:
-        """End the kills and pauses of nodes that run: the healing of a fault starts its nodes, whoever stopped them."""
+        """End the kills and pauses of running nodes: healing a fault starts its nodes, whoever stopped them."""
         for name in [name for name in self._stopped if self.driver.state(name) is NodeState.RUNNING]:
-            with self._going_on(name, "it runs again"):
+            with self._resuming(name, "it is running again"):
                 pass
 
     def _ending(self, records: Sequence[ScheduledFault]) -> None:
         if trial := self._trial:
             trial.wait_for_traffic()
 
-    def _on_inject(self, record: ScheduledFault, mine: list[ScheduledFault]) -> None:
+    def _on_inject(self, record: ScheduledFault, injected: list[ScheduledFault]) -> None:
         """Record a fault, unless it could not be injected."""
         if record.entry is not None:
-            mine.append(record)
+            injected.append(record)
             self.injected.append(record)
             for node in record.nodes:
                 self.note("fault", record.spec, node, record.injecting)
@@ -140,8 +140,8 @@ class ManualActions:
 
     # -- nodes
 
-    def ran(self, name: str, text: str) -> None:
-        """Record a command that the test runs beside a node."""
+    def note_command(self, name: str, text: str) -> None:
+        """Record a command that the test runs on a node."""
         self.note("note", text, name)
         if trial := self._trial:
             trial.history.event("note", text[:300], node=name)
@@ -158,30 +158,30 @@ class ManualActions:
             self.driver.pause(name)
 
     def start(self, name: str) -> None:
-        self.note("note", "is started by the test", name)
-        with self._going_on(name, "started by the test"):
+        self.note("note", "started by the test", name)
+        with self._resuming(name, "started by the test"):
             self.driver.start(name)
             if name not in fault_journal.affected(self.driver.run, fault_journal.KEEP_UNREADY):
                 self.context.wait_ready(name)
         self.note("up", "started again on the same state", name)
 
     def resume(self, name: str) -> None:
-        self.note("note", "goes on, by the test", name)
-        with self._going_on(name, "resumed by the test"):
+        self.note("note", "resumed by the test", name)
+        with self._resuming(name, "resumed by the test"):
             self.driver.resume(name)
 
     @contextmanager
     def _stopping(self, name: str, kind: str, proof: str) -> Iterator[None]:
         began = time.monotonic()
         yield
-        with self._going_on(name, proof):  # a paused node can be killed
+        with self._resuming(name, proof):  # a paused node can be killed
             record = FaultRecord(f"{kind}@{name}", kind, (name,), began, time.monotonic(), idle=(name,))
         record.proof, self._stopped[name] = proof, record
         if trial := self._trial:
             trial.fault_injected(record)
 
     @contextmanager
-    def _going_on(self, name: str, proof: str) -> Iterator[None]:
+    def _resuming(self, name: str, proof: str) -> Iterator[None]:
         began = time.monotonic()
         yield
         if record := self._stopped.pop(name, None):

@@ -46,7 +46,7 @@ class Node:
 
     def exec(self, *argv: str, timeout: float = 30.0) -> Output:
         """Run a program beside the node. Returns its `code`, `stdout` and `stderr`."""
-        self.lab.manual.ran(self.name, f"exec {shlex.join(argv)}")
+        self.lab.manual.note_command(self.name, f"exec {shlex.join(argv)}")
         return self._driver.exec(self.name, argv, timeout=timeout)
 
     def address(self, port: int) -> str:

@@ -68,7 +68,7 @@ def test_silence_is_a_hang_after_the_bound_and_the_margin(monkeypatch: pytest.Mo
     made, _ = client()
     outcome = made.call("remember", timeout=0.1)
     assert outcome.error == "NoAnswer"
-    assert "bounded by 0.1 s" in outcome.message
+    assert "its timeout was 0.1 s" in outcome.message
     assert outcome.ended - outcome.started >= 0.2
     made.close()
 
@@ -125,7 +125,7 @@ def test_an_answer_that_is_none_is_told_from_an_error(answer: dict[str, Any], er
 def test_must_says_where_and_why() -> None:
     made, end = client()
     end.closed = True
-    with pytest.raises(LabError, match=r"peers beside node1: ClientGone: .* \(last words\)"):
+    with pytest.raises(LabError, match=r"peers on node1: ClientGone: .* \(last words\)"):
         made.must("peers", timeout=1)
     made.close()
 

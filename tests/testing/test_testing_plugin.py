@@ -469,7 +469,7 @@ def test_a_seed_repeats_its_choices(tmp_path: Path) -> None:
         assert '"keys":1,' in (ran.folder / "history.jsonl").read_text()
         assert (ran.ok, ran.verdict) == (False, "unknown")
         with pytest.raises(
-            AssertionError, match=r"(?s)verdict: unknown.* gave 5 instead of ok\(…\).*report: .*again: "
+            AssertionError, match=r"(?s)verdict: unknown.* returned 5 instead of ok\(…\).*report: .*again: "
         ):
             ran.check()
     assert run_registry.runs() == []
@@ -513,7 +513,7 @@ def test_a_client_that_does_not_come_back_holds_up_nobody(monkeypatch: pytest.Mo
     invoker = ObjectClient(client)
     told = invoker.invoke(Invocation("read", "x"), 0.1)
     assert (told.outcome, invoker.gone) == (UNKNOWN, True)
-    assert told.died.startswith("invoke(read) did not come back within 0.2 s")
+    assert told.died.startswith("invoke(read) did not return within 0.2 s")
     invoker.close()
     assert not client.closed
     client.released.set()

@@ -248,7 +248,8 @@ def list_faults(options: argparse.Namespace) -> None:
     for one in active:
         left = f", {one['seconds_left']} s left" if one["seconds_left"] else ""
         if one["restarted"]:
-            left += f"; it may no longer apply, because {', '.join(one['restarted'])} restarted since the last inject or heal"
+            nodes = ", ".join(one["restarted"])
+            left += f"; it may no longer apply, because {nodes} restarted since the last inject or heal"
         lines.append(f"active: {one['id']} {one['fault']} on {', '.join(one['nodes'])}{left}")
     output = {"run_id": run.run_id if run else None, "kinds": kinds, "active": active}
     tell(options, output, "\n".join(lines))

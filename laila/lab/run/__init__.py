@@ -1,5 +1,5 @@
-"""A trial: clients work on a system all the time, faults are injected in turns, and checkers judge the operations.
+"""Run a lab: start the nodes, run steps and trials on them, save the report, and clean up.
 
-`client` plays a workload's script on one client, `exits` watches the nodes, `trial` combines them with faults. None of
-them depends on the kind of system.
+Start reading at `lab.Lab.run`. `plan` says what to run, and `steps` defines its units. `trial` combines clients
+(`client`), faults and the watch on unexpected exits (`exits`). Nothing here depends on the system under test.
 """

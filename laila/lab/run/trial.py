@@ -1,8 +1,8 @@
-"""A trial: clients work, faults are injected in turns, and checkers give verdicts.
+"""A trial: clients work, faults are injected in turns, and checkers judge the history.
 
-A run with too few operations before, during or after a fault shows nothing, and is an error. So is a client that gives
-invalid answers, and a run whose network faults met none of the system's own traffic. Operations are stored when they
-end, so that an interrupted trial can be judged too.
+A trial proves nothing, and so raises an error, if it has too few operations before, during or after a fault, if a
+client gives invalid answers, or if its network faults hit none of the system's own traffic. Operations are recorded as
+they complete, so an interrupted trial can be judged too.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ from laila.lab.history.client_errors import in_code
 from laila.lab.history.record import History
 from laila.lab.polling import PollingLock, in_threads
 from laila.lab.remote.supervisor import until
-from laila.lab.run.client import Client, ClientProcess, Trouble
+from laila.lab.run.client import Client, ClientFailure, ClientProcess
 from laila.lab.run.defects import Defects
 from laila.lab.run.exits import ExitWatch
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Workload
 
-PATIENCE = 60.0
-_REFUSALS = 20.0
-"""Seconds after a turn of faults in which a system may still refuse operations. They count from a client's first
-refusal: on a busy machine a client needed 20 s to start again.
+PROGRESS_TIMEOUT = 60.0
+_REFUSAL_TIMEOUT = 20.0
+"""Seconds for which a system may still refuse operations after a turn of faults. Counted from a client's first
+refusal, because on a busy machine a client has taken 20 s to restart.
 """
-_BRIEFLY = 10.0
-"""Seconds for final reads when it is known that some cannot succeed."""
+_SHORT_FINAL_READS = 10.0
+"""Timeout in seconds for the final reads when some of them are known to be impossible."""
 _TRAFFIC_WAIT = 5.0
-"""Maximum seconds by which a network fault is prolonged while none has met the system's traffic. Nodes may exchange
+"""Maximum seconds by which a network fault is extended while none has hit the system's traffic. Nodes may exchange
 only heartbeats, laila's every 2 s, and a short fault would miss them by chance.
 """
 AFTERMATH = 5.0
@@ -52,7 +52,7 @@ AFTERMATH = 5.0
 SETTLE = 5.0
 """The default settling time in seconds."""
 _SETTLE_ATTEMPTS = 3
-"""How often the settling time begins, if nodes exit in it and are restarted by their policies."""
+"""How many times the settling period may start, if nodes exit during it and their policies restart them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class Plan:
     """Operations of each workload that must be begun before, between and after faults."""
     least_broken: int = 3
     """The same during a fault. It is lower, because a client that waits for a paused node begins no other operation."""
-    patience: float = PATIENCE
+    patience: float = PROGRESS_TIMEOUT
     """Time limit for these operations, and for openings and closings. It is longer than it takes to give up a client
     that does not start, and to start another one.
     """
@@ -101,43 +101,43 @@ class Trial:
     alive: Callable[[str], bool] = lambda node: True
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     records: list[FaultRecord] = field(default_factory=list)
-    """The faults of the schedule and those by hand, from their injection on."""
+    """The scheduled and manual faults that have been injected."""
     judgements: list[Judgement] = field(default_factory=list)
-    troubles: list[Trouble] = field(default_factory=list)
-    """Times when a client ended or hung, or could not be started though its node ran."""
-    lies: list[str] = field(default_factory=list)
+    client_failures: list[ClientFailure] = field(default_factory=list)
+    """The times a client exited or hung, or failed to start although its node was running."""
+    invalid_answers: list[str] = field(default_factory=list)
     _defects: Defects = field(default_factory=Defects)
-    _players: list[ClientProcess] = field(default_factory=list)
+    _clients: list[ClientProcess] = field(default_factory=list)
     _latest: dict[tuple[str, str, bool], Op] = field(default_factory=dict)
     """By workload and kind: the last operation that succeeded (True), and the last that did not."""
     _noted: set[int] = field(default_factory=set)
-    """The places in `records` of faults whose end is in the history."""
+    """The indexes in `records` of the faults whose healing is already in the history."""
     _lock: PollingLock = field(default_factory=PollingLock)
     _over: threading.Event = field(default_factory=threading.Event)
-    _stuck: NotServed | None = None
+    _aborted: NotServed | None = None
     """Why the trial ended early."""
 
     def run(self) -> None:
-        """Run the trial and judge all its operations. Then raises the reason if the trial shows nothing."""
-        self._players = list(self._clients())
+        """Run the trial and judge its operations. Afterwards, raises an error if the trial proves nothing."""
+        self._clients = list(self._make_clients())
         for workload in self.plan.workloads:
             self.history.workload(workload.name, workload.settings())
         try:
             with self.exits.watching():
-                self._open()
-                with in_threads({one.client_id.name: one.run for one in self._players}, self._over):
-                    self._break_things()
-                    for record in self.lasting:  # faults by hand that outlast the trial
+                self._set_up()
+                with in_threads({one.client_id.name: one.run for one in self._clients}, self._over):
+                    self._inject_faults()
+                    for record in self.lasting:  # manual faults that outlast the trial
                         record.prove_again()
-                self._end()
+                self._final_reads()
                 self._count_traffic()
         finally:
-            for player in self._players:
-                player.close()
+            for client in self._clients:
+                client.close()
             self._note_healed()
             self._judge()
-        if self._stuck:
-            raise self._stuck
+        if self._aborted:
+            raise self._aborted
         if lost := [record for record in self.records if record.lost]:
             raise FaultHadNoEffect(f"{lost[0].spec}: {lost[0].last_proof}")
         self._check_clients()
@@ -156,47 +156,47 @@ class Trial:
         }
 
     def fault_injected(self, record: FaultRecord) -> None:
-        """Add a fault, also one that others inject and heal. Until its `healed` is set, clients need not be served."""
+        """Record a fault, scheduled or manual. Clients need not be served until its `healed` is set."""
         self.records.append(record)
         self._event("fault", record.spec, record, record.injecting)
 
     @property
     def lasting(self) -> list[FaultRecord]:
-        """The faults that are not healed."""
+        """The faults that have not been healed."""
         return [record for record in self.records if not record.healed]
 
     def idle(self) -> set[str]:
-        """The nodes that faults have ended or paused now."""
+        """Return the nodes that faults currently keep stopped or paused."""
         return {node for record in self.lasting for node in record.idle}
 
     def wait_for_traffic(self) -> None:
-        """Before a fault is healed: wait briefly if network faults last, and none has met the system's traffic yet."""
+        """Before healing, wait briefly if network faults are active and none has hit the system's traffic yet."""
         until(self._count_traffic, _TRAFFIC_WAIT, 0.5)
 
     def holders(self) -> dict[str, tuple[str, int]]:
-        """The clients that hold a lock alone now: name to the node and the pid there."""
+        """Return the node and pid of each client that currently holds an exclusive lock, by client name."""
         return {
             one.client_id.name: (one.client_id.node, one.pid)
-            for one in self._players
+            for one in self._clients
             if one.holding and one.pid
         }
 
     def writers(self) -> dict[str, tuple[str, int]]:
-        """The clients that wait for the answer to a change, in the same form."""
+        """Return the node and pid of each client that has a write in flight, by client name."""
         return {
             one.client_id.name: (one.client_id.node, one.pid)
-            for one in self._players
+            for one in self._clients
             if one.writing and one.pid
         }
 
-    def hurry(self, on: bool) -> None:
-        """Let all clients work without pauses, or with their pauses again."""
+    def set_full_speed(self, on: bool) -> None:
+        """Make all clients skip their pauses, or observe them again."""
         for workload in self.plan.workloads:
             workload.full_speed = on
 
     # -- clients
 
-    def _clients(self) -> Iterator[ClientProcess]:
+    def _make_clients(self) -> Iterator[ClientProcess]:
         nodes, plan = self.context.names, self.plan
         common = (self._defects, self.alive, plan.seed, self.history.began, plan.timeout, self._over)
         for workload, node, number in itertools.product(plan.workloads, nodes, range(plan.clients)):
@@ -204,7 +204,13 @@ class Trial:
                 f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes
             )
             yield ClientProcess(
-                workload, client_id, self.start, self._sink, self.troubles, self.lies, *common
+                workload,
+                client_id,
+                self.start,
+                self._sink,
+                self.client_failures,
+                self.invalid_answers,
+                *common,
             )
 
     def _sink(self, workload: Workload, op: Op) -> None:
@@ -213,63 +219,64 @@ class Trial:
             self._latest[workload.name, protocol.kind(op), op.ok] = op
         self.history.invoke(workload.name, op)
 
-    def _able(self) -> list[ClientProcess]:
-        """The clients whose nodes no fault has ended or paused."""
+    def _reachable_clients(self) -> list[ClientProcess]:
+        """Return the clients whose nodes are not stopped or paused by a fault."""
         idle = self.idle()
-        return [player for player in self._players if player.client_id.node not in idle]
+        return [client for client in self._clients if client.client_id.node not in idle]
 
-    def _open(self) -> None:
-        """Run the opening of each workload on one client."""
+    def _set_up(self) -> None:
+        """Run the setup of each workload on one client."""
         affected = {node for record in self.lasting for node in record.nodes}
-        players = sorted(self._able(), key=lambda player: player.client_id.node in affected)
-        first = {player.workload.name: player for player in reversed(players)}
-        for name, player in first.items():
-            self.context.progress(f"{name}: clients begin")
-            if not player.once(player.workload.setup, "opening", self.plan.patience):
-                why = f": {player.refusal}" if player.refusal else ""
+        clients = sorted(self._reachable_clients(), key=lambda client: client.client_id.node in affected)
+        first = {client.workload.name: client for client in reversed(clients)}
+        for name, client in first.items():
+            self.context.progress(f"{name}: setting up")
+            if not client.once(client.workload.setup, "opening", self.plan.patience):
+                why = f": {client.refusal}" if client.refusal else ""
                 raise LabError(
-                    f"the workload {name} could not begin on {player.client_id.node}{why}{self._last_trouble()}"
+                    f"the workload {name} could not begin on {client.client_id.node}{why}{self._last_failure()}"
                 )
 
-    def _end(self) -> None:
-        """Run the final reads on all clients, in parallel. They find lost data even if the system refuses some clients.
-        Without working clients they show nothing, and are skipped.
+    def _final_reads(self) -> None:
+        """Run the final reads on all clients in parallel. They find lost data even if the system refuses some clients.
+
+        They are skipped if the clients themselves are broken.
         """
-        if self._stuck is not None and not isinstance(self._stuck, Unrecovered):
+        if self._aborted is not None and not isinstance(self._aborted, Unrecovered):
             return
         self.context.progress("final reads")
-        players, hopeless = self._able(), bool(self._stuck or self.lasting)
-        within = _BRIEFLY if hopeless else self.plan.patience
-        pool = ThreadPoolExecutor(len(players) or 1)
+        clients, hopeless = self._reachable_clients(), bool(self._aborted or self.lasting)
+        within = _SHORT_FINAL_READS if hopeless else self.plan.patience
+        pool = ThreadPoolExecutor(len(clients) or 1)
         try:
-            read = pool.map(lambda one: one.once(one.workload.finish, "closing", within), players)
-            failed = [player for player, done in zip(players, read, strict=True) if not done]
+            read = pool.map(lambda one: one.once(one.workload.finish, "closing", within), clients)
+            failed = [client for client, done in zip(clients, read, strict=True) if not done]
         finally:
-            pool.shutdown(wait=False)  # what an interrupted run made is removed at once
+            pool.shutdown(wait=False)  # an interrupt must not wait for the reads
         if failed and not hopeless and not self.lasting:
             self._raise_if_refused(failed, within)
             raise LabError(
                 f"{len(failed)} clients could not make their final reads within {within:g} s: "
-                f"{', '.join(sorted(one.client_id.name for one in failed)[:4])}{self._last_trouble()}"
+                f"{', '.join(sorted(one.client_id.name for one in failed)[:4])}{self._last_failure()}"
             )
         if not hopeless and not self.lasting:
             self.exits.settle(self.plan.patience)
-            self._need_running(self.context.names)
+            self._require_running(self.context.names)
 
     # -- faults
 
-    def _break_things(self) -> None:
+    def _inject_faults(self) -> None:
         plan = self.plan
         rng = random.Random(f"{plan.seed} turns")  # noqa: S311  repeatable on purpose
         began = time.monotonic()
-        self.context.progress("undisturbed work")
-        self._enough("before any fault", began)
+        self.context.progress("running without faults")
+        self._wait_for_progress("before any fault", began)
         time.sleep(plan.calm)
         done = 0
         try:
             if plan.during is not None:
                 plan.during()
-                self._recover("the actions by hand", ())
+                self._recover("the manual actions", ())
             while plan.turns and (done < len(plan.turns) or time.monotonic() - began < plan.seconds):
                 self.exits.settle(plan.patience)
                 self._turn(plan.turns[done % len(plan.turns)], rng.uniform(*plan.hold))
@@ -282,27 +289,29 @@ class Trial:
                 0.25,
             )
         except NotServed as error:
-            self._stuck = error  # another fault would hide which one the system did not recover from
+            self._aborted = error  # another fault would hide which one the system did not recover from
 
     def _settle(self) -> None:
-        """Let the clients work for the settling time, because a node may die of its own recovery. The time begins again
-        when a policy restarts a node. Raises Unrecovered when a node stays down, or exits again and again.
+        """Let the clients work for the settling time, because a node may crash during its own recovery.
+
+        The time starts over when a policy restarts a node. Raises Unrecovered if a node stays down or keeps exiting.
         """
-        self.context.progress("the system settles")
+        self.context.progress("letting the system settle")
         for _ in range(_SETTLE_ATTEMPTS):
             since = time.monotonic()
             time.sleep(self.plan.settle)
             self.exits.settle(self.plan.patience)
-            self._enough("at the end", time.monotonic())
+            self._wait_for_progress("at the end", time.monotonic())
             if self.lasting or not self.exits.since(since):
                 return
         raise Unrecovered(
-            f"the nodes do not keep running for {self.plan.settle:g} s with nothing broken: {self.exits.summary()}"
+            f"the nodes do not keep running for {self.plan.settle:g} s with no fault active: {self.exits.summary()}"
         )
 
     def _turn(self, specs: Sequence[FaultSpec], hold: float) -> None:
-        """Run one turn, and wait for operations during each fault and after the last. `hold`: seconds of a fault
-        without `for`. Raises as `broken`, `_enough` and `settled` do.
+        """Run one turn, waiting for operations during each fault and after the last one.
+
+        `hold` is the duration in seconds of a fault without `for`.
         """
         with run_turn(self.context, specs, self.fault_injected, hold, self._worked) as records:
             pass
@@ -310,11 +319,11 @@ class Trial:
         self._recover(_kinds(records), [record for record in records if record.healed == last])
 
     def _worked(self, records: Sequence[FaultRecord]) -> None:
-        self._enough(f"during {_kinds(records)}", max(record.injected for record in records))
+        self._wait_for_progress(f"during {_kinds(records)}", max(record.injected for record in records))
         self.wait_for_traffic()
 
     def _count_traffic(self) -> bool:
-        """Count the system's traffic at the faults that last. Returns whether there is no need to wait for more."""
+        """Count the system's traffic that the active faults hit. Returns whether there is no need to wait for more."""
         lasting = self.lasting
         for record in lasting:
             record.count_traffic()
@@ -331,27 +340,27 @@ class Trial:
         for record in records:
             record.healed = now
         self._note_healed()
-        self._enough(f"after {what}", now)
+        self._wait_for_progress(f"after {what}", now)
 
     def _note_healed(self) -> None:
-        for place, record in enumerate(self.records):
-            if record.healed and place not in self._noted:
-                self._noted.add(place)
+        for index, record in enumerate(self.records):
+            if record.healed and index not in self._noted:
+                self._noted.add(index)
                 self._event("heal", f"{record.spec} is over", record, record.healed)
 
     def _event(self, what: str, text: str, record: FaultRecord, at: float) -> None:
         for node in record.nodes:
             self.history.event(what, text, node=node, at=max(at, self.history.began))
 
-    def _enough(self, phase: str, since: float) -> None:
-        """Wait until enough operations of every workload were begun since then and, unless something is broken, every
-        client has completed one of its own. Raises LabError when that takes too long.
+    def _wait_for_progress(self, phase: str, since: float) -> None:
+        """Wait until enough operations of every workload have started since `since` and, if no fault is active,
+        every client has completed one. Raises LabError on timeout.
         """
         deadline = time.monotonic() + self.plan.patience
         if not self.lasting:
             self._all_served(phase, since)
             self._every_kind_served(since)
-            self._need_running(self.context.names)
+            self._require_running(self.context.names)
         for workload in self.plan.workloads:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
@@ -361,8 +370,8 @@ class Trial:
                 if time.monotonic() > deadline:
                     raise LabError(
                         f"{phase}: only {count} operations of the workload {workload.name} in "
-                        f"{self.plan.patience:g} s, and {least} are needed to show anything"
-                        f"{self._last_trouble()}"
+                        f"{self.plan.patience:g} s, and {least} are needed for a verdict"
+                        f"{self._last_failure()}"
                     )
                 time.sleep(0.05)
 
@@ -370,22 +379,22 @@ class Trial:
         return any(map(self.alive, set(self.context.names) - self.idle()))
 
     def _all_served(self, phase: str, since: float) -> None:
-        """Wait until every client has completed an operation that it began since then. Raises NotServed."""
+        """Wait until every client has completed an operation that started after `since`. Raises NotServed."""
         began = time.monotonic()
-        for player in self._players:
+        for client in self._clients:
             first_refusal = math.inf
-            while player.served < since and not self.lasting:
+            while client.served < since and not self.lasting:
                 self._defects.check()
                 now, patience = time.monotonic(), self.plan.patience
                 late = now > began + patience
-                if self.records and player.refusal and not player.queues:
-                    first_refusal, patience = min(first_refusal, now), min(patience, _REFUSALS)
+                if self.records and client.refusal and not client.waits_for_lock:
+                    first_refusal, patience = min(first_refusal, now), min(patience, _REFUSAL_TIMEOUT)
                     late = late or now > first_refusal + patience
-                if late or self.exits.down(player.client_id.node):
-                    self._raise_if_refused([player], patience)
+                if late or self.exits.down(client.client_id.node):
+                    self._raise_if_refused([client], patience)
                     raise NotServed(
-                        f"{phase}: {player.client_id.name} completed no operation in {patience:g} s with nothing broken"
-                        f"{self._last_trouble()}"
+                        f"{phase}: {client.client_id.name} completed no operation in {patience:g} s with no fault active"
+                        f"{self._last_failure()}"
                     )
                 time.sleep(0.05)
         self._defects.check()
@@ -396,13 +405,15 @@ class Trial:
         """
         began = time.monotonic()
         while not self.lasting and (refused := self._only_refused(since - self.history.began)):
-            queues = all(op.op == "acquire" and op.outcome == FAIL for op in refused)  # somebody has the lock
-            seconds = self.plan.patience if queues else min(self.plan.patience, _REFUSALS)
+            waits_for_lock = all(
+                op.op == "acquire" and op.outcome == FAIL for op in refused
+            )  # somebody has the lock
+            seconds = self.plan.patience if waits_for_lock else min(self.plan.patience, _REFUSAL_TIMEOUT)
             if time.monotonic() > began + seconds:
                 op = max(refused, key=lambda op: op.start)
                 if op.start < since - self.history.began:
                     return  # no client has tried again
-                _need_right_code(op.client, op.error)
+                _raise_if_client_bug(op.client, op.error)
                 raise Unrecovered(
                     f"the system does not {'recover' if self.records else 'work'}: for {seconds:g} s no client could "
                     f"{protocol.kind(op)}, which worked before; {op.client} was refused with {op.error}"
@@ -410,7 +421,7 @@ class Trial:
             time.sleep(0.05)
 
     def _only_refused(self, since: float) -> list[Op]:
-        """The last refused operation of each kind that has not succeeded since then, and did before."""
+        """Return the last refusal of each kind of operation that succeeded before `since` but not after."""
         with self._lock:
             latest = dict(self._latest)
         found = []
@@ -421,7 +432,7 @@ class Trial:
         return found
 
     def _begun(self, name: str, since: float) -> int:
-        """The number of operations of a workload that were begun since then."""
+        """Count the operations of a workload that started after `since`."""
         with self._lock:
             count = 0
             for op in reversed(self.ops[name]):
@@ -430,20 +441,20 @@ class Trial:
                 count += op.start >= since
             return count
 
-    def _need_running(self, nodes: Sequence[str]) -> None:
-        """Raises Unrecovered when a node exited by itself and is still down, even if clients work without it."""
+    def _require_running(self, nodes: Sequence[str]) -> None:
+        """Raise Unrecovered if a node exited by itself and is still down, even if clients work without it."""
         if exits := {text for node in nodes if (text := self.exits.down(node))}:
             raise Unrecovered(f"{'; '.join(sorted(exits))}, and nothing restarts it")
 
-    def _raise_if_refused(self, players: Sequence[ClientProcess], seconds: float) -> None:
-        """Raises Unrecovered when the system does not serve these clients, unless only they themselves do not work."""
-        self._need_running([one.client_id.node for one in players])
-        refusals = [(one.client_id.name, one.refusal) for one in players if one.refusal]
+    def _raise_if_refused(self, clients: Sequence[ClientProcess], seconds: float) -> None:
+        """Raise Unrecovered if the system refuses these clients, as opposed to the clients being broken."""
+        self._require_running([one.client_id.node for one in clients])
+        refusals = [(one.client_id.name, one.refusal) for one in clients if one.refusal]
         if not refusals:
             return
         name, text = refusals[0]
-        _need_right_code(name, text)
-        since = "after everything was healed" if self.records else "with nothing broken"
+        _raise_if_client_bug(name, text)
+        since = "after everything was healed" if self.records else "with no fault active"
         raise Unrecovered(
             f"the system does not {'recover' if self.records else 'work'}: {seconds:g} s {since} {len(refusals)} "
             f"clients are still refused, {name} with {text}"
@@ -463,42 +474,43 @@ class Trial:
                 self.history.event("bad", text, node=why.offender.node, at=at)
 
     def _check_clients(self) -> None:
-        """Raises LabError when clients gave invalid answers or failed with nothing broken: nothing is shown then."""
-        if self.lies:
-            raise LabError(f"{len(self.lies)} answers were invalid, first: {self.lies[0]}")
-        if broken := [one for one in self.troubles if not self._excused(one)]:
+        """Raise LabError if clients gave invalid answers, or failed while no fault was active."""
+        if self.invalid_answers:
             raise LabError(
-                f"{len(broken)} times a client did not work, with nothing broken: {broken[0].text}"
+                f"{len(self.invalid_answers)} answers were invalid, first: {self.invalid_answers[0]}"
             )
+        if broken := [one for one in self.client_failures if not self._excused(one)]:
+            raise LabError(f"{len(broken)} client failures with no fault active: {broken[0].text}")
 
     def _check_traffic(self) -> None:
-        """Raises LabError when there were network faults, and all of them affected only the lab's own probes."""
+        """Raise LabError if there were network faults and all of them affected only the lab's own probes."""
         if any(record.traffic for record in self.records) and not self._met_traffic():
             idle = idle_links.find(record.to_dict(self.history.began) for record in self.records)
             raise LabError(
                 f"no network fault met the system's own traffic ({idle_links.listed(idle)}), so the run shows nothing "
                 "about the network. If these nodes talk through a proxy or a load balancer, make it a node and cut "
-                "its links; else choose faults, links or a workload that the system's traffic depends on"
+                "its links; otherwise choose faults, links or a workload that the system's traffic depends on"
             )
 
-    def _excused(self, trouble: Trouble) -> bool:
-        """Whether a fault or an exit of its node explains a client's failure. A fault explains it at the same time, or
-        shortly before if the client's program has not worked since.
+    def _excused(self, failure: ClientFailure) -> bool:
+        """Whether a fault or an exit of its node explains a client's failure.
+
+        A fault does so if it was active at the time, or shortly before and the client has not worked since.
         """
-        return self.exits.covers(trouble.node, trouble.began, trouble.ended, AFTERMATH) or any(
-            record.injecting < trouble.ended
+        return self.exits.covers(failure.node, failure.began, failure.ended, AFTERMATH) or any(
+            record.injecting < failure.ended
             and (
-                trouble.began < (record.healed or math.inf)
+                failure.began < (record.healed or math.inf)
                 or (
-                    trouble.began < record.healed + AFTERMATH
-                    and not record.healed <= trouble.worked < math.inf
+                    failure.began < record.healed + AFTERMATH
+                    and not record.healed <= failure.worked < math.inf
                 )
             )
             for record in self.records
         )
 
-    def _last_trouble(self) -> str:
-        texts = self.lies[:1] or [trouble.text for trouble in self.troubles[-1:]]
+    def _last_failure(self) -> str:
+        texts = self.invalid_answers[:1] or [failure.text for failure in self.client_failures[-1:]]
         texts += [exits] if (exits := self.exits.summary()) else []
         return "".join(f"; {text}" for text in texts)
 
@@ -507,7 +519,7 @@ def _kinds(records: Sequence[FaultRecord]) -> str:
     return "+".join(dict.fromkeys(record.kind for record in records))
 
 
-def _need_right_code(client: str, error: str) -> None:
-    """Raises NotServed for an error in the client's own code, which shows nothing about the system."""
+def _raise_if_client_bug(client: str, error: str) -> None:
+    """Raise NotServed for an error in the client's own code, which says nothing about the system."""
     if in_code(error):
         raise NotServed(f"the client does not work: {client}: {error}")

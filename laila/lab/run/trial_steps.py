@@ -28,7 +28,7 @@ from laila.lab.run.client import Client
 from laila.lab.run.client_programs import chosen
 from laila.lab.run.exits import ExitWatch
 from laila.lab.run.steps import CheckContext, CheckFailed, Step, Unsupported
-from laila.lab.run.trial import PATIENCE, SETTLE, Plan, Trial
+from laila.lab.run.trial import PROGRESS_TIMEOUT, SETTLE, Plan, Trial
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import ClientId, Keyed, Workload
 from laila.selfcheck.steps.links import all_up
@@ -211,7 +211,10 @@ def play(
     )
     fault_context.holders, fault_context.writers = trial.holders, trial.writers
     fault_context.idle = trial.idle
-    fault_context.set_full_speed, context.facts["spared"] = trial.hurry, fault_context.unaffected_volumes
+    fault_context.set_full_speed, context.facts["spared"] = (
+        trial.set_full_speed,
+        fault_context.unaffected_volumes,
+    )
     context.judged = trial.judgements
     try:
         with around(trial):
@@ -248,7 +251,7 @@ def _plan(context: CheckContext, order: TrialOptions, made: tuple[Workload, ...]
         during=order.during,
         settle=order.settling_time,
         least=thresholds.least_tried,
-        patience=max(PATIENCE, thresholds.heal_within, thresholds.ready_within),
+        patience=max(PROGRESS_TIMEOUT, thresholds.heal_within, thresholds.ready_within),
     )
 
 

@@ -72,15 +72,15 @@ def inject_fault(made: Trial, specs: Sequence[Any], hold: float) -> None:
     NOW["broken"] = False
     healed = time.monotonic()
     made.records.append(FaultRecord("pause@east", "pause", ("east",), began, began, healed, healed))
-    made._enough("after pause", healed)
+    made._wait_for_progress("after pause", healed)
 
 
 @pytest.fixture
 def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial]:
     """A trial with a dense schedule, whose client beside west dies, or is refused, when it is told to."""
     monkeypatch.setattr(Trial, "_turn", inject_fault)
-    monkeypatch.setattr(trial, "_REFUSALS", 1.0)
-    monkeypatch.setattr(trial, "_BRIEFLY", 0.5)
+    monkeypatch.setattr(trial, "_REFUSAL_TIMEOUT", 1.0)
+    monkeypatch.setattr(trial, "_SHORT_FINAL_READS", 0.5)
     NOW.update(faults=0, broken=False)
 
     def played(
@@ -122,7 +122,7 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
 def test_who_dies_while_things_are_broken_and_works_afterwards_is_excused(play: Any) -> None:
     made = play(lambda answered: bool(NOW["broken"]), patience=60.0)
     assert {one.verdict for one in made.judgements} == {Verdict.OK}
-    assert len(made.troubles) >= 3
+    assert len(made.client_failures) >= 3
 
 
 def test_who_dies_right_after_a_fault_before_it_answered_anything_is_excused(play: Any) -> None:
@@ -146,12 +146,12 @@ def test_who_never_answers_again_after_a_fault_has_shown_nothing(play: Any) -> N
 
 def test_whose_programs_work_for_a_while_and_die_has_shown_nothing(play: Any) -> None:
     """However dense the faults are: a program that was started after one, and has worked, has no excuse."""
-    with pytest.raises(LabError, match=r"times a client did not work, with nothing broken: .*out of cheese"):
+    with pytest.raises(LabError, match=r"client failures with no fault active: .*out of cheese"):
         play(lambda answered: NOW["faults"] > 0 and answered % 9 == 8)
 
 
 def test_who_dies_before_any_fault_has_no_excuse(play: Any) -> None:
-    with pytest.raises(LabError, match=r"with nothing broken: west/register/0: out of cheese"):
+    with pytest.raises(LabError, match=r"with no fault active: west/register/0: out of cheese"):
         play(lambda answered: NOW["faults"] == 0 and answered == 5)
 
 
@@ -172,7 +172,7 @@ def test_a_system_that_only_reads_after_a_fault_has_not_recovered(play: Any) -> 
 def test_a_store_whose_transactions_can_only_read_has_not_recovered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trial, "_REFUSALS", 0.0)
+    monkeypatch.setattr(trial, "_REFUSAL_TIMEOUT", 0.0)
     workload = workloads.make("transactions")
     context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
     with History(tmp_path / "history.jsonl") as history:
@@ -186,7 +186,7 @@ def test_a_store_whose_transactions_can_only_read_has_not_recovered(
 def test_a_system_that_refuses_for_a_moment_after_a_fault_has_recovered(
     play: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trial, "_REFUSALS", 20.0)  # a busy machine makes a second of a moment
+    monkeypatch.setattr(trial, "_REFUSAL_TIMEOUT", 20.0)  # a busy machine makes a second of a moment
     healed: dict[Any, float] = {}
 
     def refused(op: str) -> bool:

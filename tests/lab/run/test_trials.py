@@ -163,11 +163,11 @@ def test_turns_are_repeated_until_the_time_is_over(
     """Each turn takes 10 s here."""
     clock, turns = ManualClock(), []
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=clock.advance))
-    monkeypatch.setattr(Trial, "_enough", lambda *_: None)
+    monkeypatch.setattr(Trial, "_wait_for_progress", lambda *_: None)
     monkeypatch.setattr(Trial, "_turn", lambda _, turn, hold: (turns.append(turn), clock.advance(10)))
     for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=seconds):
         made.plan = replace(made.plan, turns=("a", "b"))
-        made._break_things()
+        made._inject_faults()
     assert "".join(turns) == expected
 
 
@@ -220,8 +220,8 @@ def test_without_pauses_or_in_a_hurry_a_client_waits_only_after_refusals(
     )
     for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system)):
         made.plan = replace(made.plan, workloads=(Register(pause=pause),))
-        made.hurry(hurry)
-        client = next(made._clients())
+        made.set_full_speed(hurry)
+        client = next(made._make_clients())
         client.over = SimpleNamespace(is_set=lambda: len(system.data) == 4, wait=waits.append)  # type: ignore[assignment]
         client.run()
         client.close()
@@ -261,7 +261,7 @@ def test_a_node_that_refuses_everything_is_named(tmp_path: Path) -> None:
     def start(workload: Workload, client_id: ClientId) -> Client:
         return ObjectClient(dead if client_id.node == "west" else system)
 
-    said = r"the system does not work: 1 s with nothing broken .* west/register/0 with connection refused"
+    said = r"the system does not work: 1 s with no fault active .* west/register/0 with connection refused"
     with pytest.raises(LabError, match=said):
         for made in trial(tmp_path, start, patience=1.0):
             made.run()
@@ -276,7 +276,7 @@ def test_the_time_for_refusals_counts_from_the_first_one(
     """A client that starts slowly after a fault, and is refused once, does not show a system that stays broken."""
     clock = ManualClock(0.0)
     client = SimpleNamespace(
-        client_id=ClientId("west/0", "west", 0, 1, NODES), served=-1.0, refusal="", queues=False
+        client_id=ClientId("west/0", "west", 0, 1, NODES), served=-1.0, refusal="", waits_for_lock=False
     )
 
     def sleep(seconds: float) -> None:
@@ -340,7 +340,7 @@ def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path, monkeypatch
 
 def test_a_lock_that_others_have_is_no_dead_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Most clients are refused, also after a fault, and each gets it now and then."""
-    monkeypatch.setattr(trials, "_REFUSALS", 0.0)
+    monkeypatch.setattr(trials, "_REFUSAL_TIMEOUT", 0.0)
 
     class Locks(Store):
         turn, taken = 0, False
@@ -475,8 +475,8 @@ def test_a_python_client_that_gives_another_shape_has_said_nothing(op: str, give
     """Neither does that fell a judge, nor is a right system accused by it."""
     told = ObjectClient(Gives(gives)).invoke(Invocation(op, "k", ["a", "b"]), 5.0)
     assert (told.outcome, told.value) == (UNKNOWN, None)
-    assert f"the client's answer to {op} is invalid" in told.lie
-    assert wrong in told.lie
+    assert f"the client's answer to {op} is invalid" in told.invalid
+    assert wrong in told.invalid
 
 
 @pytest.mark.parametrize(
@@ -492,7 +492,7 @@ def test_a_python_client_that_gives_another_shape_has_said_nothing(op: str, give
 )
 def test_what_a_python_client_gives_is_kept_as_json(op: str, gives: Any, result: Any) -> None:
     told = ObjectClient(Gives(gives)).invoke(Invocation(op, "k"), 5.0)
-    assert (told.outcome, told.value, told.lie) == (OK, result, "")
+    assert (told.outcome, told.value, told.invalid) == (OK, result, "")
 
 
 def test_a_list_that_grows_after_it_was_given_is_what_it_was(tmp_path: Path) -> None:
@@ -526,7 +526,7 @@ def test_a_workload_that_cannot_go_on_has_shown_nothing(tmp_path: Path, part: st
     system = Store()
     with (
         History(tmp_path / "history.jsonl") as history,
-        pytest.raises(LabError, match="could not go on: ZeroDivisionError: of its own"),
+        pytest.raises(LabError, match="could not continue: ZeroDivisionError: of its own"),
     ):
         Trial(plan, context, history, lambda workload, client_id: ObjectClient(system), no_exits()).run()
 
@@ -560,12 +560,12 @@ def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
             lambda workload, client_id: ObjectClient(Store()),
             no_exits(),
         )
-        trial._players = [reader]
+        trial._clients = [reader]
         threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()
         began = time.monotonic()
         try:
             with pytest.raises(KeyboardInterrupt):
-                trial._end()
+                trial._final_reads()
             assert time.monotonic() - began < 30
         finally:
             free.set()
