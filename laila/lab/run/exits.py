@@ -10,10 +10,10 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 
+from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.polling import in_threads
-from laila.lab.remote.supervisor import until
 
 POLL_INTERVAL = 0.5
 """Seconds between two polls of a node. Polling a container takes two requests to the engine."""
@@ -53,7 +53,11 @@ class ExitWatch:
 
     def settle(self, timeout: float) -> None:
         """Wait up to `timeout` seconds until no node is restarting, so that the next fault can be injected."""
-        until(lambda: not any(map(self._restarting, self.driver.topology.names)), timeout, POLL_INTERVAL / 4)
+        wait_until(
+            lambda: not any(map(self._restarting, self.driver.topology.names)),
+            timeout,
+            interval=POLL_INTERVAL / 4,
+        )
 
     def down(self, node: str) -> str:
         """Describe the exit after which a node is still down; empty if it is running."""

@@ -18,6 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab import idle_links
 from laila.lab.checkers.operations import FAIL, Op
@@ -29,7 +30,6 @@ from laila.lab.faults.turns import run_turn
 from laila.lab.history.client_errors import in_code
 from laila.lab.history.record import History
 from laila.lab.polling import PollingLock, in_threads
-from laila.lab.remote.supervisor import until
 from laila.lab.run.client import Client, ClientFailure, ClientProcess
 from laila.lab.run.defects import Defects
 from laila.lab.run.exits import ExitWatch
@@ -171,7 +171,7 @@ class Trial:
 
     def wait_for_traffic(self) -> None:
         """Before healing, wait briefly if network faults are active and none has hit the system's traffic yet."""
-        until(self._count_traffic, _TRAFFIC_WAIT, 0.5)
+        wait_until(self._count_traffic, _TRAFFIC_WAIT, interval=0.5)
 
     def holders(self) -> dict[str, tuple[str, int]]:
         """Return the node and pid of each client that currently holds an exclusive lock, by client name."""
@@ -283,10 +283,10 @@ class Trial:
                 done += 1
             time.sleep(max(0.0, began + plan.seconds - time.monotonic() - plan.settle))
             self._settle()
-            until(
+            wait_until(
                 lambda: not any(one.needs_more(self.ops[one.name][:]) for one in plan.workloads),
                 plan.patience,
-                0.25,
+                interval=0.25,
             )
         except NotServed as error:
             self._aborted = error  # another fault would hide which one the system did not recover from
@@ -393,8 +393,8 @@ class Trial:
                 if late or self.exits.down(client.client_id.node):
                     self._raise_if_refused([client], patience)
                     raise NotServed(
-                        f"{phase}: {client.client_id.name} completed no operation in {patience:g} s with no fault active"
-                        f"{self._last_failure()}"
+                        f"{phase}: {client.client_id.name} completed no operation in {patience:g} s "
+                        f"with no fault active{self._last_failure()}"
                     )
                 time.sleep(0.05)
         self._defects.check()
@@ -480,7 +480,7 @@ class Trial:
                 f"{len(self.invalid_answers)} answers were invalid, first: {self.invalid_answers[0]}"
             )
         if broken := [one for one in self.client_failures if not self._excused(one)]:
-            raise LabError(f"{len(broken)} client failures with no fault active: {broken[0].text}")
+            raise LabError(f"{len(broken)} client failure(s) with no fault active: {broken[0].text}")
 
     def _check_traffic(self) -> None:
         """Raise LabError if there were network faults and all of them affected only the lab's own probes."""

@@ -165,7 +165,7 @@ def test_a_call_that_hangs_is_one_unknown_operation_also_when_it_returns_later(t
 
     system = Mistaken(hangs)
     first = ObjectClient(system)
-    with pytest.raises(LabError, match=r"^1 times a client did not work, .* did not come back"):
+    with pytest.raises(LabError, match=r"^1 client failure.* did not return"):
         play(tmp_path, lambda workload, client_id: ObjectClient(system) if first.gone else first)
     threads[0].join(60)
     assert threads.count(threads[0]) == 8

@@ -96,7 +96,7 @@ def test_the_next_fault_waits_for_a_node_that_is_being_restarted(nodes: Nodes, w
 def test_a_node_without_a_policy_stays_down(nodes: Nodes, watch: Any) -> None:
     nodes.policy = False
     away: set[str] = set()
-    found = watch(away=away.__contains__, exited=lambda node, text: away.add(node))
+    found = watch(stopped_by_fault=away.__contains__, exited=lambda node, text: away.add(node))
     nodes.states["west"] = NodeState.EXITED
     wait_until(lambda: bool(found.down("west")), "the exit to be seen")
     assert found.down("west") == "west exited by itself with code 3 (out of cheese)"
@@ -116,7 +116,7 @@ def test_a_node_that_somebody_else_restarted_at_once_is_named(nodes: Nodes, watc
 
 def test_a_node_that_a_fault_has_ended_did_not_exit_by_itself(nodes: Nodes, watch: Any) -> None:
     asked: list[str] = []
-    found = watch(away=lambda node: (asked.append(node), node == "west")[1])
+    found = watch(stopped_by_fault=lambda node: (asked.append(node), node == "west")[1])
     nodes.states["west"] = NodeState.EXITED
     wait_until(lambda: asked.count("west") >= 3, "three looks")
     assert found.exits == []

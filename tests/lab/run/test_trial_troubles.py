@@ -146,7 +146,7 @@ def test_who_never_answers_again_after_a_fault_has_shown_nothing(play: Any) -> N
 
 def test_whose_programs_work_for_a_while_and_die_has_shown_nothing(play: Any) -> None:
     """However dense the faults are: a program that was started after one, and has worked, has no excuse."""
-    with pytest.raises(LabError, match=r"client failures with no fault active: .*out of cheese"):
+    with pytest.raises(LabError, match=r"client failure\(s\) with no fault active: .*out of cheese"):
         play(lambda answered: NOW["faults"] > 0 and answered % 9 == 8)
 
 

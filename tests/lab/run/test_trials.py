@@ -287,7 +287,7 @@ def test_the_time_for_refusals_counts_from_the_first_one(
     monkeypatch.setattr(trials, "time", SimpleNamespace(monotonic=clock.now, sleep=sleep))
     for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), patience=60.0):
         made.records.append(FaultRecord("kill", "kill", ("west",), 0.0, 0.0, 0.1, 0.1))
-        monkeypatch.setattr(made, "_players", [client])
+        monkeypatch.setattr(made, "_clients", [client])
         with pytest.raises(Unrecovered, match="west/0 with QuorumLost") if fails_at else nullcontext():
             made._all_served("after kill", 0.0)
     assert round(clock.now()) == (fails_at or served_at)
@@ -398,7 +398,7 @@ def test_an_answer_that_is_none_is_unknown_and_told(tmp_path: Path) -> None:
         def do(self, asked: Invocation) -> Any:
             return "yes"
 
-    with pytest.raises(LabError, match=r"gave 'yes' instead of ok"):
+    with pytest.raises(LabError, match=r"returned 'yes' instead of ok"):
         play(tmp_path, Rubbish(), patience=1.0)
 
 
