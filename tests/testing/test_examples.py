@@ -62,7 +62,7 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
     assert done.returncode == 1, done.stdout
     assert "verdict: illegal" in done.stdout
     assert "linearizable register" in done.stdout
-    assert re.search(r"node: \w+ answered the client .*\n.*  fault: .*\n.*  log: ", done.stdout)
+    assert re.search(r"node: \w+ answered client .*\n.*  fault: .*\n.*  log: ", done.stdout)
     (folder,) = (tmp_path / "keyvalue" / "lab-runs").iterdir()
     assert f"{folder}/report.html" in done.stdout
     result = json.loads((folder / "result.json").read_text())

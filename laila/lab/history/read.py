@@ -1,7 +1,7 @@
 """Judge a saved history again: from the lines of `history.jsonl` to judgements, without a cluster.
 
 Lines with `what` = `invoke` are operations, each with its `workload`; `what` = `workload` has the options of a
-workload. In older runs the operations of steps are judged too. All other lines are skipped. Unreadable lines are
+workload. All other lines are skipped. Unreadable lines are
 reported by number. Then a violation becomes unknown, because an unreadable line could explain it.
 
 The same holds for the history of a killed run, which lacks its last line and the operations that were under way.
@@ -11,16 +11,15 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, fields, replace
 from itertools import islice
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.lab.checkers import atomic
 from laila.lab.checkers.operations import INVOKED, Op, without_collector
-from laila.lab.checkers.verdict import Judgement, Verdict, conclude, worst_first
-from laila.lab.history.record import END, OLDER, WORKLOAD, older_operations
+from laila.lab.checkers.verdict import Judgement, Verdict, conclude
+from laila.lab.history.record import END, WORKLOAD
 from laila.lab.workloads import make
 from laila.lab.workloads.protocol import validation_error
 
@@ -41,8 +40,6 @@ class SavedHistory:
 
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     options: dict[str, dict[str, Any]] = field(default_factory=dict)
-    older: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
-    """The operations of an older run, by step."""
     damaged: list[tuple[int, str]] = field(default_factory=list)
     """Line number (the first is 1) and reason."""
     incomplete: bool = False
@@ -54,7 +51,6 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     """Judge every workload, in the order in which they first appear; damaged lines come last."""
     saved = read(lines)
     judged = [(workload, _judge(workload, saved)) for workload in saved.options]
-    judged += [(step.partition(" of ")[0], _of_a_step(ops)) for step, ops in saved.older.items()]
     found = [replace(one, workload=name) for name, judgements in judged for one in judgements]
     if saved.damaged:
         why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
@@ -132,9 +128,6 @@ def _keep(record: Any, saved: SavedHistory) -> None:
         saved.incomplete |= record.get("until") == END
     elif what == END:
         saved.incomplete = False
-    elif isinstance(what, str) and what in OLDER:
-        ops = older_operations(record)
-        saved.older[record["phase"]] += ops
     elif record.keys() >= {"op", "start"}:
         raise ValueError(f'"what" is {what!r}, not {INVOKED!r}')
 
@@ -148,14 +141,6 @@ def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
     if others := {op.op for op in ops}.difference(judge.ops, judge.optional_ops):
         return [conclude(CHECK, workload, len(ops), reason=f"{workload} has no operation {min(others)}")]
     return judge.judge(ops)
-
-
-def _of_a_step(ops: Sequence[Op]) -> list[Judgement]:
-    """A step judged registers, a set of agents, or a lock together with what it protected."""
-    kinds = {op.op for op in ops}
-    if "acquire" in kinds:
-        return worst_first(make("lock").judge(ops))[:1]
-    return make("registrations").judge(ops) if kinds & {"add", "list"} else atomic.judge_all(ops)
 
 
 def doubted(one: Judgement, because: str) -> Judgement:

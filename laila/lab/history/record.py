@@ -7,7 +7,6 @@ used only where it is shown to be the same clock. `what` is
   workload;
 - `end` for the last line of a history with workloads. Their lines announce it, so a file without it is incomplete;
 - `op` for an operation of a check's own client;
-- a kind of `OLDER`, in runs of checks that were made before trials checked shared volumes and replicas;
 - else the kind of event: step, up, link, lost, kill, refused, note.
 
 Lines of operations reach the system at most FLUSHED seconds after they were written, events at once: a system call for
@@ -18,7 +17,6 @@ much.
 from __future__ import annotations
 
 import json
-import math
 import threading
 import time
 from collections import Counter
@@ -28,7 +26,6 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from laila.common.closable import Closable
-from laila.lab.checkers.locks import SHARED
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.client_connection import Outcome
 from laila.lab.history.client_errors import ErrorCounts
@@ -66,24 +63,12 @@ FLUSHED = 0.05
 WORKLOAD = "workload"
 END = "end"
 STEP = "op"
-READS = frozenset({"remember", "exists", "load", "read", "replica_load"})
-"""Operations of steps that change nothing: a failed one certainly had no effect. Older runs have `replica_…`."""
-WORK = READS | {"memorize", "forget", "create", "write", "replica_save"}
+READS = frozenset({"remember", "exists", "load", "read"})
+"""Operations of steps that change nothing: a failed one certainly had no effect."""
+WORK = READS | {"memorize", "forget", "create", "write"}
 """Operations of steps that are drawn: on a node's memory, on a shared volume, on a replicated store."""
 REFUSES = frozenset({"damage", "full", "read-only"})
 """Steps that expect refusals and judge them themselves."""
-OLDER: Mapping[str, tuple[str, str]] = {
-    "hold": ("acquire", "token"),
-    "write": ("write", "print"),
-    "read": ("read", "print"),
-    "put": ("write", "value"),
-    "get": ("read", "value"),
-    "addition": ("add", "member"),
-    "listing": ("list", "members"),
-}
-"""Kinds of lines that only older runs have: the operation, and the field with its value or result. Their moments are
-[earliest, latest].
-"""
 
 _encode = json.JSONEncoder(separators=(",", ":"), default=str).encode
 
@@ -99,31 +84,9 @@ def _of_step(record: Mapping[str, Any]) -> Invoked:
     elif error != OK:
         outcome = FAIL if record.get("executed") == "no" or record["op"] in READS else UNKNOWN
     key = str(record.get("name") or record.get("pool") or "")
-    what = (record["client"], record["at"], record["op"].removeprefix("replica_"), key, None, result)
+    what = (record["client"], record["at"], record["op"], key, None, result)
     said = f"{error}: {record.get('message', '')}" if outcome != OK else ""
     return phase, Op(*what, record["t"], record["end"], outcome, said)
-
-
-def older_operations(record: Mapping[str, Any]) -> list[Op]:
-    """The operations in a line of a kind of `OLDER`. Raises KeyError when it lacks a field of its kind.
-
-    A hold of a lock has the reads and the write of a register that only the lock protected.
-    """
-    op, field = OLDER[record["what"]]
-    who, key, given = (record["client"], record["node"]), record["phase"].rpartition(" of ")[2], record[field]
-    if op != "acquire":
-        value, result = (given, None) if op in ("write", "add") else (None, given)
-        ended = record["ended"]
-        end, outcome = (math.inf, UNKNOWN) if ended is None else (ended[1], OK)
-        return [Op(*who, op, record.get("name", key), value, result, record["began"][0], end, outcome)]
-    asked, got, gave = record["asked"], record["got"], record["gave"]
-    kind = SHARED if record.get("shared") else None
-    ops = [Op(*who, op, key, kind, given, asked[0], got[1]), Op(*who, "release", key, None, None, *gave)]
-    for seen in (record[name] for name in ("found", "left") if name in record):
-        ops.append(Op(*who, "read", key, None, seen if seen[0] else None, got[0], gave[1]))
-    if "wrote" in record:
-        ops.append(Op(*who, "write", key, [record["wrote"], given], None, got[0], gave[1]))
-    return ops
 
 
 class HistorySummary:
@@ -147,9 +110,6 @@ class HistorySummary:
                 self._add(_of_step(record))
         elif what == INVOKED:
             self._invoked(record["workload"], Op.from_record(record))
-        elif what in OLDER:
-            for op in older_operations(record):
-                self._invoked(record["phase"], op)
         elif record.keys() >= {"t", "text"}:
             self.events.append(record)
         elif what not in (WORKLOAD, END):

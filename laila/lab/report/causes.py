@@ -99,7 +99,7 @@ def as_text(causes: Iterable[Record]) -> str:
         lines += [
             f"{one['check']} {one['names'][0]}: {one['headline']}",
             f"  why: {'; '.join(filter(None, (why['text'], why.get('evidence'))))}",
-            f"  node: {one['node']} answered the client {one['client']}{_writer(why)}",
+            f"  node: {one['node']} answered client {one['client']}{_writer(why)}",
             f"  fault: {one['fault']}",
             f"  log: {one['log_title']}",
             *(f"    {line}" for line in one["log"]),

@@ -25,16 +25,16 @@ from laila.lab.report.result import RunResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
 
 T = TypeVar("T")
-NAMES = 24
+MAX_KEYS = 24
 """Names that are listed for one check."""
-WHYS = 12
+MAX_CAUSES = 12
 """Causes that are drawn."""
 VERBS: Mapping[str, str] = {"get": "reads", "put": "writes", "cas": "swaps", "list": "lists"}
 """Verbs for operations, as the page shows them; other operations get an s."""
-SHOWN = 128
+MAX_ERROR_LENGTH = 128
 """The most characters of an error that the page shows."""
 TABLES = ("client", "node", "workload", "op", "key")
-EVENTS = 2000
+MAX_EVENTS = 2000
 """The most events that are listed, the last ones."""
 _ENDINGS: Mapping[str, str] = {"kill": "killed", "exit": "exited by itself", "down": "stopped"}
 """Events that end a node, with the page's words for them."""
@@ -93,11 +93,11 @@ def page_data(run: SavedRun) -> dict[str, Any]:
     """All data that the page draws. Times are seconds since the run began."""
     result, events, environment = run.result, run.history.events, run.environment
     end = max([result.seconds, *(event["t"] for event in events)])
-    struck = faults(result.facts, events, end)
+    injected = faults(result.facts, events, end)
     ops = operations(run.history)
     stranger = str((environment.get("topology") or {}).get("stranger", {}).get("name", "stranger"))
     named = [*result.nodes, *(event["node"] for event in events if event.get("node") == stranger)]
-    named += [node for fault in struck for node in fault["nodes"]] + ops["tables"]["node"]
+    named += [node for fault in injected for node in fault["nodes"]] + ops["tables"]["node"]
     names = list(dict.fromkeys(named))
     lanes = [
         {**lane(name, names, name in result.nodes, events, end), "stranger": name == stranger}
@@ -113,16 +113,16 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "meaning": {
             step.key: MEANING.get(step.key, "") for step in result.steps if step.state in ("failed", "error")
         },
-        "shown": shown(result),
-        "notShown": not_shown(result, environment),
-        "whys": [_why(one) for one in causes_of(run)[:WHYS]],
-        "faults": struck,
+        "checked": checked(result),
+        "notChecked": not_checked(result, environment),
+        "causes": [_cause_data(one) for one in causes_of(run)[:MAX_CAUSES]],
+        "faults": injected,
         "clientErrors": list(map(client_errors.line, result.facts["client_errors"])) if result.errors else [],
         "lanes": lanes,
         "ops": ops,
         "volume": result.facts.get("volume"),
         "damage": result.facts.get("damage", {}).get("cases", []),
-        "events": events[-EVENTS:],
+        "events": events[-MAX_EVENTS:],
         "environment": environment,
         "files": [
             name for name in (HISTORY, RESULT, ENVIRONMENT, JUNIT, *logs) if (run.path / name).is_file()
@@ -133,13 +133,13 @@ def page_data(run: SavedRun) -> dict[str, Any]:
 # -- results ------------------------------------------------------------------------------------------------
 
 
-def shown(result: RunResult) -> list[dict[str, Any]]:
+def checked(result: RunResult) -> list[dict[str, Any]]:
     """One line for each check and verdict, the worst first. Without judgements: the steps that were ok."""
     groups: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
     for one in result.facts.get("judgements", ()):
         groups.setdefault((one["check"], one["verdict"]), []).append(one)
     if not groups:
-        return [{"verdict": OK, "check": s.title, "said": s.detail} for s in result.steps if s.state == OK]
+        return [{"verdict": OK, "check": s.title, "detail": s.detail} for s in result.steps if s.state == OK]
     order = ("illegal", UNKNOWN, OK)
     return [
         _group(*key, groups[key]) for key in sorted(groups, key=lambda key: (order.index(key[1]), key[0]))
@@ -151,15 +151,15 @@ def _group(check: str, verdict: str, judged: Sequence[Mapping[str, Any]]) -> dic
     return {
         "check": check,
         "verdict": verdict,
-        "names": names[:NAMES],
-        "more": max(0, len(names) - NAMES),
+        "names": names[:MAX_KEYS],
+        "more": max(0, len(names) - MAX_KEYS),
         "operations": sum(one["operations"] for one in judged),
         "violations": sum(one["violations"] for one in judged),
-        "said": next((one["reason"] for one in judged if one["reason"]), ""),
+        "detail": next((one["reason"] for one in judged if one["reason"]), ""),
     }
 
 
-def not_shown(result: RunResult, environment: Mapping[str, Any]) -> list[dict[str, str]]:
+def not_checked(result: RunResult, environment: Mapping[str, Any]) -> list[dict[str, str]]:
     """The skipped parts with reasons: impossible faults, idle links, skipped steps, limits of the driver."""
     faults = result.facts.get("skipped_faults", {})
     found = [{"what": f"the fault {spec}", "why": str(why)} for spec, why in faults.items()]
@@ -171,8 +171,12 @@ def not_shown(result: RunResult, environment: Mapping[str, Any]) -> list[dict[st
         }
         for kind, links in result.facts.get(idle_links.FACT, {}).items()
     ]
-    told = "; ".join(f"{spec}: {why}" for spec, why in faults.items())
-    skipped = [step for step in result.steps if step.state == "skipped" and (not told or step.detail != told)]
+    describe_operation = "; ".join(f"{spec}: {why}" for spec, why in faults.items())
+    skipped = [
+        step
+        for step in result.steps
+        if step.state == "skipped" and (not describe_operation or step.detail != describe_operation)
+    ]
     found += [{"what": step.title, "why": step.detail} for step in skipped]
     return found + [
         {"what": str(line), "why": ""} for line in environment.get("not shown by this driver", ())
@@ -216,15 +220,15 @@ def _same(record: Mapping[str, Any], node: str, at: float) -> bool:
 def causes_of(run: SavedRun) -> list[dict[str, Any]]:
     """The causes of a run's illegal histories, as `causes.find` gives them."""
     result = run.result
-    struck = faults(result.facts, run.history.events, result.seconds)
-    return causes.find(result.facts.get("judgements", ()), struck, result.started, run.path / "logs")
+    injected = faults(result.facts, run.history.events, result.seconds)
+    return causes.find(result.facts.get("judgements", ()), injected, result.started, run.path / "logs")
 
 
-def _why(cause: Mapping[str, Any]) -> dict[str, Any]:
+def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
     why, rows = cause["why"], []
     for row in why["rows"]:
         same = {name: row[name] for name in ("client", "node", "outcome", "offender")}
-        rows.append({**same, "from": row["start"], "to": row["end"], "said": told(row)})
+        rows.append({**same, "from": row["start"], "to": row["end"], "text": describe_operation(row)})
     return {
         **{name: cause[name] for name in ("at", "node", "client", "fault", "log_title", "log", "count")},
         "title": ", ".join(filter(None, (cause["check"], cause["names"][0]))),
@@ -236,21 +240,21 @@ def _why(cause: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def told(row: Mapping[str, Any]) -> str:
+def describe_operation(row: Mapping[str, Any]) -> str:
     """An operation in a few words: `node1/0 writes 17`, `node2/0 reads nothing`."""
     op, value, result = row["op"], row.get("value"), row.get("result")
     verb = VERBS.get(op, f"{op}es" if op.endswith(("s", "sh", "ch", "x")) else f"{op}s")
-    words = [row["client"], verb, *([said(value)] if value is not None else [])]
+    parts = [row["client"], verb, *([format_value(value)] if value is not None else [])]
     if steps := in_words(op, value, result):
-        words, result = [row["client"], steps], None
+        parts, result = [row["client"], steps], None
     if row["outcome"] == FAIL:
-        words.append("(refused)")
+        parts.append("(refused)")
     elif row["outcome"] == UNKNOWN:
-        words.append("(no answer)")
+        parts.append("(no answer)")
     elif result is not None or op in ("read", "get", "dequeue"):
-        found = "nothing" if result is None else said(result)
-        words.append(found if value is None else f"→ {found}")
-    return " ".join(words)
+        found = "nothing" if result is None else format_value(result)
+        parts.append(found if value is None else f"→ {found}")
+    return " ".join(parts)
 
 
 # -- numbers ------------------------------------------------------------------------------------------------
@@ -328,14 +332,14 @@ def lane(
     own = [event for event in events if event.get("node") == name]
     return {
         "name": name,
-        "life": life(name, events, end),
-        "sees": {peer: sight(name, peer, events, end) for peer in names if member and peer != name},
+        "life": uptime(name, events, end),
+        "sees": {peer: peer_spans(name, peer, events, end) for peer in names if member and peer != name},
         "refused": [event["t"] for event in own if event["what"] == "refused"],
         "bad": [[event["t"], event["text"]] for event in own if event["what"] == "bad"],
     }
 
 
-def life(node: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
+def uptime(node: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
     """The times at which the node ran, each with its end (`_ENDINGS`; empty: it still ran at the end of the run).
 
     An `up` event of a running node starts no new span: the node was only paused.
@@ -344,7 +348,7 @@ def life(node: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dic
     return _spans(((one["t"], _ENDINGS.get(one["what"], "")) for one in own if one["what"] in _LIFE), end)
 
 
-def sight(node: str, peer: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
+def peer_spans(node: str, peer: str, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
     """The times at which `node` itself listed `peer` as connected. A span that ended while both ran says `lost`."""
     marks: list[tuple[float, str]] = []
     for event in events:
@@ -374,13 +378,13 @@ def _spans(marks: Iterable[tuple[float, str]], end: float) -> list[dict[str, Any
 # -- operations ---------------------------------------------------------------------------------------------
 
 
-def operations(told: HistorySummary) -> dict[str, Any]:
+def operations(history: HistorySummary) -> dict[str, Any]:
     """The page's data: `columns` of all operations in memory, and how many operations there were."""
-    holds = _holds(told)
+    holds = _holds(history)
     return {
-        **columns([*told.succeeded.kept, *told.unsuccessful.kept, *holds]),
-        "seen": told.succeeded.seen + told.unsuccessful.seen + len(holds),
-        "every": {OK: told.succeeded.every, "others": told.unsuccessful.every},
+        **columns([*history.succeeded.kept, *history.unsuccessful.kept, *holds]),
+        "seen": history.succeeded.seen + history.unsuccessful.seen + len(holds),
+        "every": {OK: history.succeeded.every, "others": history.unsuccessful.every},
     }
 
 
@@ -400,11 +404,11 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
         "start": [start - before for start, before in zip(starts, [0, *starts], strict=False)],
         "length": [-1 if op.end == math.inf else _micros(op.end) - _micros(op.start) for _, op in ops],
         "outcome": "".join(str(OUTCOMES.index(op.outcome)) for _, op in ops),
-        "kind": [_number(kinds, (op.client, op.node, name, op.op, op.key)) for name, op in ops],
-        "value": [_number(texts, _asked(op)) for _, op in ops],
-        "answer": [_number(texts, _answer(op)) for _, op in ops],
+        "kind": [_index(kinds, (op.client, op.node, name, op.op, op.key)) for name, op in ops],
+        "value": [_index(texts, _argument(op)) for _, op in ops],
+        "answer": [_index(texts, _result(op)) for _, op in ops],
         "kinds": [
-            [_number(table, field) for table, field in zip(tables.values(), fields, strict=True)]
+            [_index(table, field) for table, field in zip(tables.values(), fields, strict=True)]
             for fields in kinds
         ],
         "tables": {name: list(table) for name, table in tables.items()},
@@ -413,19 +417,19 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
     }
 
 
-def _asked(op: Op) -> str:
+def _argument(op: Op) -> str:
     """The value of an operation. The steps of a transaction have its answer too."""
-    return in_words(op.op, op.value, op.result) if op.op in ("txn", "transfer") else said(op.value)
+    return in_words(op.op, op.value, op.result) if op.op in ("txn", "transfer") else format_value(op.value)
 
 
-def _answer(op: Op) -> str:
-    return op.error[:SHOWN] if not op.ok else "" if op.op == "txn" else said(op.result)
+def _result(op: Op) -> str:
+    return op.error[:MAX_ERROR_LENGTH] if not op.ok else "" if op.op == "txn" else format_value(op.result)
 
 
-def _holds(told: HistorySummary) -> list[Invoked]:
+def _holds(history: HistorySummary) -> list[Invoked]:
     """The holds of locks, from an answer to the next release. A sample of the operations does not show them."""
-    kept = [*told.succeeded.kept, *told.unsuccessful.kept]
-    locked = {workload for workload, op in kept if op.op == ACQUIRE and told.succeeded.every == 1}
+    kept = [*history.succeeded.kept, *history.unsuccessful.kept]
+    locked = {workload for workload, op in kept if op.op == ACQUIRE and history.succeeded.every == 1}
     return [
         (workload, Op(one.client, one.acquired.node, "hold", key, None, one.token, one.got, one.until))
         for workload in locked
@@ -441,7 +445,7 @@ def row(client: str, node: str) -> str:
     return place.removeprefix(f"{node}/") or place
 
 
-def said(value: Any) -> str:
+def format_value(value: Any) -> str:
     """A value as the page shows it: short, and different from other values. Both values of a swap are shown."""
     if value is None:
         return ""
@@ -452,9 +456,9 @@ def said(value: Any) -> str:
     return shortened(json.dumps(value, separators=(",", ":"), default=str))
 
 
-def _number(known: dict[T, int], thing: T) -> int:
+def _index(known: dict[T, int], item: T) -> int:
     """The number of a thing, in the order in which they were first asked for."""
-    return known.setdefault(thing, len(known))
+    return known.setdefault(item, len(known))
 
 
 def _micros(seconds: float) -> int:

@@ -7,7 +7,6 @@ run is always unknown: its last operations are not in the history, and could exp
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -24,8 +23,6 @@ from laila.lab.report.result import RunResult, RunVerdict, StepResult
 
 STATES: Mapping[Verdict, str] = {Verdict.OK: "ok", Verdict.ILLEGAL: "failed", Verdict.UNKNOWN: "error"}
 """The state of a step for each verdict of its judgements."""
-JUDGED = re.compile(r"\d+ faults in \d+ |registrations or their results are missing")
-"""In the text of a step of an older run: it failed because of what a checker found, and not for another reason."""
 LISTED = 40
 """The most judgements that are listed, the worst first."""
 
@@ -94,19 +91,14 @@ def _step_of(one: Judgement, result: RunResult) -> str:
     """The key of the step that made this judgement in the run; empty when there is none."""
     keys = {step.key for step in result.steps}
     judge = f"judge-{one.workload}"
-    return next((key for key in (f"{judge}-{one.check}-{one.name}", judge, one.workload) if key in keys), "")
+    return next((key for key in (f"{judge}-{one.check}-{one.name}", judge) if key in keys), "")
 
 
 def _restated(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
     state = STATES[worst(judged)] if judged else step.state
     if step.state in (state, "skipped"):
         return step
-    if step.state == "ok" or state == "failed" or step.key.startswith("judge-"):  # such a step only judges
-        return replace(step, state=state, detail=f"judged again: {worst_first(judged)[0]}", evidence=())
-    if _by_its_judge(step):
-        detail = f"judged again, its history is right; it said: {step.detail}"
-        return replace(step, state="error", detail=detail)
-    return step
+    return replace(step, state=state, detail=f"judged again: {worst_first(judged)[0]}", evidence=())
 
 
 def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
@@ -115,7 +107,7 @@ def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
     now = {_key(one.to_dict()): one for one in found}
     differing = []
     for key, one in now.items():
-        was = before.get(key) or _said(one, result)
+        was = before.get(key)
         if was != one.verdict.value:
             told = f"the run said {was}" if was else "the run had no verdict on it"
             differing.append(f"{told}, now it is {one}")
@@ -125,21 +117,6 @@ def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
 
 def _key(one: Mapping[str, Any]) -> tuple[str, str, str]:
     return str(one.get("workload", "")), str(one["check"]), str(one["name"])
-
-
-def _said(one: Judgement, result: RunResult) -> str:
-    """The verdict on this judgement in an older run, whose step did more than judge; empty when there is none."""
-    step = next((step for step in result.steps if step.key == one.workload), None)
-    if step is None:
-        return ""
-    if (registers := result.facts.get("registers")) and one.workload == "registers":
-        return "illegal" if one.name in {why["name"] for why in registers.get("why", ())} else "ok"
-    return "illegal" if _by_its_judge(step) else "ok"
-
-
-def _by_its_judge(step: StepResult) -> bool:
-    """Whether a step failed because of a checker's finding, and not for another reason."""
-    return step.state == "failed" and bool(JUDGED.search(step.detail))
 
 
 # -- text ---------------------------------------------------------------------------------------------------

@@ -66,7 +66,7 @@ def _page() -> str:
     folder = resources.files("laila.lab.report") / "page"
     page = folder.joinpath("report.html").read_text(encoding="utf-8")
     return re.sub(
-        r"<!-- ([a-z-]+\.(?:html|css)) -->",
+        r"<!-- ([a-z-]+\.(?:js|css)) -->",
         lambda mark: folder.joinpath(mark[1]).read_text(encoding="utf-8").strip(),
         page,
     )
@@ -82,10 +82,14 @@ def _hashes(page: str) -> list[str]:
 def _plain(data: Mapping[str, Any]) -> str:
     """Results and skipped parts as a plain list, for browsers without scripts."""
     words = {"ok": "ok", "illegal": "FAILED", "unknown": "unknown"}
-    lines = [f"{words[one['verdict']]}: {one['check']}" for one in data["shown"]]
-    lines += [f"{one['title']}: {one['kind']}: {one['text']}; fault: {one['fault']}" for one in data["whys"]]
-    lines += [f"error of clients: {one}" for one in data["clientErrors"]]
-    lines += [f"not shown: {one['what']}{': ' * bool(one['why'])}{one['why']}" for one in data["notShown"]]
+    lines = [f"{words[one['verdict']]}: {one['check']}" for one in data["checked"]]
+    lines += [
+        f"{one['title']}: {one['kind']}: {one['text']}; fault: {one['fault']}" for one in data["causes"]
+    ]
+    lines += [f"client error: {one}" for one in data["clientErrors"]]
+    lines += [
+        f"not checked: {one['what']}{': ' * bool(one['why'])}{one['why']}" for one in data["notChecked"]
+    ]
     return "".join(f"<li>{html.escape(line)}</li>" for line in lines)
 
 

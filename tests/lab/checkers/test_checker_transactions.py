@@ -273,7 +273,7 @@ def test_a_cycle_is_explained_in_words_and_in_the_report() -> None:
         "T1 is by n/0 (1.0000 to 3.0000 s), T2 is by n/1 (2.0000 to 4.0000 s)"
     )
     rows = found.to_dict()["why"]["rows"]
-    assert [(evidence_page.told(row), row["offender"]) for row in rows] == [
+    assert [(evidence_page.describe_operation(row), row["offender"]) for row in rows] == [
         ("n/0 reads x [], appends 1 to y", False),
         ("n/1 reads y [], appends 2 to x", True),
     ]

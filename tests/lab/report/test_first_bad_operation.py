@@ -1,4 +1,4 @@
-"""The first bad operation is the first in time; it is called lost or stale, with its fault, its node and its log."""
+"""First invalid operation is the first in time; it is called lost or stale, with its fault, its node and its log."""
 
 from __future__ import annotations
 
@@ -285,13 +285,13 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
     count, first = sum(one.violations for one in stale), min(one.why.offender.end for one in stale if one.why)
     assert (len(stale), count > 20) == (4, True)
 
-    whys = evidence_page.page_data(folders.read(made.path))["whys"]
+    whys = evidence_page.page_data(folders.read(made.path))["causes"]
     assert [(why["count"], why["names"]) for why in whys] == [(count, 4), (1, 1), (1, 1)]
     assert main(["lab", "recheck", str(made.path)]) == 1
     text = capsys.readouterr().out
     assert text.count("stale read") == 1
     assert f"at {first:.2f} s through node3, the first of {count} contradictions on 4 names\n" in text
-    assert "  node: node3 answered the client node3/register/" in text
+    assert "  node: node3 answered client node3/register/" in text
     assert re.search(r"\d; node[124] acknowledged the write at [\d.]+ s\n", text)
     assert "  fault: latency:ms=200 on node4 (6.00 to 7.00 s) was active" in text
     assert "  log: the last lines of node3 until then\n    0.01 s  node3 <started>\n" in text

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree as xml
@@ -269,114 +267,3 @@ def test_lines_that_no_run_has_written_are_told(
     assert (main(["lab", "recheck", str(good.path)]) == 0) is passed_over
     assert main(["lab", "report", str(good.path)]) == 0
     capsys.readouterr().out.encode()
-
-
-# -- what steps of older checks told of -----------------------------------------------------------------------
-
-
-def hold(client: str, token: int, asked: float, got: float, gave: float, **more: Any) -> dict[str, Any]:
-    times = {"asked": [asked, asked], "got": [got, got], "gave": [gave, gave]}
-    return {"what": "hold", "client": client, "node": client[0], "token": token, **times, **more}
-
-
-def told(what: str, client: str, began: float, ended: float, **more: Any) -> dict[str, Any]:
-    times = {"began": [began, began], "ended": [ended, ended]}
-    return {"what": what, "client": client, "node": client[0], **times, **more}
-
-
-RECORDS: dict[str, list[dict[str, Any]]] = {
-    "exclusion": [
-        hold("a/0", 1, 0.0, 1.0, 2.0, found=[0, 0], left=[0, 0], wrote=1),
-        hold("b/0", 2, 0.5, 2.1, 3.0, found=[1, 1], left=[1, 1], wrote=2),
-        hold("c/0", 2, 0.5, 3.1, 4.0, found=[2, 2], left=[2, 2], shared=True),
-    ],
-    "passing": [hold("a/9", 1, 0.0, 1.0, 2.0, killed=True), hold("b/0", 2, 0.5, 2.1, 3.0)],
-    "fresh": [
-        told("write", "a/0", 0.0, 1.0, print="p1", sequence=1),
-        told("read", "b/0", 1.5, 1.6, print="p1", sequence=1, how="load"),
-    ],
-    "registrations of agents": [
-        told("addition", "a/0", 0.0, 1.0, member="one"),
-        told("listing", "b/0", 1.5, 1.6, members=["one"]),
-    ],
-    "registers": [
-        told("put", "a/0", 0.0, 1.0, name="n", value="v1"),
-        told("get", "b/0", 1.5, 1.6, name="n", value="v1"),
-    ],
-}
-DAMAGE: dict[str, tuple[int, dict[str, Any], str, str]] = {
-    "exclusion": (1, {"got": [1.5, 1.5]}, "two holders at the same time", "2 faults in 3 holds, first two"),
-    "passing": (1, {"token": 1}, "a fencing token that does not rise", "1 faults in 2 holds, first a"),
-    "fresh": (1, {"print": "p0"}, "a value that no client wrote", "1 faults in 1 loads, first bytes"),
-    "registrations of agents": (
-        1,
-        {"members": []},
-        "an acknowledged element is not there",
-        "1 of 1 acknowledged registrations or their results are missing",
-    ),
-    "registers": (1, {"value": None}, "an acknowledged write that is not there", ""),
-}
-
-
-def check_folder(path: Path, damaged: str = "", said: str = "ok", detail: str = "as it must be") -> Path:
-    """What an older check of a volume and of replicas left."""
-    with (path / "history.jsonl").open("w", encoding="utf-8") as file:
-        for phase, records in RECORDS.items():
-            place, instead = DAMAGE[phase][:2] if phase == damaged else (-1, {})
-            for number, record in enumerate(records):
-                line = {**record, "phase": phase, **(instead if number == place else {})}
-                file.write(json.dumps(line) + "\n")
-    steps = [StepResult(phase.split()[0], f"step {phase}", "ok", "fine") for phase in RECORDS]
-    steps = [replace(s, state=said, detail=detail) if s.key == damaged.split(" ")[0] else s for s in steps]
-    result = RunResult("r", "t", "process", "", ("a", "b"), 1, "", 0.0, 1.0, tuple(steps))
-    write_json(path / "result.json", result.to_dict())
-    return path
-
-
-def test_what_steps_told_of_is_judged_again_too(tmp_path: Path) -> None:
-    found = recheck(check_folder(tmp_path), write=True)
-    assert (found.verdict, found.same) == (RunVerdict.OK, True), found.text
-    assert {(one.check, one.name) for one in found.judgements} == {
-        ("mutual exclusion", "exclusion"),
-        ("mutual exclusion", "passing"),
-        ("linearizable register", "fresh"),
-        ("set", "agents"),
-        ("linearizable register", "n"),
-    }
-    assert '"acquire"' in (tmp_path / "report.html").read_text()
-
-
-@pytest.mark.parametrize("phase", list(RECORDS))
-def test_each_of_these_judges_is_asked(tmp_path: Path, phase: str) -> None:
-    kind = DAMAGE[phase][2]
-    found = recheck(check_folder(tmp_path, phase))
-    assert (found.verdict, found.same) == (RunVerdict.FAILED, False)
-    (one,) = [one for one in found.judgements if one.verdict is ILLEGAL]
-    assert one.why is not None
-    assert one.why.kind == kind
-    assert re.search(f"differs: the run said ok, now it is .*: illegal, .*{kind}", found.text)
-
-
-def test_what_only_the_lock_protected_is_judged_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    lost = {"found": [0, 0], "left": [0, 0], "wrote": 1}
-    monkeypatch.setitem(DAMAGE, "exclusion", (1, lost, "an update under the lock was lost", ""))
-    found = recheck(check_folder(tmp_path, "exclusion"))
-    assert found.verdict is RunVerdict.FAILED
-    assert "an update under the lock was lost" in found.text
-
-
-@pytest.mark.parametrize("phase", ["exclusion", "passing", "fresh", "registrations of agents"])
-def test_a_step_that_said_the_same_is_the_same(tmp_path: Path, phase: str) -> None:
-    found = recheck(check_folder(tmp_path, phase, "failed", DAMAGE[phase][3]))
-    assert (found.verdict, found.same) == (RunVerdict.FAILED, True), found.text
-
-
-def test_a_step_that_failed_by_something_else_stays_failed(tmp_path: Path) -> None:
-    folder = check_folder(tmp_path)
-
-    def fail(saved: dict[str, Any]) -> None:
-        saved["steps"][0] |= {"state": "failed", "detail": "the counter on node2 is wrong"}
-
-    change(folder / "result.json", fail)
-    found = recheck(folder)
-    assert (found.verdict, found.same) == (RunVerdict.FAILED, True), found.text

@@ -84,7 +84,7 @@ def test_only_steps_that_were_all_shown_are_ok(
 
 
 def test_a_node_lives_in_spans() -> None:
-    assert evidence_page.life("b", EVENTS, 10.0) == [
+    assert evidence_page.uptime("b", EVENTS, 10.0) == [
         {"from": 0.2, "to": 4.0, "ended": "killed"},
         {"from": 6.0, "to": 10.0, "ended": ""},
     ]
@@ -94,15 +94,15 @@ def test_a_node_that_is_told_to_be_up_again_goes_on() -> None:
     events = [
         {"t": t, "what": what, "text": "", "node": "a"} for t, what in ((1, "up"), (3, "up"), (5, "kill"))
     ]
-    assert evidence_page.life("a", events, 10.0) == [{"from": 1, "to": 5, "ended": "killed"}]
+    assert evidence_page.uptime("a", events, 10.0) == [{"from": 1, "to": 5, "ended": "killed"}]
 
 
 def test_who_saw_whom_ends_with_a_loss_or_with_the_own_death() -> None:
-    assert evidence_page.sight("a", "b", EVENTS, 10.0) == [
+    assert evidence_page.peer_spans("a", "b", EVENTS, 10.0) == [
         {"from": 1.0, "to": 4.5, "ended": "lost"},
         {"from": 7.0, "to": 10.0, "ended": ""},
     ]
-    assert evidence_page.sight("b", "a", EVENTS, 10.0) == [
+    assert evidence_page.peer_spans("b", "a", EVENTS, 10.0) == [
         {"from": 1.1, "to": 4.0, "ended": "died"},
         {"from": 7.2, "to": 10.0, "ended": ""},
     ]
@@ -242,14 +242,14 @@ def test_what_was_shown_is_told_by_check_the_worst_first() -> None:
         judgement("c", "illegal", violations=3),
         judgement("d", "unknown", reason="capped"),
     ]
-    found = evidence_page.shown(result("ok", facts={"judgements": judged}))
+    found = evidence_page.checked(result("ok", facts={"judgements": judged}))
     assert [(one["verdict"], one["names"], one["operations"]) for one in found] == [
         ("illegal", ["c"], 10),
         ("unknown", ["d"], 10),
         ("ok", ["a", "b"], 20),
     ]
-    assert (found[0]["violations"], found[1]["said"]) == (3, "capped")
-    assert [one["check"] for one in evidence_page.shown(result("ok", "failed"))] == ["step start"], (
+    assert (found[0]["violations"], found[1]["detail"]) == (3, "capped")
+    assert [one["check"] for one in evidence_page.checked(result("ok", "failed"))] == ["step start"], (
         "else, the steps"
     )
 
@@ -263,7 +263,7 @@ def test_what_was_not_shown_has_its_reason_once() -> None:
     made = RunResult(
         "r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (skipped, other), {"skipped_faults": faults}
     )
-    assert evidence_page.not_shown(made, {"not shown by this driver": ["no limits"]}) == [
+    assert evidence_page.not_checked(made, {"not shown by this driver": ["no limits"]}) == [
         {"what": "the fault oom", "why": "no memory controller"},
         {"what": "the fault disk-full", "why": "no loop device"},
         {"what": "a full volume", "why": "no root"},
@@ -286,7 +286,7 @@ def test_what_was_not_shown_has_its_reason_once() -> None:
     ],
 )
 def test_operations_are_told_in_a_few_words(fields: dict[str, Any], told: str) -> None:
-    assert evidence_page.told({"client": "c", "outcome": "ok", **fields}) == told
+    assert evidence_page.describe_operation({"client": "c", "outcome": "ok", **fields}) == told
 
 
 def test_a_page_is_made_again_from_its_folder_alone(tmp_path: Path) -> None:
@@ -389,7 +389,7 @@ def test_a_browser_draws_it(tmp_path: Path, state: str, headline: str) -> None:
     ).stdout
     drawn = re.sub(r"<script.*?</script>", "", drawn, flags=re.DOTALL)  # what it drew, not what it draws with
     assert f"<h1>{headline}</h1>" in drawn
-    assert drawn.count("<b>sees it</b>") == 2
+    assert drawn.count("<b>connected</b>") == 2
     assert ("could not be judged" in drawn, ": failed</h3>" in drawn) == (state == "error", state == "failed")
     assert "said &lt;so&gt;" in drawn
     assert 'href="logs/a.log"' in drawn

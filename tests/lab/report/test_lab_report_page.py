@@ -104,22 +104,22 @@ def test_the_verdict_stands_first_with_what_was_shown(window: Window, good: Made
     window.open(good.page)
     assert window.text("h1") == "OK"
     assert window.text("header p") == good.result.sentence
-    shown = window.text("#shown")
+    shown = window.text("#checked")
     assert "linearizable register" in shown
     assert "register-0, register-1, register-2, register-3" in shown
-    assert window.run("return document.getElementById('whys').children.length") == 0
+    assert window.run("return document.getElementById('causes').children.length") == 0
     assert window.errors() == []
 
 
 def test_what_was_not_shown_is_told_with_its_reason(window: Window, tmp_path: Path) -> None:
     facts = {"skipped_faults": {"oom": "no memory controller"}}
     window.open(run_folder(tmp_path / "run", clients_at_work(200, 4.0), 4.0, facts=facts).page)
-    assert window.text("#notshown").split("\n") == ["–", "the fault oom", "no memory controller"]  # noqa: RUF001
+    assert window.text("#not-checked").split("\n") == ["–", "the fault oom", "no memory controller"]  # noqa: RUF001
 
 
 def test_idle_links_are_listed_as_not_covered(window: Window, good: Made) -> None:
     window.open(good.page)
-    assert "latency on node2-node4\nnot covered" in window.text("#notshown")
+    assert "latency on node2-node4\nnot covered" in window.text("#not-checked")
     assert "56 on node1-node4, none on node2-node4" in window.text("#faults")
 
 
@@ -143,14 +143,14 @@ def test_a_fault_says_how_it_is_known(window: Window, good: Made) -> None:
     window.point(*place(window, "node2", CUT[0] * SECONDS + 1, "top"))
     window.settle()
     tip = window.text("#tip")
-    assert tip.startswith("node2: partition\nproof: cut\nover: whole\n")
+    assert tip.startswith("node2: partition\nproof: cut\nhealed: whole\n")
     window.click(*place(window, "node4", 0.65 * SECONDS, "top"))
     window.settle()
     assert "latency ms=200" in window.text("#picked")
     assert "proof: 203 ms" in window.text("#picked")
     table = window.text("#faults")
     assert "partition" in table
-    assert "Over: 1 ms" in table
+    assert "Healed: 1 ms" in table
 
 
 def test_wheel_drag_buttons_and_keys_look_closer(window: Window, good: Made) -> None:
@@ -252,7 +252,7 @@ def test_a_filter_takes_operations_out_of_the_picture(window: Window, good: Made
         blue = variable(window, "op")
         script = (
             "const at = geometry.places[0], pen = canvas.getContext('2d');"
-            "const d = pen.getImageData(0, at.work * ratio, canvas.width, at.high * ratio).data, want = "
+            "const d = pen.getImageData(0, at.work * ratio, canvas.width, at.height * ratio).data, want = "
             f"{blue}; let n = 0;"
             "for (let i = 0; i < d.length; i += 4) n += want.every((part, at) => d[i + at] === part);"
             "return n"
@@ -282,19 +282,19 @@ def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: W
     why = next(one.why for one in bad.judgements if one.why is not None)
     assert window.text("h1") == "FAILED"
     rows = window.run(
-        "return [...document.querySelectorAll('#whys .acts .said')].map(one => one.textContent)"
+        "return [...document.querySelectorAll('#causes .operations .said')].map(one => one.textContent)"
     )
     assert len(rows) == len(why.operations)
-    offender = window.text("#whys .acts .bad .said")
+    offender = window.text("#causes .operations .bad .said")
     assert offender.startswith(f"{why.offender.client} reads {why.offender.result[:20]}")
-    assert window.text("#whys .card p") == f"{why.text}."
-    assert window.text("#whys h3").startswith(f"Stale read ({why.kind})")
-    facts = window.text("#whys dl")
-    assert f"{why.offender.node} answered the client {why.offender.client}" in facts
+    assert window.text("#causes .card p") == f"{why.text}."
+    assert window.text("#causes h3").startswith(f"Stale read ({why.kind})")
+    facts = window.text("#causes dl")
+    assert f"{why.offender.node} answered client {why.offender.client}" in facts
     assert "none was active; partition@node2/node1 (6.00 to 10.50 s) was healed" in facts
-    assert window.text("#whys pre") == f"0.01 s  {why.offender.node} <started>"
+    assert window.text("#causes pre") == f"0.01 s  {why.offender.node} <started>"
     lefts = window.run(
-        "return [...document.querySelectorAll('#whys .bar')].map(one => one.getBoundingClientRect().left)"
+        "return [...document.querySelectorAll('#causes .bar')].map(one => one.getBoundingClientRect().left)"
     )
     starts = [op.start for op in why.operations]
     assert sorted(range(len(lefts)), key=lambda n: lefts[n]) == sorted(
@@ -306,7 +306,7 @@ def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: W
     assert colour(window, at.node, beside, "life", 4) == variable(window, "failed"), (
         "it is marked in its lane"
     )
-    window.run("document.querySelector('#whys .card button').click()")
+    window.run("document.querySelector('#causes .card button').click()")
     start, end, _ = view(window)
     first = min(op.start for op in why.operations)
     assert start < first
@@ -353,11 +353,11 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Window, tmp_path: 
     assert "kill -9 under load, and heal: failed" in window.text("#problems")
     window.point(*place(window, "node1", 5.0))
     window.settle()
-    assert re.fullmatch(r"node1 did not run at (4\.9|5\.0)\d s: killed at 4\.00 s", window.text("#tip"))
+    assert re.fullmatch(r"node1 was down at (4\.9|5\.0)\d s: killed at 4\.00 s", window.text("#tip"))
     window.point(*place(window, "node1", 3.0))
     window.settle()
     assert window.text("#tip").startswith("a wrong value was read")
-    assert "sees it" in window.text("#links")
+    assert "connected" in window.text("#links")
     assert window.errors() == []
 
 
@@ -374,7 +374,7 @@ def test_a_hundred_thousand_operations_stay_fluent(window: Window, big: Made) ->
         "for (const share of [1, .5, .2, .1, .05, .02, .01, .001]) {"
         "  const half = timeline.whole * share / 2, middle = timeline.whole / 2;"
         "  timeline.from = middle - half; timeline.to = middle + half;"
-        "  const began = performance.now(); draw(); overview(); took.push(performance.now() - began);"
+        "  const began = performance.now(); draw(); drawOverview(); took.push(performance.now() - began);"
         "} return took"
     )
     wait_until(lambda: statistics.median(window.run(zoom)) < 200, "zoom steps of less than 200 ms")
@@ -393,14 +393,14 @@ def test_what_is_wrong_among_a_hundred_thousand_operations_stands_first_and_is_f
     assert window.text("#count") == f"{len(big_and_bad.ops):,} operations"
     paints = window.run("return performance.getEntriesByType('paint').map(one => one.startTime)")
     assert paints[0] < 60_000, "milliseconds until there is something to see"
-    rows = window.run("return document.querySelectorAll('#whys .acts .said').length")
+    rows = window.run("return document.querySelectorAll('#causes .operations .said').length")
     assert rows == len(why.operations)
-    assert why.offender.client in window.text("#whys .acts .bad")
-    places = "return ['#whys', '#plot'].map(one => document.querySelector(one).getBoundingClientRect().top)"
+    assert why.offender.client in window.text("#causes .operations .bad")
+    places = "return ['#causes', '#plot'].map(one => document.querySelector(one).getBoundingClientRect().top)"
     assert sorted(tops := window.run(places)) == tops
     assert view(window) == (0, pytest.approx(LONG + 0.1, abs=0.2), "columns")
     window.run(
-        "[...document.querySelectorAll('#zoom button')].find(one => /First bad/.test(one.textContent)).click()"
+        "[...document.querySelectorAll('#zoom button')].find(one => /First invalid/.test(one.textContent)).click()"
     )
     start, end, mode = view(window)
     assert (mode, start <= why.offender.start <= why.offender.end <= end) == ("bars", True)

@@ -1,0 +1,229 @@
+// The timeline's state: operations as typed arrays, their lanes and rows, the visible range and the filters.
+"use strict";
+
+const OK = 0,
+  REFUSED = 1,
+  OPEN = 2,
+  MIN_SPAN = 2e-5;
+
+const ops = (function () {
+  const raw = data.ops,
+    n = raw.start.length,
+    start = new Float64Array(n),
+    end = new Float64Array(n),
+    outcome = new Uint8Array(n),
+    kind = Uint32Array.from(raw.kind);
+  let clock = 0;
+  for (let i = 0; i < n; i++) {
+    clock += raw.start[i];
+    start[i] = clock / 1e6;
+    end[i] = raw.length[i] < 0 ? Infinity : (clock + raw.length[i]) / 1e6;
+    outcome[i] = raw.outcome.charCodeAt(i) - 48;
+  }
+  const kinds = raw.kinds.map(([client, node, workload, op, key], i) => ({
+    client: raw.tables.client[client],
+    node: raw.tables.node[node],
+    workload: raw.tables.workload[workload],
+    op: raw.tables.op[op],
+    key: raw.tables.key[key],
+    row: raw.rows[i],
+    lane: data.lanes.findIndex((lane) => lane.name === raw.tables.node[node]),
+  }));
+  const weight = [raw.every.ok, raw.every.others, raw.every.others];
+  return {
+    n,
+    start,
+    end,
+    outcome,
+    kind,
+    kinds,
+    weight,
+    value: raw.value,
+    answer: raw.answer,
+    texts: raw.texts,
+    seen: raw.seen,
+    row: new Uint16Array(n),
+    until: new Float64Array(n),
+  };
+})();
+
+// Stacks the labels of overlapping faults on one node.
+function levels(faults) {
+  const ends = [];
+  return faults.map((fault) => {
+    let level = ends.findIndex((end) => end <= fault.from);
+    if (level < 0) level = Math.min(2, ends.length);
+    ends[level] = fault.healed;
+    return {...fault, level};
+  });
+}
+
+// Each client has a row in its node's lane, shared with its replacements. Concurrent operations get extra rows.
+const lanes = (function () {
+  const natural = new Intl.Collator("en", {numeric: true}).compare;
+  const found = data.lanes.map((lane) => ({
+    ...lane,
+    list: [],
+    rows: [],
+    longest: 0,
+    faults: levels(data.faults.filter((fault) => fault.nodes.includes(lane.name))),
+  }));
+  for (let i = 0; i < ops.n; i++) found[ops.kinds[ops.kind[i]].lane].list.push(i);
+  for (const lane of found) {
+    const tracks = new Map();
+    for (const i of lane.list) {
+      const name = ops.kinds[ops.kind[i]].row,
+        own = tracks.get(name) || tracks.set(name, []).get(name);
+      let index = own.findIndex((track) => track.end <= ops.start[i]);
+      if (index < 0) index = own.length < 8 ? own.push({name, end: 0, list: []}) - 1 : own.length - 1;
+      own[index].end = ops.outcome[i] === OPEN ? ops.start[i] : ops.end[i];
+      own[index].list.push(i);
+    }
+    lane.rows = [...tracks.keys()].sort(natural).flatMap((name) => tracks.get(name));
+    lane.rows.forEach((row, number) => {
+      row.list.forEach((i, index) => {
+        ops.row[i] = number; // an open operation is drawn until the next one in its row
+        ops.until[i] =
+          ops.end[i] < Infinity ? ops.end[i] : index + 1 < row.list.length ? ops.start[row.list[index + 1]] : data.end;
+        lane.longest = Math.max(lane.longest, ops.until[i] - ops.start[i]);
+      });
+    });
+    lane.list = Uint32Array.from(lane.list);
+  }
+  return found;
+})();
+
+// The index of the first operation in the list that starts at or after the given time.
+function firstAfter(list, time) {
+  let low = 0,
+    height = list.length;
+  while (low < height) {
+    const middle = (low + height) >> 1;
+    if (ops.start[list[middle]] < time) low = middle + 1;
+    else height = middle;
+  }
+  return low;
+}
+
+const matches = new Uint8Array(ops.n).fill(1);
+const timeline = {
+  from: 0,
+  to: data.end || 1,
+  whole: data.end || 1,
+  picked: -1,
+  listeners: [],
+  drawn: 0,
+  // Shows this time range. With `scroll`, also scrolls the timeline into view.
+  show(from, to, scroll) {
+    const span = Math.min(this.whole, Math.max(MIN_SPAN, to - from));
+    this.from = Math.max(0, Math.min((from + to - span) / 2, this.whole - span));
+    this.to = this.from + span;
+    for (const action of this.listeners) action();
+    if (scroll)
+      $("timeline").scrollIntoView({
+        behavior: matchMedia("(prefers-reduced-motion: reduce)").matches ? "auto" : "smooth",
+      });
+  },
+  zoom(factor, at) {
+    const span = Math.min(this.whole, Math.max(MIN_SPAN, (this.to - this.from) * factor)),
+      share = (at - this.from) / (this.to - this.from);
+    this.show(at - share * span, at - share * span + span);
+  },
+  pan(seconds) {
+    const by = Math.max(-this.from, Math.min(seconds, this.whole - this.to));
+    this.show(this.from + by, this.to + by);
+  },
+  all() {
+    this.show(0, this.whole);
+  },
+};
+
+function describeOperation(i) {
+  const kind = ops.kinds[ops.kind[i]],
+    value = ops.texts[ops.value[i]],
+    answer = ops.texts[ops.answer[i]],
+    open = ops.end[i] === Infinity;
+  const what = `${kind.op}${value ? " " + value : ""}${kind.key ? " of " + kind.key : ""}`;
+  const outcomeText = [answer || "done", `refused: ${answer}`, `outcome unknown: ${answer || "no response"}`][
+    ops.outcome[i]
+  ];
+  const when = open
+    ? `from ${formatExact(ops.start[i])}`
+    : `${formatExact(ops.start[i])} to ${formatExact(ops.end[i])}, ${((ops.end[i] - ops.start[i]) * 1000).toFixed(2)} ms`;
+  return [
+    `${kind.client}: ${what}`,
+    outcomeText,
+    `${when}${kind.node === kind.client.split("/")[0] ? "" : ", via " + kind.node}${kind.workload ? ", " + kind.workload : ""}`,
+  ];
+}
+
+(function filters() {
+  const place = (kind) => kind.client.replace(/[#:].*$/, ""),
+    collator = new Intl.Collator("en", {numeric: true}).compare;
+  const by = {workload: (kind) => kind.workload, key: (kind) => kind.key, client: place},
+    outcomes = [true, true, true];
+  for (const [name, of] of Object.entries(by)) {
+    const values = [...new Set(ops.kinds.map(of))].filter(Boolean).sort(collator),
+      select = $("by-" + name);
+    select.append(el("option", {value: ""}, `all ${name}s`), ...values.map((value) => el("option", {value}, value)));
+    select.hidden = values.length < 2;
+    select.addEventListener("change", apply);
+  }
+  [
+    ["ok", "--op"],
+    ["refused", "--refused"],
+    ["unknown", "--open"],
+  ].forEach(([text, colour], i) => {
+    const button = makeButton(
+      text,
+      {
+        "aria-pressed": "true",
+        style: `--colour:var(${colour})`,
+        title: ["succeeded", "did not take effect", "may or may not have taken effect"][i],
+      },
+      () => {
+        outcomes[i] = !outcomes[i];
+        button.setAttribute("aria-pressed", outcomes[i]);
+        apply();
+      },
+    );
+    $("by-outcome").append(button);
+  });
+  let debounce = 0;
+  $("by-text").addEventListener("input", () => {
+    clearTimeout(debounce);
+    debounce = setTimeout(apply, 120);
+  });
+  if (!ops.n) $("by-workload").parentNode.remove();
+  else apply();
+
+  function apply() {
+    const text = $("by-text").value.trim().toLowerCase(),
+      has = (word) => word.toLowerCase().includes(text);
+    const kinds = ops.kinds.map((kind) =>
+      Object.entries(by).every(([name, of]) => !$("by-" + name).value || of(kind) === $("by-" + name).value),
+    );
+    const named = ops.kinds.map(
+        (kind) => !text || has(kind.op) || has(kind.key) || has(kind.client) || has(kind.workload),
+      ),
+      textMatches = ops.texts.map(has);
+    let count = 0;
+    for (let i = 0; i < ops.n; i++) {
+      const kind = ops.kind[i],
+        isMatch =
+          kinds[kind] &&
+          outcomes[ops.outcome[i]] &&
+          (named[kind] || textMatches[ops.value[i]] || textMatches[ops.answer[i]]);
+      matches[i] = isMatch ? 1 : 0;
+      if (isMatch) count++;
+    }
+    const sampled =
+      ops.n < ops.seen ? ` (a 1-in-${Math.max(...ops.weight)} sample of ${ops.seen.toLocaleString("en")})` : "";
+    $("count").textContent =
+      (count === ops.n
+        ? plural(ops.n, "operation")
+        : `${count.toLocaleString("en")} of ${plural(ops.n, "operation")}`) + sampled;
+    timeline.filtersChanged = true;
+    timeline.show(timeline.from, timeline.to);
+  }
+})();
