@@ -108,8 +108,8 @@ def names(within: str, *chosen: str) -> Iterator[str]:
     values = {name: vars(type(found)).get(name) or getattr(found, name) for name in chosen}
     classes = [Pool, *filter(inspect.isclass, values.values())]
     for name, value in values.items():
-        if (own := getattr(value, "__name__", name)) != name and own in chosen:
-            yield f"```{{py:data}} {name}\n\nAnother name of `{own}`.\n```"
+        if (own := getattr(value, "__name__", name)) != name and (own in chosen or inspect.isclass(value)):
+            yield f"```{{py:data}} {name}\n\nAn alias of `{own}`.\n```"
         elif inspect.isclass(value):
             yield _entry("class", name, value, *_members(value, classes))
         elif not inspect.ismodule(value):
@@ -144,7 +144,7 @@ def _entry(role: str, name: str, value: Any, *members: str) -> str:
 
 
 class _Source(str):
-    """A text that a signature shows without quotes."""
+    """A string that a signature shows without quotes."""
 
     __repr__ = str.__str__
 
@@ -172,9 +172,23 @@ def _signature(value: Any) -> str:
 
 
 def _markdown(value: Any) -> str:
-    """The docstring. It is Markdown already, except for examples with `>>>`, drawn trees and `<placeholders>`."""
+    return docstring_to_markdown(inspect.getdoc(value) or "")
+
+
+def docstring_to_markdown(docstring: str) -> str:
+    """Convert a docstring: Markdown, with Google-style sections such as `Args:` and `Example:`."""
+    intro, *sections = SECTION.split(docstring + "\n")
+    parts = [_prose(intro)]
+    for title, indented, following in zip(sections[::3], sections[1::3], sections[2::3], strict=True):
+        body = textwrap.dedent(indented).strip("\n")
+        parts += [f"**{title}**", SECTIONS[title](body), _prose(following)]
+    return "\n\n".join(filter(None, parts))
+
+
+def _prose(text: str) -> str:
+    """Fence doctests and tree diagrams, and escape `<placeholders>` and asterisks outside code."""
     paragraphs = []
-    for one in (inspect.getdoc(value) or "").split("\n\n"):
+    for one in text.strip("\n").split("\n\n"):
         if one.lstrip().startswith(">>>") or "├──" in one:
             one = f"```{'pycon' if '>>>' in one else 'text'}\n{textwrap.dedent(one)}\n```"
         elif not one.startswith("    "):
@@ -182,6 +196,33 @@ def _markdown(value: Any) -> str:
             one = re.sub(r"\n(?=Raises\b)", "\n\n", one)
         paragraphs.append(one)
     return "\n\n".join(paragraphs)
+
+
+def _definitions(body: str) -> str:
+    """Convert `name: description` entries, whose continuation lines are indented, to a bulleted list."""
+    items = []
+    for entry in re.split(r"\n(?=\S)", body):
+        entry = " ".join(entry.split())
+        if found := re.fullmatch(r"([\w.*]+(?:, [\w.*]+)*): (.*)", entry):
+            items.append(f"- `{found[1]}`: {_prose(found[2])}")
+        else:
+            items.append(f"- {_prose(entry)}")
+    return "\n".join(items)
+
+
+def _example(body: str) -> str:
+    """An example is plain Python, unless it has doctests or fences, which may alternate with prose."""
+    if "```" in body:
+        return body
+    return _prose(body) if ">>>" in body else f"```python\n{body}\n```"
+
+
+SECTIONS = {
+    **dict.fromkeys(("Args", "Attributes", "Raises", "Warns"), _definitions),
+    **dict.fromkeys(("Example", "Examples"), _example),
+    **dict.fromkeys(("Returns", "Yields", "Note", "Warning"), _prose),
+}
+SECTION = re.compile(rf"^({'|'.join(SECTIONS)}):\n((?:\n*    .*\n)+)", re.MULTILINE)
 
 
 def files(folder: str) -> Iterator[str]:
