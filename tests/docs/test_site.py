@@ -100,6 +100,49 @@ def test_the_links_of_a_page_outside_the_site_lead_somewhere(page: str) -> None:
             assert anchor in [heading.lower().replace(" ", "-") for heading in headings], path
 
 
+def test_only_the_page_for_users_of_the_public_library_imports_its_macros() -> None:
+    examples = [path for top in ("docs/examples", "k8s", "compose") for path in (ROOT / top).rglob("*")]
+    files = {
+        *pages.PAGES,
+        *(str(one.relative_to(ROOT)) for one in examples if one.suffix in (".py", ".yaml")),
+    }
+    imports = re.compile(r"(from|import) laila\.macros|from laila import .*\bmacros")
+    assert [file for file in files if imports.search(pages.read(file))] == [
+        "docs/library/coming-from-laila.md"
+    ]
+
+
+def test_the_reference_renders_google_style_sections() -> None:
+    docstring = """Connect to <host>.
+
+Example:
+    link = connect("a")
+
+    link.close()
+
+Args:
+    host: The name, such as
+        `a`.
+    *ports: The ports.
+
+Returns:
+    The link.
+
+It reconnects."""
+    convert = runpy.run_path(str(ROOT / "docs/site/generated.py"))["docstring_to_markdown"]
+    assert convert(docstring).split("\n\n") == [
+        "Connect to \\<host>.",
+        "**Example**",
+        '```python\nlink = connect("a")',
+        "link.close()\n```",
+        "**Args**",
+        "- `host`: The name, such as `a`.\n- `*ports`: The ports.",
+        "**Returns**",
+        "The link.",
+        "It reconnects.",
+    ]
+
+
 def test_the_pages_hold_no_syntax_that_only_the_site_shows() -> None:
     syntax = re.compile(r"^ *(```\{|:::|\(\S+\)=$)|\{\w+\}`\w", re.MULTILINE)
     assert [page for page in pages.PAGES if syntax.search(pages.read(page))] == []
