@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar, Protocol
 
 from laila.errors import BadConfig
 
@@ -246,6 +246,14 @@ class NodeSpec:
         return next((replica for replica in self.replicas if replica.name == name), None)
 
 
+class Configurator(Protocol):
+    """The part of a `laila.lab.run.system.System` that a topology needs."""
+
+    name: ClassVar[str]
+
+    def complete(self, topology: Topology) -> Topology: ...
+
+
 @dataclass(frozen=True, slots=True)
 class Topology:
     """Nodes and their volumes. `stranger` has the wrong secret; a check lets it dial the other nodes."""
@@ -287,6 +295,8 @@ class Topology:
     """By name, the command of an operator's step, in the same forms."""
     profiles: tuple[str, ...] = ()
     """The active profiles of the compose files; empty: those of COMPOSE_PROFILES."""
+    system: Configurator | None = field(default=None, compare=False)
+    """The `System` that runs on the nodes; None if the topology itself says everything about it."""
 
     def __post_init__(self) -> None:
         _check_name("topology", self.name)
@@ -402,31 +412,10 @@ class Topology:
         return tuple((a, b) for a in self.names for b in self.names if a != b)
 
     def to_dict(self) -> dict[str, Any]:
-        return dataclasses.asdict(self)
+        """Return the topology as plain data. Of its system, only the name is included."""
+        fields = dataclasses.asdict(dataclasses.replace(self, system=None))
+        return {**fields, "system": "" if self.system is None else self.system.name}
 
-
-def _mesh(count: int, replicas: tuple[ReplicaSpec, ...] = ()) -> dict[str, Any]:
-    """`count` nodes that all dial each other, and a stranger that dials all of them."""
-    if not 2 <= count <= MAX_NODES:
-        raise BadConfig(f"--nodes must be 2 to {MAX_NODES}, not {count}")
-    names = [f"node{number}" for number in range(1, count + 1)]
-    nodes = tuple(
-        NodeSpec(name, peers=tuple(n for n in names if n != name), replicas=replicas) for name in names
-    )
-    stranger = NodeSpec("stranger", pools=DEFAULT_POOLS[:1], secret="stranger", peers=tuple(names))  # noqa: S106
-    return {"nodes": nodes, "stranger": stranger}
-
-
-def replicated(nodes: int = 3) -> Topology:
-    """Nodes that each have their own volume, with a replica of one store. They synchronise only over their links."""
-    return Topology("replicated", **_mesh(nodes, DEFAULT_REPLICAS))
-
-
-def shared_volume(nodes: int = 3, kind: str = PLAIN) -> Topology:
-    """Nodes that all mount one volume at /mnt/shared. `kind` is one of VOLUME_KINDS."""
-    return Topology(
-        "shared-volume", volumes=(VolumeSpec("shared", "/mnt/shared", kind=kind),), **_mesh(nodes)
-    )
-
-
-SHIPPED: Mapping[str, Callable[[int], Topology]] = {"replicated": replicated, "shared-volume": shared_volume}
+    def completed(self) -> Topology:
+        """Return the topology with everything that its system adds."""
+        return self if self.system is None else self.system.complete(self)

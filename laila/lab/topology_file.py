@@ -7,41 +7,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from laila.common.secret import read_text
 from laila.common.tables import build
 from laila.errors import BadConfig, BadValue
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.topology import MAX_NODES, SHIPPED, Topology
-
-
-def load(name_or_file: str, nodes: int | None = None) -> Topology:
-    """A shipped topology by name, or one from a `.toml` file. Raises BadConfig, which lists what exists."""
-    if name_or_file in SHIPPED:
-        return SHIPPED[name_or_file](3 if nodes is None else nodes)
-    path = Path(name_or_file)
-    if path.suffix == ".toml" and path.is_file():
-        from laila.node.config import MAX_FILE_BYTES  # commands for labs that stay read no TOML
-
-        if nodes is not None:
-            raise BadConfig(f"--nodes goes with a shipped topology; {path} lists its own nodes")
-        return from_toml(read_text(path, "give a topology in TOML", MAX_FILE_BYTES), source=str(path))
-    raise BadConfig(
-        f"unknown topology {name_or_file!r}; there are {', '.join(SHIPPED)}, or give a .toml file"
-    )
-
-
-def from_toml(text: str, *, source: str = "topology") -> Topology:
-    """Parse a topology. Its keys: `name`, `[[nodes]]`, `[stranger]`, `[[volumes]]`, `[resources]`, `image`,
-    `volumes_image`, `dead_after`.
-
-    A node without `peers` dials all others. Without `pools` (a list of `{name, kind, path}`) it has the default ones.
-    `replicas` (`{name, path}`) are the replicas that it serves. `[stranger]` is optional. With `compose` or `attach`,
-    `[[nodes]]` is optional too: the nodes are the services that run laila, or `compose_file.default_nodes` if none
-    does. Raises BadConfig that names the table and key.
-    """
-    from laila.node.config import parse_toml
-
-    return from_dict(parse_toml(text, source), source=source)
+from laila.lab.topology import MAX_NODES, Topology
 
 
 def from_dict(table: Mapping[str, Any], *, source: str = "topology") -> Topology:
@@ -61,6 +30,7 @@ def from_dict(table: Mapping[str, Any], *, source: str = "topology") -> Topology
         return {**others, **node}
 
     fields = {"name": Path(source).stem, **table}
+    fields.pop("system", None)
     fields["nodes"] = [dialing(node) if isinstance(node, dict) else node for node in nodes]
     fields["stranger"] = dialing({"name": "stranger", "secret": "stranger", **stranger})
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import shutil
+import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -11,8 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from laila import topologies
 from laila.errors import BadConfig, LabError, LailaError
-from laila.lab import drivers, run_registry, topology_file, workloads
+from laila.lab import drivers, run_registry, workloads
 from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults import healing
@@ -22,16 +24,15 @@ from laila.lab.report.result import StepResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, environment
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.client import Client, ObjectClient, describe_error
-from laila.lab.run.client_programs import chosen
-from laila.lab.run.plan import for_faults, starting_steps
+from laila.lab.run.plan import for_faults
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.runner import attempt, begin, write_result
-from laila.lab.run.steps import CheckContext, CheckFailed, Step, thresholds_for
+from laila.lab.run.steps import CheckContext, CheckFailed, Step
+from laila.lab.run.system import open_context, system_of
 from laila.lab.run.trial_steps import TrialOptions
 from laila.lab.signals import uninterruptible
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import ClientId, Workload
-from laila.selfcheck.steps import links
 from laila.testing.manual import ManualActions
 from laila.testing.node import Node, TrialResult
 
@@ -90,7 +91,7 @@ class Lab:
         they are started so. `roles` and `hooks` are functions of a node, by their names in schedules. Raises BadConfig
         for unknown names, LabError for what this machine cannot do.
         """
-        shape = topology_file.load(what, nodes) if isinstance(what, str) else what
+        shape = topologies.load(what, nodes) if isinstance(what, str) else what
         trial = None if faults is None else TrialOptions(faults=faults)
         shape = for_faults(for_faults(shape, TrialOptions(faults=shape.faults)), trial)
         with cls._starting(shape, drivers.choose(driver, shape), seed, out) as lab:
@@ -100,7 +101,7 @@ class Lab:
             lab.driver.prepare()
             with closing(lab._check_context(lab.manual.history)) as context:
                 try:
-                    for step in starting_steps(shape):
+                    for step in system_of(shape).start_steps(shape):
                         step.run(context)
                 except CheckFailed as failure:
                     raise LabError("; ".join((str(failure), *failure.evidence[:3]))) from failure
@@ -187,12 +188,12 @@ class Lab:
         """Wait until a node that was started works: by its health check, and one of laila's also by an answer to a
         client beside it. Raises LabError with its last output.
         """
-        within = thresholds_for(self.topology).ready_within
-        self.driver.wait_ready(name, within)
-        if self.topology.foreign:
-            return
-        with closing(self._check_context(self.manual.history)) as context:
-            context.join(name, watch=False)
+        with (
+            tempfile.TemporaryDirectory() as scratch,  # what the session records meanwhile is no action of the test
+            History(Path(scratch) / HISTORY) as history,
+            closing(self._check_context(history)) as context,
+        ):
+            context.session.wait_ready(name)
 
     def mend(self) -> None:
         """Heal all faults, and start the nodes that do not run. Raises LabError when that fails."""
@@ -255,7 +256,7 @@ class Lab:
 
         def work(context: CheckContext) -> str:
             self._join(context)
-            start = partial(self._client, client) if client else partial(context.programs.start, subjects)
+            start = partial(self._client, client) if client else partial(trials.client_of, context, subjects)
             return trials.play(context, order, made, start, self.manual.during)
 
         self.runs.append(self._played(Step("trial", "work while faults strike", work), folder))
@@ -268,11 +269,8 @@ class Lab:
         self.manual.refresh()
         lasting, idle = self.manual.lasting, self.manual.idle()
         context.away |= {node for node in idle if self.driver.state(node) is NodeState.EXITED}
-        if self.topology.foreign or not (able := [name for name in context.names if name not in idle]):
-            return
-        context.each(context.join, able)
-        if not lasting:
-            links.shake_hands(context)
+        if able := [name for name in context.names if name not in idle]:
+            context.session.attach(able, healthy=not lasting)
 
     def _workloads(
         self, names: Sequence[str | Workload], client: ClientFactory | None
@@ -281,7 +279,7 @@ class Lab:
         own = {one.name: one for one in names if not isinstance(one, str)}
         words = [one if isinstance(one, str) else one.name for one in names]
         if client is None:
-            subjects = chosen(self.topology, words)
+            subjects = system_of(self.topology).workloads(self.topology, words)
         elif words:
             subjects = dict.fromkeys(workloads.parse(words), "")
         else:
@@ -309,7 +307,15 @@ class Lab:
                     history.event("up", RAN, node=name)
             done = attempt(trial, context)
             judged = [
-                attempt(Step(f"judge-{name}", f"{name}: judged", partial(trials.verdict_of, name)), context)
+                attempt(
+                    Step(
+                        f"judge-{name}",
+                        f"{name}: judged",
+                        partial(trials.verdict_of, name, ""),
+                        explanation=workloads.EXPLANATIONS.get(name, ""),
+                    ),
+                    context,
+                )
                 for name in dict.fromkeys(one.workload for one in context.judged)
             ]
             self._write(folder, context, [done, *judged])
@@ -336,7 +342,7 @@ class Lab:
         return self.command or f"the same test with seed={self.seed}"
 
     def _check_context(self, history: History) -> CheckContext:
-        context = CheckContext(self.driver, history, ProgressDisplay(), seed=self.seed)
+        context = open_context(self.driver, history, ProgressDisplay(), self.seed)
         context.step = "trial"
         return context
 

@@ -10,7 +10,7 @@ import pytest
 
 from laila.lab.drivers.docker import engine as docker_engine
 from laila.lab.drivers.docker import fault_agents
-from laila.lab.topology import replicated
+from laila.selfcheck.topologies import replicated
 from tests.support.lab_home import lab_home  # noqa: F401  an autouse fixture
 
 

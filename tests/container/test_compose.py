@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 import laila
-from laila.lab.topology import Topology, replicated, shared_volume
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated, shared_volume
 
 ROOT = Path(__file__).parents[2]
 FILES = {"replicated": replicated(), "shared-volume": shared_volume()}

@@ -24,7 +24,8 @@ from laila.lab.faults.base import FaultContext, NotHealed
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
+from laila.lab.topology import Topology, VolumeSpec
+from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.fault_conformance import FaultConformance
 from tests.support.fault_holder import is_ready
 from tests.support.labs import collects, lab
@@ -149,7 +150,7 @@ def test_gc_removes_the_disks_of_a_killed_run(engine: Any) -> None:
         "from dataclasses import replace\n"
         "from laila.lab import drivers, run_registry\n"
         "from laila.lab.process_id import ProcessId\n"
-        "from laila.lab.topology import replicated\n"
+        "from laila.selfcheck.topologies import replicated\n"
         "shape = replace(replicated(2), state_mib=16)\n"
         "run = run_registry.Run(run_registry.new_run_id(), 'docker', shape.to_dict(), 'check',"
         " ProcessId.of(os.getpid()))\n"

@@ -7,7 +7,8 @@ from typing import Any, ClassVar
 
 import pytest
 
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 from tests.support.compose_projects import need_engine
 from tests.support.fault_conformance import FaultConformance
 

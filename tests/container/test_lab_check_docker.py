@@ -12,9 +12,9 @@ import pytest
 
 from laila.lab import run_registry
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.plan import INSIDE, ON_MEMBERS, ON_REPLICAS, PEERING, READY
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import replicated
+from laila.selfcheck.steps import INSIDE, ON_MEMBERS, ON_REPLICAS, PEERING, READY
+from laila.selfcheck.topologies import replicated
 from tests.support.effort import amount
 from tests.support.labs import QUICK, collects, command, interrupted, lab, run_check, typed
 
@@ -41,10 +41,10 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
     result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)
     assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
     facts = result.facts
-    assert facts["crash"]["lost_seen"]
+    assert result.summary.details["crash"]["lost_seen"]
     assert {one["what"] for one in facts["bites"]} == {"kill", "isolate", "reset"}
     assert {one["verdict"] for one in facts["judgements"]} == {"ok"}
-    assert facts["replica_damage"]["served"] == 0
+    assert result.summary.details["replica_damage"]["served"] == 0
     assert left(engine, result.run_id) == []
     assert (folder / "report.html").stat().st_size > 10_000
     assert b'"ready"' in (folder / "logs" / "node1.log").read_bytes()

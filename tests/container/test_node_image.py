@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import laila
-from laila.lab.topology import replicated
+from laila.selfcheck.topologies import replicated
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 IMAGE = replicated().image

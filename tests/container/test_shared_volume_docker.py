@@ -15,10 +15,10 @@ import pytest
 
 from laila.lab.checkers.locks import OVERLAP, UNRISEN
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.plan import INSIDE, ON_THE_VOLUME, READY
-from laila.lab.run.steps import NETWORKED
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import shared_volume
+from laila.selfcheck.steps import INSIDE, ON_THE_VOLUME, READY
+from laila.selfcheck.thresholds import NETWORKED
+from laila.selfcheck.topologies import shared_volume
 from tests.support.effort import amount
 from tests.support.labs import run_check, typed
 
@@ -69,7 +69,7 @@ def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> No
         shape, "docker", tmp_path, steps=steps, thresholds=replace(NETWORKED, volume_for=3.0)
     )
     assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
-    verdict = result.facts["volume"]
+    verdict = result.summary.details["volume"]
     assert (verdict["answer"], verdict["one_kernel"], verdict["mount"]["fstype"]) == (
         "SAFE",
         False,

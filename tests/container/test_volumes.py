@@ -15,7 +15,8 @@ from volume_nodes import Cluster, cluster
 
 import laila
 from laila.lab.drivers.base import NodeState
-from laila.lab.topology import NETWORK_KINDS, shared_volume
+from laila.lab.topology import NETWORK_KINDS
+from laila.selfcheck.topologies import shared_volume
 from laila.volumecheck.verdict import BAD, SAFE, UNSAFE, VolumeVerdict
 from tests.support.waiting import wait_until
 

@@ -16,7 +16,7 @@ from laila.errors import DeadlineExceeded, PeerLost
 from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import shared_volume
+from laila.selfcheck.topologies import shared_volume
 from laila.volumecheck import check
 from laila.volumecheck.nodes import PROBE, NodeLink, failure
 from laila.volumecheck.verdict import VolumeVerdict

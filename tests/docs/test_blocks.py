@@ -21,9 +21,9 @@ import pytest
 import yaml
 
 import laila
+from laila import topologies
 from laila.cli.main import make_parser
 from laila.errors import BadConfig
-from laila.lab import topology_file
 from laila.lab.history import read as saved_history
 from laila.lab.run.trial_steps import TrialOptions
 from laila.node import config
@@ -205,7 +205,7 @@ def load_topology(text: str, folder: Path) -> None:
         for place in (folder, folder / "lab"):
             place.mkdir(exist_ok=True)
             (place / "compose.yaml").write_text("services: {my_db: {image: db, volumes: [/var/lib/db]}}")
-    topology_file.from_toml(text, source=str(folder / "lab" / "topology.toml"))
+    topologies.from_toml(text, source=str(folder / "lab" / "topology.toml"))
 
 
 def load_pod(text: str, folder: Path) -> None:

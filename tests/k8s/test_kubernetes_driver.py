@@ -13,7 +13,7 @@ from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
-from laila.lab.topology import replicated
+from laila.selfcheck.topologies import replicated
 from tests.support.driver_conformance import DriverConformance
 
 

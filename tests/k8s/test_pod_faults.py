@@ -20,7 +20,8 @@ from laila.lab.drivers.kubernetes import objects
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.faults import fault_journal
-from laila.lab.topology import ClusterSpec, Topology, replicated
+from laila.lab.topology import ClusterSpec, Topology
+from laila.selfcheck.topologies import replicated
 from tests.support.fault_conformance import FaultConformance, made
 from tests.support.labs import lab
 

@@ -8,7 +8,8 @@ from policies import config_of
 from rendering import ROOT, Manifests, quantity
 
 from laila.lab.drivers.docker.driver import NODE_UID
-from laila.lab.topology import Topology, replicated, shared_volume
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated, shared_volume
 
 pytestmark = pytest.mark.real
 

@@ -22,10 +22,11 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run.client import answer
-from laila.lab.topology import BESIDE, HERE, ClientSpec, replicated
-from laila.lab.topology_file import load
+from laila.lab.topology import BESIDE, HERE, ClientSpec
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation
+from laila.selfcheck.topologies import replicated
+from laila.topologies import load
 from tests.support.compose_projects import FOREIGN, ROOT, need_engine, new_run, redis_image
 from tests.support.waiting import wait_until
 

@@ -12,12 +12,13 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.lab import run_registry, topology
+from laila.lab import run_registry
 from laila.lab.drivers.docker import engine
 from laila.lab.process_id import ProcessId
 from laila.lab.remote import supervisor
 from laila.lab.run import persistent_labs
 from laila.lab.run_registry import Run
+from laila.selfcheck.topologies import replicated
 
 
 def made(**changes: object) -> Run:
@@ -61,7 +62,7 @@ def test_gc_goes_on_after_a_run_that_it_cannot_remove(monkeypatch: pytest.Monkey
     monkeypatch.setattr(engine, "connect", lambda timeout: (_ for _ in ()).throw(LabError("no engine")))
     with subprocess.Popen(["true"]) as process:
         dead = ProcessId.of(process.pid)
-    shape = topology.replicated().to_dict()
+    shape = replicated().to_dict()
     runs = [made(controller=dead, topology=shape) for _ in range(3)]
     runs[0] = dataclasses.replace(runs[0], driver="none")
     for run in runs:

@@ -8,15 +8,17 @@ from pathlib import Path
 
 import pytest
 
+from laila import topologies
 from laila.errors import BadConfig
 from laila.lab import topology, topology_file
 from laila.lab.topology import NodeSpec, PoolSpec, ReplicaSpec, Resources, Topology, VolumeSpec
+from laila.selfcheck.topologies import SHIPPED, replicated, shared_volume
 
 COMPOSE = Path(__file__).parents[2] / "compose"
 
 
 def test_replicated_is_a_full_mesh_of_three() -> None:
-    made = topology_file.load("replicated")
+    made = topologies.load("replicated")
     assert made.names == ("node1", "node2", "node3")
     assert {node.name: node.peers for node in made.nodes}["node2"] == ("node1", "node3")
     assert len(made.directed_links()) == 6
@@ -25,43 +27,43 @@ def test_replicated_is_a_full_mesh_of_three() -> None:
 
 
 def test_the_number_of_nodes_can_be_chosen() -> None:
-    assert topology_file.load("replicated", 5).names == ("node1", "node2", "node3", "node4", "node5")
+    assert topologies.load("replicated", 5).names == ("node1", "node2", "node3", "node4", "node5")
 
 
 @pytest.mark.parametrize("count", [-1, 0, 1, 33])
 def test_too_few_and_too_many_nodes_are_refused(count: int) -> None:
     with pytest.raises(BadConfig, match="2 to 32"):
-        topology_file.load("replicated", count)
+        topologies.load("replicated", count)
 
 
 def test_an_unknown_topology_is_answered_with_those_that_exist() -> None:
     with pytest.raises(BadConfig, match=r"unknown topology 'nope'; there are replicated, shared-volume"):
-        topology_file.load("nope")
+        topologies.load("nope")
 
 
-@pytest.mark.parametrize("name", sorted(topology.SHIPPED))
+@pytest.mark.parametrize("name", sorted(SHIPPED))
 def test_a_topology_survives_a_trip_through_json(name: str) -> None:
-    made = topology_file.load(name)
+    made = topologies.load(name)
     assert topology_file.from_dict(json.loads(json.dumps(made.to_dict()))) == made
 
 
 @pytest.mark.parametrize("kind", topology.VOLUME_KINDS)
 def test_the_kind_of_the_shared_volume_can_be_chosen(kind: str) -> None:
-    made = topology.shared_volume(3, kind=kind)
+    made = shared_volume(3, kind=kind)
     assert [volume.kind for volume in made.volumes] == [kind]
     assert topology_file.from_dict(json.loads(json.dumps(made.to_dict()))) == made
 
 
 def test_nodes_of_a_network_volume_have_the_image_with_its_programs() -> None:
-    made = topology.shared_volume(3, kind="glusterfs")
+    made = shared_volume(3, kind="glusterfs")
     assert {made.image_of(name) for name in made.names} == {"laila-volumes:dev"}
     assert made.images == ("laila-volumes:dev", "laila-node:dev"), "the stranger's too"
-    assert topology.shared_volume(3).images == ("laila-node:dev",)
+    assert shared_volume(3).images == ("laila-node:dev",)
 
 
 def test_the_stranger_mounts_what_a_machine_shares_and_no_network_volume() -> None:
     """A network volume is made of the nodes themselves; whoever is not one of them is not let in."""
-    plain, networked = topology.shared_volume(3), topology.shared_volume(3, kind="sshfs")
+    plain, networked = shared_volume(3), shared_volume(3, kind="sshfs")
     assert [volume.name for volume in plain.volumes_of("stranger")] == ["shared"]
     assert networked.volumes_of("stranger") == ()
     assert networked.network_volume_of("stranger") is None
@@ -69,7 +71,7 @@ def test_the_stranger_mounts_what_a_machine_shares_and_no_network_volume() -> No
 
 
 def test_a_network_volume_of_some_nodes_is_mounted_by_those() -> None:
-    made = topology_file.from_toml(
+    made = topologies.from_toml(
         'volumes = [{name = "v", at = "/v", kind = "s3fs", nodes = ["a", "b"]}]\n'
         + "".join(f'[[nodes]]\nname = "{name}"\n' for name in "abc")
     )
@@ -79,7 +81,7 @@ def test_a_network_volume_of_some_nodes_is_mounted_by_those() -> None:
 def test_a_file_needs_little(tmp_path: Path) -> None:
     path = tmp_path / "mine.toml"
     path.write_text('[[nodes]]\nname = "a"\n[[nodes]]\nname = "b"\npeers = []\n', encoding="utf-8")
-    made = topology_file.load(str(path))
+    made = topologies.load(str(path))
     assert (made.name, made.names) == ("mine", ("a", "b"))
     assert (made.nodes[0].peers, made.nodes[1].peers, made.stranger.peers) == (("b",), (), ("a", "b"))
 
@@ -110,7 +112,7 @@ def test_a_file_can_say_everything() -> None:
     [resources]
     memory_mib = 256
     """
-    made = topology_file.from_toml(text)
+    made = topologies.from_toml(text)
     assert made == Topology(
         name="full",
         image="mine:1",
@@ -196,13 +198,13 @@ def test_a_file_can_say_everything() -> None:
 )
 def test_a_bad_file_is_refused_with_what_is_wrong(text: str, message: str) -> None:
     with pytest.raises(BadConfig, match=message):
-        topology_file.from_toml(text)
+        topologies.from_toml(text)
 
 
 def test_a_file_that_is_no_text_is_refused(tmp_path: Path) -> None:
     (tmp_path / "mine.toml").write_bytes('name = "mine"'.encode("utf-16"))
     with pytest.raises(BadConfig, match="mine.toml is no text; give a topology in TOML"):
-        topology_file.load(str(tmp_path / "mine.toml"))
+        topologies.load(str(tmp_path / "mine.toml"))
 
 
 def test_a_pool_on_a_volume_that_is_not_there_is_refused() -> None:
@@ -213,7 +215,7 @@ def test_a_pool_on_a_volume_that_is_not_there_is_refused() -> None:
 
 
 def test_every_node_of_replicated_serves_a_replica_of_one_store() -> None:
-    made = topology.replicated()
+    made = replicated()
     texts = {node.name: [one.text({"state": "/s"}) for one in node.replicas] for node in made.nodes}
     assert texts == {
         "node1": ["store=/s/replica"],
@@ -221,7 +223,7 @@ def test_every_node_of_replicated_serves_a_replica_of_one_store() -> None:
         "node3": ["store=/s/replica"],
     }
     assert made.stranger.replicas == ()
-    assert topology.shared_volume().nodes[0].replica("store") is None
+    assert shared_volume().nodes[0].replica("store") is None
     with pytest.raises(BadConfig, match="replica 'r': no volume 'far'"):
         ReplicaSpec("r", "{far}/r").text({"state": "/s"})
 
@@ -229,7 +231,7 @@ def test_every_node_of_replicated_serves_a_replica_of_one_store() -> None:
 @pytest.mark.parametrize("name", ["replicated", "shared-volume"])
 def test_the_compose_files_say_the_same(name: str) -> None:
     """Nodes, pools, peers, image, limits and volume are the same facts in two places: they must not drift apart."""
-    made = topology_file.load(name)
+    made = topologies.load(name)
     whole = (COMPOSE / "replicated.yaml").read_text(encoding="utf-8")
     places = {"state": "/var/lib/laila"}
     pools = ",".join(pool.text(places) for pool in made.nodes[0].pools)

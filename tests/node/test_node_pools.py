@@ -13,12 +13,12 @@ import pytest
 
 from laila import constant
 from laila.errors import BadConfig
-from laila.lab.run.steps import Thresholds
-from laila.lab.topology import replicated
 from laila.macros.defaults import DefaultPolicy
 from laila.node.config import load
 from laila.node.pools import PoolConfig, open_pool, room
 from laila.selfcheck.steps.links import array_size
+from laila.selfcheck.thresholds import LailaThresholds
+from laila.selfcheck.topologies import replicated
 from tests.locks.servers import PASSWORD, RedisServer, started
 from tests.support.running_nodes import Nodes, laila
 from tests.support.waiting import wait_until
@@ -55,7 +55,7 @@ def test_the_largest_value_of_the_lab_fits_into_its_nodes(monkeypatch: pytest.Mo
     shape = replicated()
     monkeypatch.setattr("laila.node.pools.memory", lambda: shape.resources.memory_mib << 20)
     configs = pools("scratch=memory,durable=sqlite:/srv/durable")
-    assert array_size(shape, Thresholds()) < room(configs) * 3 // 4
+    assert array_size(shape, LailaThresholds()) < room(configs) * 3 // 4
 
 
 def test_a_node_without_a_memory_pool_starts() -> None:

@@ -29,11 +29,11 @@ from laila.common.system.mounts import mount_of
 from laila.errors import BadName, Denied, LabError, LailaError, StorageError
 from laila.lab import drivers
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import replicated
 from laila.locks import served
 from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
+from laila.selfcheck.topologies import replicated
 from laila.stores.replicated.storage.directory_layout import DirectoryLayout, Stripes
 from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.shared.rollback_guard import HighWaterMark, RollbackGuard

@@ -23,7 +23,7 @@ import yaml
 from laila.lab.drivers.docker import engine, fault_agents
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import replicated
+from laila.selfcheck.topologies import replicated
 from tests.support.effort import amount
 
 pytestmark = [pytest.mark.real, pytest.mark.linux]

@@ -17,12 +17,12 @@ import laila
 from laila.errors import BadConfig, DeadlineExceeded
 from laila.lab.history.record import History
 from laila.lab.run.client_programs import Programs
-from laila.lab.run.steps import CheckContext
-from laila.lab.topology import shared_volume
+from laila.lab.run.system import open_context
 from laila.lab.workloads import WORKLOADS, make
 from laila.lab.workloads.base import ClientId
 from laila.selfcheck import clients
 from laila.selfcheck.clients.base import named, run, valued
+from laila.selfcheck.topologies import shared_volume
 
 TEXTS = ("element-node1/set/0#1.7", "under_score", "ünïcode ☃", "x", "", "UPPER lower")
 
@@ -176,10 +176,10 @@ def test_programs_get_more_time_to_start_where_nodes_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, seconds: int
 ) -> None:
     limits: list[float] = []
-    monkeypatch.setattr(Programs, "_opened", lambda _, place, within: limits.append(within))
+    monkeypatch.setattr(Programs, "_start", lambda _, key, timeout: limits.append(timeout))
     driver: Any = SimpleNamespace(topology=shared_volume(kind=kind))
     with History(tmp_path / "history.jsonl") as history:
-        programs = CheckContext(driver, history, Mock(), seed=1).programs
+        session = open_context(driver, history, Mock(), 1).session
         for name, subject in {"register": "shared", "lock": "locks"}.items():
-            programs.start({name: subject}, make(name), ClientId("a", "node1", 0, 1, ("node1",)))
+            session.client(subject, make(name), ClientId("a", "node1", 0, 1, ("node1",)))
     assert limits == [seconds, seconds]

@@ -17,10 +17,11 @@ import pytest
 from laila.lab import run_registry
 from laila.lab.report.result import RunVerdict
 from laila.lab.run import persistent_labs
-from laila.lab.run.plan import ON_THE_VOLUME, CheckPlan
-from laila.lab.run.steps import CheckContext
-from laila.lab.topology import replicated, shared_volume
-from laila.selfcheck.steps import links
+from laila.lab.run.plan import CheckPlan
+from laila.selfcheck.session import LailaSession
+from laila.selfcheck.steps import ON_THE_VOLUME
+from laila.selfcheck.system import LailaSystem
+from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.labs import (
     MAIN_JOB,
     QUICK,
@@ -60,8 +61,8 @@ def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Pa
     assert {"op", "link", "lost", "healed", "kill", "refused", "up"} <= {record["what"] for record in records}
     worked = {(r["client"], r["at"]) for r in records if r["what"] == "op" and r["op"] == "remember"}
     assert worked >= set(replicated().directed_links())
-    assert result.facts["acknowledged"] >= QUICK.least_writes
-    assert result.facts["cut_calls"] > 0
+    assert result.summary.details["acknowledged"] >= QUICK.least_writes
+    assert result.summary.details["cut_calls"] > 0
 
 
 def test_a_running_project_keeps_its_members_and_its_disks() -> None:
@@ -161,19 +162,17 @@ def test_a_node_that_refuses_its_peers_is_caught(tmp_path: Path) -> None:
 def test_nodes_that_do_not_accept_each_other_are_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    all_up = links.all_up
+    wait_for_links = LailaSession.wait_for_links
 
-    def briefly(context: CheckContext, within: float) -> None:
+    def briefly(session: LailaSession, within: float) -> None:
         """The time is short only for the links that never come: a busy machine needs longer for all the rest."""
         wait_until(
-            lambda: context.watch.up("node1", "node2") and context.watch.up("node2", "node1"), "one link"
+            lambda: session.links.up("node1", "node2") and session.links.up("node2", "node1"), "one link"
         )
-        wait_until(
-            lambda: "this secret" in links._complaint(context, "node3", "node1"), "node3 to be refused"
-        )
-        all_up(context, 1.0)
+        wait_until(lambda: "this secret" in session._link_error("node3", "node1"), "node3 to be refused")
+        wait_for_links(session, 1.0)
 
-    monkeypatch.setattr(links, "all_up", briefly)
+    monkeypatch.setattr(LailaSession, "wait_for_links", briefly)
     split = with_node(replicated(), "node3", secret="other")  # noqa: S106  a name
     result, _ = run_check(split, "process", tmp_path)
     assert result.verdict is RunVerdict.FAILED
@@ -263,12 +262,18 @@ def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.Monkey
     ]
     with persistent_labs.attached(run_registry.load(status["run_id"])) as driver:
         with monkeypatch.context() as patch:  # no command is started while the pages answer
-            patch.setattr(persistent_labs, "PAGE_PATIENCE", 60.0)
+            patch.setattr(status, "PAGE_TIMEOUT", 60.0)
             patch.setattr(type(driver), "exec", None)
-            assert [node["peers"] for node in persistent_labs.view(driver)] == [("node2",), ("node1",)]
+            assert [node["peers"] for node in persistent_labs.view(driver, LailaSystem())] == [
+                ("node2",),
+                ("node1",),
+            ]
         with monkeypatch.context() as patch:
             patch.setattr(type(driver), "reach", lambda *_: "127.0.0.1:1")
-            assert [node["peers"] for node in persistent_labs.view(driver)] == [("node2",), ("node1",)]
+            assert [node["peers"] for node in persistent_labs.view(driver, LailaSystem())] == [
+                ("node2",),
+                ("node1",),
+            ]
     assert "node2" in lab("exec", "node1", "--", "laila", "peers").stdout
     assert lab("exec", "node1", "--", "sh", "-c", "exit 7").returncode == 7
     assert '"ready"' in lab("logs", "node1").stdout

@@ -10,9 +10,10 @@ import pytest
 from laila.errors import LabError
 from laila.lab.history.record import History
 from laila.lab.run.progress import ProgressDisplay
-from laila.lab.run.steps import CheckContext, CheckFailed
-from laila.lab.topology import replicated
-from laila.selfcheck.steps.links import no_node_crashed_inside
+from laila.lab.run.steps import CheckFailed
+from laila.lab.run.system import open_context
+from laila.selfcheck.steps import INSIDE
+from laila.selfcheck.topologies import replicated
 
 CALM = json.dumps({"level": "info", "event": "ready", "note": 'a value with "crashed" in it'})
 CRASHED = json.dumps(
@@ -34,7 +35,7 @@ class Said:
 
 def look(tmp_path: Path, **logs: str) -> str:
     with History(tmp_path / "history.jsonl") as history:
-        return no_node_crashed_inside(CheckContext(Said(**logs), history, ProgressDisplay(), seed=1))  # type: ignore[arg-type]  # see Said
+        return INSIDE[0].run(open_context(Said(**logs), history, ProgressDisplay(), 1))  # type: ignore[arg-type]  # see Said
 
 
 def test_calm_logs_pass(tmp_path: Path) -> None:

@@ -12,10 +12,12 @@ from laila.errors import QuorumLost
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
 from laila.lab.report.result import RunVerdict
-from laila.lab.run.plan import INSIDE, ON_MEMBERS, ON_REPLICAS, READY, CheckPlan
+from laila.lab.run.plan import CheckPlan
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
 from laila.selfcheck.clients.replicas import Replicas
+from laila.selfcheck.steps import INSIDE, ON_MEMBERS, ON_REPLICAS, READY
+from laila.selfcheck.topologies import replicated
 from tests.support.labs import QUICK, break_nodes, evidence, processes_of, run_check, states, with_node
 
 pytestmark = pytest.mark.real
@@ -35,7 +37,7 @@ def test_correct_replicas_pass_every_step(tmp_path: Path) -> None:
     assert {key: states(result)[key] for key in (*KEYS, "inside")} == dict.fromkeys((*KEYS, "inside"), "ok")
     assert result.verdict is RunVerdict.OK
     assert "their replicas answer as one store" in result.sentence
-    assert result.facts["replica_damage"]["served"] == 0
+    assert result.summary.details["replica_damage"]["served"] == 0
     assert "damaged files, never served, good again in" in (folder / "report.html").read_text(
         encoding="utf-8"
     )

@@ -19,12 +19,13 @@ from laila.lab.checkers import atomic, critical_section, locks, sets
 from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.client_programs import PLACE
-from laila.lab.run.plan import ON_THE_VOLUME, READ_ONLY, READY, SMALL, CheckPlan
+from laila.lab.run.plan import CheckPlan
 from laila.lab.run.steps import Step
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import shared_volume
-from laila.selfcheck.steps import volume
+from laila.selfcheck.commands import TRIAL_DIRECTORY
+from laila.selfcheck.steps import ON_THE_VOLUME, READY, volume
+from laila.selfcheck.system import NETWORK_VOLUME_TRIAL, READ_ONLY, SMALL
+from laila.selfcheck.topologies import shared_volume
 from tests.support.labs import QUICK, break_nodes, evidence, lab, processes_of, run_check, states
 
 pytestmark = pytest.mark.real
@@ -59,10 +60,9 @@ def test_everything_on_a_volume_passes(tmp_path: Path) -> None:
     ), result
     assert processes_of(result.run_id) == []
     assert run_registry.runs() == []
-    facts = result.facts
-    assert facts["volume"]["answer"] == "SAFE"
-    assert facts["volume"]["one_kernel"] is True
-    assert {len(case["said"]) for case in facts["damage"]["cases"]} == {3}
+    assert result.summary.details["volume"]["answer"] == "SAFE"
+    assert result.summary.details["volume"]["one_kernel"] is True
+    assert {len(case["said"]) for case in result.summary.details["damage"]["cases"]} == {3}
     ops = {json.loads(line).get("op") for line in (folder / "history.jsonl").read_text().splitlines()}
     assert {"probe", "create", "load", "flip", "cut", "forge", "copy"} <= ops
 
@@ -77,13 +77,13 @@ def test_the_trial_of_a_network_volume_passes_on_a_plain_one(
     made_for = trials.made_for
     monkeypatch.setattr(trials, "made_for", lambda _, *more: made_for(shared_volume(kind="glusterfs"), *more))
     shape = shared_volume(3)
-    order = TrialOptions(trials.OF_A_NETWORK, usual=trials.ON_A_NETWORK)
+    order = TrialOptions(NETWORK_VOLUME_TRIAL.workloads, usual=NETWORK_VOLUME_TRIAL.faults)
     result, _ = check_volume(tmp_path, (*READY[:2], *trials.steps(shape, order)), nodes=3)
     assert set(states(result).values()) == {"ok"}, result
     assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}
     holders, whole, writers = (
         next(record for record in result.facts["faults"] if record["spec"] == spec)
-        for spec in trials.ON_A_NETWORK
+        for spec in NETWORK_VOLUME_TRIAL.faults
     )
     assert (len(holders["nodes"]), len(whole["nodes"]), len(writers["nodes"])) == (3, 1, 3)
     assert whole["proof"].count(" held a lock ") == 1
@@ -137,9 +137,9 @@ class LocksApart(ProcessDriver):
     def volume_path(self, name: str, volume: str) -> str:
         whole = Path(super().volume_path(name, volume))
         place, common = whole / f"of-{name}", whole / "common"
-        for directory in (place / PLACE / "locks", common):
+        for directory in (place / TRIAL_DIRECTORY / "locks", common):
             directory.mkdir(parents=True, exist_ok=True)
-        values = place / PLACE / "values"
+        values = place / TRIAL_DIRECTORY / "values"
         if not values.is_symlink():
             values.symlink_to(common)
         return str(place)
@@ -177,7 +177,7 @@ def test_on_an_unsafe_volume_stores_refuse_and_only_locks_are_tried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("laila.lab.drivers.make", Apart)
-    order = TrialOptions(trials.OF_A_NETWORK, usual=trials.ON_A_NETWORK)
+    order = TrialOptions(NETWORK_VOLUME_TRIAL.workloads, usual=NETWORK_VOLUME_TRIAL.faults)
     steps = (*on_the_volume("volume", "read-only", "damage"), *trials.steps(shared_volume(2), order))
     result, _ = check_volume(tmp_path, steps)
     found = states(result)

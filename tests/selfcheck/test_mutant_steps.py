@@ -13,8 +13,9 @@ from laila.lab.drivers.linux import clock_shift
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run.plan import CheckPlan
 from laila.lab.run.steps import Unsupported
-from laila.lab.topology import Topology, replicated, shared_volume
+from laila.lab.topology import Topology
 from laila.selfcheck.steps import agents
+from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.labs import MUTANTS, QUICK, break_nodes, evidence, run_check, states
 
 pytestmark = pytest.mark.real

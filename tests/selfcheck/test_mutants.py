@@ -19,14 +19,14 @@ from laila.lab.faults import KINDS
 from laila.lab.faults.process_faults import PodFault
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.client_programs import offered
-from laila.lab.run.plan import CheckPlan, with_requirements
+from laila.lab.run.plan import CheckPlan
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.runner import CheckOptions, check
-from laila.lab.run.steps import Thresholds
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import replicated, shared_volume
-from tests.support.labs import break_nodes, evidence, states
+from laila.selfcheck.system import LailaSystem, offered_workloads
+from laila.selfcheck.thresholds import LailaThresholds
+from laila.selfcheck.topologies import replicated, shared_volume
+from tests.support.labs import break_nodes, evidence, states, with_thresholds
 
 pytestmark = pytest.mark.real
 
@@ -38,15 +38,14 @@ CASES = {
     "stampede": ("trial", "judge-registrations"),  # registration without a lock
 }
 """Which steps may find it, whichever comes first."""
-BRIEF = replace(Thresholds(), ready_within=10.0)
+BRIEF = replace(LailaThresholds(), ready_within=10.0)
 """For links that never come up; the others may need longer on a busy machine."""
 
 
-def checked(plan: CheckPlan, out: Path, thresholds: Thresholds | None = None) -> RunResult:
+def checked(plan: CheckPlan, out: Path, thresholds: LailaThresholds | None = None) -> RunResult:
     """A check, by default with the thresholds that people have."""
-    order = CheckOptions(
-        plan, Choice("process", "a test"), 1, "a test", str(out), fail_fast=True, thresholds=thresholds
-    )
+    plan = replace(plan, topology=with_thresholds(plan.topology, thresholds))
+    order = CheckOptions(plan, Choice("process", "a test"), 1, "a test", str(out), fail_fast=True)
     return check(order, ProgressDisplay())[0]
 
 
@@ -66,7 +65,7 @@ def test_a_broken_node_is_caught_by_the_standard_check(
         step for step in CheckPlan.of(topology, trial).steps if step.key in ("start", "links", *CASES[mutant])
     )
     result = checked(
-        CheckPlan(with_requirements(topology), steps), tmp_path, BRIEF if mutant == "oneeyed" else None
+        CheckPlan(LailaSystem().for_check(topology), steps), tmp_path, BRIEF if mutant == "oneeyed" else None
     )
     assert result.verdict is RunVerdict.FAILED, result
     assert {key for key, state in states(result).items() if state == "failed"} & set(CASES[mutant])
@@ -108,7 +107,7 @@ def test_every_fault_and_workload_is_among_the_runs() -> None:
     """But for what only packets or pods can have."""
     here = {kind for kind, fault in KINDS.items() if not issubclass(fault, PodFault)} - {"loss"}
     assert set(re.split("[,+]", ",".join(faults for _, _, faults in RUNS))) == here
-    ours = {*offered(replicated()), *offered(shared_volume())}
+    ours = {*offered_workloads(replicated()), *offered_workloads(shared_volume())}
     assert set(",".join(names for _, names, _ in RUNS).split(",")) == ours
 
 

@@ -22,8 +22,9 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
-from laila.lab.run.client_programs import argv
-from laila.lab.topology import Topology, replicated, shared_volume
+from laila.lab.topology import Topology
+from laila.selfcheck.commands import client_argv
+from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.fault_holder import is_ready
 from tests.support.labs import break_nodes
 from tests.support.waiting import wait_until
@@ -110,7 +111,7 @@ def at(name: str) -> dict[str, str]:
 
 def opened(driver: Driver) -> RemoteClient:
     """A program beside node1 with the replicated store open."""
-    return driver.client("node1", argv=argv(driver, "node1", "replicas", part="3", patience=10))
+    return driver.client("node1", argv=client_argv(driver, "node1", "replicas", variant="3", timeout=10))
 
 
 def lost(driver: Driver, acknowledged: Acknowledged) -> list[str]:

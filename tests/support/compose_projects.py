@@ -23,8 +23,9 @@ from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import Topology, replicated
-from laila.lab.topology_file import load
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
+from laila.topologies import load
 
 ROOT = Path(__file__).parents[2]
 FOREIGN = Path(__file__).with_name("redis_project")

@@ -21,7 +21,7 @@ from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
-from laila.lab.topology import replicated
+from laila.selfcheck.topologies import replicated
 from tests.support.fault_holder import is_ready
 from tests.support.waiting import wait_until
 

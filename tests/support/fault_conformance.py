@@ -35,7 +35,8 @@ from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
 from tests.support.labs import processes_of
 

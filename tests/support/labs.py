@@ -23,15 +23,19 @@ from laila.lab.drivers import Choice
 from laila.lab.remote import supervisor
 from laila.lab.report.result import RunResult
 from laila.lab.run.exits import ExitWatch
-from laila.lab.run.plan import INSIDE, PEERING, READY, CheckPlan, with_requirements
+from laila.lab.run.plan import CheckPlan
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.runner import CheckOptions, check
-from laila.lab.run.steps import Step, Thresholds
-from laila.lab.topology import PoolSpec, Topology, replicated
+from laila.lab.run.steps import Step
+from laila.lab.topology import PoolSpec, Topology
+from laila.selfcheck.steps import INSIDE, PEERING, READY
+from laila.selfcheck.system import LailaSystem
+from laila.selfcheck.thresholds import LailaThresholds
+from laila.selfcheck.topologies import replicated
 
 MUTANTS = Path(__file__).parents[1] / "selfcheck" / "mutants"
 MAIN_JOB = (*READY, *PEERING, *INSIDE)
-QUICK = Thresholds(
+QUICK = LailaThresholds(
     small=3,
     array_bytes=1 << 20,
     load_for=0.8,
@@ -57,14 +61,23 @@ def break_nodes(monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, paths)))
 
 
+def with_thresholds(topology: Topology, thresholds: LailaThresholds | None) -> Topology:
+    assert isinstance(topology.system, LailaSystem)
+    return replace(topology, system=replace(topology.system, fixed_thresholds=thresholds))
+
+
 def run_check(
-    topology: Topology, driver: str, out: Path, steps: Sequence[Step] = (), **changes: object
+    topology: Topology,
+    driver: str,
+    out: Path,
+    steps: Sequence[Step] = (),
+    thresholds: LailaThresholds | None = QUICK,
+    **changes: object,
 ) -> tuple[RunResult, Path]:
     """A small check in this process; without `steps` the standard check."""
-    plan = CheckPlan(with_requirements(topology), tuple(steps)) if steps else CheckPlan.of(topology)
-    order = CheckOptions(
-        plan, Choice(driver, "a test"), seed=7, command="a test", out=str(out), thresholds=QUICK
-    )
+    topology = with_thresholds(topology, thresholds)
+    plan = CheckPlan(LailaSystem().for_check(topology), tuple(steps)) if steps else CheckPlan.of(topology)
+    order = CheckOptions(plan, Choice(driver, "a test"), seed=7, command="a test", out=str(out))
     return check(replace(order, **changes), ProgressDisplay())  # type: ignore[arg-type]  # fields of CheckOptions
 
 

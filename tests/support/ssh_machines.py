@@ -25,7 +25,8 @@ from laila.lab import run_registry
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.engine import CONTROLLER_LABEL, MODE_LABEL, RUN_LABEL, tar_of
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import HostSpec, Topology, replicated
+from laila.lab.topology import HostSpec, Topology
+from laila.selfcheck.topologies import replicated
 from tests.support.waiting import wait_until
 
 IMAGE = "laila-sshd:dev"

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from laila.errors import BadConfig
-from laila.lab.topology import shared_volume
+from laila.selfcheck.topologies import shared_volume
 from laila.testing import Lab, Node, TrialResult
 
 pytestmark = [pytest.mark.real, pytest.mark.usefixtures("paced")]

@@ -10,16 +10,18 @@ import sys
 from contextlib import closing
 from dataclasses import replace
 
+from laila import topologies
 from laila.cli.output import tell
 from laila.errors import BadConfig
-from laila.lab import drivers, topology_file
+from laila.lab import drivers
 from laila.lab.drivers import Choice
 from laila.lab.faults.schedule import LONGEST
 from laila.lab.report import causes, run_folder
 from laila.lab.run import progress, runner
 from laila.lab.run.plan import CheckPlan
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import Topology, shared_volume
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import shared_volume
 
 REPEATED = (
     "volume", "context", "storage_class", "shared_class", "nodes", "image", "faults", "duration", "settle", "time",
@@ -52,7 +54,7 @@ def check(options: argparse.Namespace) -> int:
 
 def topology(options: argparse.Namespace) -> Topology:
     """The requested topology. Raises BadConfig."""
-    found = topology_file.load(options.topology, options.nodes)
+    found = topologies.load(options.topology, options.nodes)
     if options.volume:
         if options.topology != "shared-volume":
             raise BadConfig("--volume goes with shared-volume; a .toml file describes its own volumes")

@@ -11,15 +11,17 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, replace
 from importlib import util
 
+from laila import topologies
 from laila.cli.output import tell
 from laila.common.display.formatting import table
 from laila.common.system.macos import IS_MACOS
 from laila.errors import LailaError
-from laila.lab import drivers, faults, run_registry, topology_file
+from laila.lab import drivers, faults, run_registry
 from laila.lab.drivers.compose.project import SHIPPED_FILES
 from laila.lab.drivers.ssh import connection
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 
 PROGRAMS: Mapping[str, str] = {
     "nsenter": "entering a container's namespaces (Debian: util-linux)",
@@ -52,10 +54,8 @@ class Diagnosis:
 
 def doctor(options: argparse.Namespace) -> int:
     """Examine first the machine, then the drivers, each with its faults."""
-    if options.topology:
-        shape = topology_file.load(options.topology)
-    else:
-        shape = replace(replicated(), state_mib=64, clocks=True)
+    default = replace(replicated(), state_mib=64, clocks=True)
+    shape = topologies.load(options.topology) if options.topology else default
     findings = [*_machine(), *_tools(), *_drivers(shape)]
     usable = any(one.fine for one in findings if one.about == "driver")
     tell(

@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from typing import Any
 
+from laila import topologies
 from laila.cli.output import show, tell
 from laila.common.display.formatting import table
 from laila.errors import BadConfig, LabError
@@ -34,7 +35,9 @@ from laila.lab.signals import interruptible
 def status(options: argparse.Namespace) -> None:
     run = persistent_labs.find(options.run_id)
     with persistent_labs.attached(run) as driver:
-        nodes = persistent_labs.view(driver)
+        nodes = persistent_labs.view(
+            driver, topologies.recorded_system(driver.run.topology.get("system", ""))
+        )
     rows = [
         [one["name"], one["state"], one["address"], ", ".join(one["peers"]) or "-", one["page"]]
         for one in nodes

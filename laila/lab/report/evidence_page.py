@@ -39,52 +39,6 @@ MAX_EVENTS = 2000
 _ENDINGS: Mapping[str, str] = {"kill": "killed", "exit": "exited by itself", "down": "stopped"}
 """Events that end a node, with the page's words for them."""
 _LIFE = ("up", *_ENDINGS)
-MEANING: Mapping[str, str] = {
-    "prepare": "The lab could not make the nodes' network, volumes or secrets, so no check ran. The reason is the "
-    "engine's or the system's.",
-    "start": "A node or the client beside it did not come up. Its own log, linked below, says why.",
-    "links": "Every node must list every other one as connected. A missing link means that "
-    "a node was not reachable at its advertised address, or that the two did not accept each "
-    "other's secret.",
-    "lists": "Peering is symmetric: when one node lists another, the other must list it too, whichever "
-    "node is asked.",
-    "memory": "A node works on another's memory as on its own. A stored value must come back with the same "
-    "type and bytes, its owner must see a replacement, and a forgotten entry must be gone.",
-    "stranger": "A node that does not know the secret must get no link, must be in no list of peers, and must not "
-    "disturb the others.",
-    "crash": "A node may die at any moment. Its peers must see that in time, calls in flight must end with "
-    "PeerLost, never with a wrong value or a hang, and the links must come back without help.",
-    "durable": "An acknowledged write into a durable pool must survive kill -9.",
-    "volume": "Nodes can share files only where locks exclude each other and loads see all writes. An UNSAFE volume is "
-    "no fault of the nodes: use another volume, or a lock service beside it, as the reason says.",
-    "full": "A full volume must refuse writes and keep the old version; when there is room again, writes must succeed.",
-    "read-only": "A reader on a read-only mount must be able to load all versions, new ones too, and to change none.",
-    "damage": "Changed bytes, versions signed with an unknown key and old versions that were put back must never be "
-    "served.",
-    "judge-register": "Reads and writes through all nodes must behave as on a single store: no read may give an older "
-    "version than an earlier one. A writer that dies at any instruction leaves the old version or the new one, whole.",
-    "judge-lock": "Two holders of one lock at the same time overwrite each other's work. The next holder must have a "
-    "greater fencing token, so that storage can refuse a late write of a dead one.",
-    "judge-registrations": "Every node must list every acknowledged registration.",
-    "judge-convergence": "After all faults are healed, replicas must become equal without help.",
-    "judge-set": "An acknowledged element must stay on every list. A removed one must not come back, for example "
-    "from a node that missed the removal.",
-    "judge-transactions": "Transactions must keep the isolation level that the store promises. In a cycle each "
-    "transaction must come before the next one, so no order of them explains what they read.",
-    "judge-queue": "A consumer must get every acknowledged message, and get it once unless redelivery is allowed.",
-    "judge-bank": "A transfer changes two accounts at once. Another total means that a read saw half of one, or that "
-    "one overwrote another.",
-    "hurt": "Bytes that a disk damaged must never be served, must be found, and must be repaired from other replicas.",
-    "missed": "A replica that was away during a save or a forget must not hide the save, nor bring the name back.",
-    "members": "A change of the members must bring the next members up to date, and needs quorums of both groups until "
-    "then. Else acknowledged saves are lost.",
-    "disk": "A replica with an empty disk must not count until it is rebuilt. Else acknowledged saves seem to be gone.",
-    "removed": "Every node must see at once that an artifact was created or removed, also with a cache.",
-    "alive": "Only the time since an agent's last heartbeat decides whether it is active, not the clock of a machine.",
-    "inside": "A node goes on after an unexpected error, but may have dropped the operation. Its log has "
-    "the details.",
-    "remove": "A run must leave nothing behind. `laila lab gc` removes what is still there.",
-}
 
 Facts = Mapping[str, Any]
 
@@ -109,10 +63,8 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "result": fields,
         "when": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(result.started)),
         "end": end,
-        "tiles": tiles(result, events),
-        "meaning": {
-            step.key: MEANING.get(step.key, "") for step in result.steps if step.state in ("failed", "error")
-        },
+        "tiles": tiles(result),
+        "meaning": {step.key: step.explanation for step in result.steps if step.state in ("failed", "error")},
         "checked": checked(result),
         "notChecked": not_checked(result, environment),
         "causes": [_cause_data(one) for one in causes_of(run)[:MAX_CAUSES]],
@@ -120,8 +72,8 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "clientErrors": list(map(client_errors.line, result.facts["client_errors"])) if result.errors else [],
         "lanes": lanes,
         "ops": ops,
-        "volume": result.facts.get("volume"),
-        "damage": result.facts.get("damage", {}).get("cases", []),
+        "volume": result.summary.details.get("volume"),
+        "damage": result.summary.details.get("damage", {}).get("cases", []),
         "events": events[-MAX_EVENTS:],
         "environment": environment,
         "files": [
@@ -260,9 +212,9 @@ def describe_operation(row: Mapping[str, Any]) -> str:
 # -- numbers ------------------------------------------------------------------------------------------------
 
 
-def tiles(result: RunResult, events: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def tiles(result: RunResult) -> list[dict[str, Any]]:
     """The numbers that readers need first."""
-    facts, nodes = result.facts, len(result.nodes)
+    facts = result.facts
     found: list[dict[str, Any]] = []
     if judged := facts.get("judgements", ()):
         counts = Counter(one["verdict"] for one in judged)
@@ -272,49 +224,10 @@ def tiles(result: RunResult, events: Iterable[Mapping[str, Any]]) -> list[dict[s
         elif counts[UNKNOWN]:
             text = f"histories ok; {counts[UNKNOWN]} are undecided"
         found.append(tile(number, text, bool(counts["illegal"])))
-    if (damage := facts.get("replica_damage")) is not None:
-        found.append(_damaged(damage))
-    if (verdict := facts.get("volume")) is not None:
-        mount, answer = verdict["mount"].get("fstype", "unknown"), verdict["answer"]
-        where = f"{mount}, one kernel" if verdict["one_kernel"] else mount
-        found.append(tile(answer, f"locks on the volume ({where})", answer == "UNSAFE"))
-    if (bad_files := facts.get("damage")) is not None:
-        found.append(_refused(bad_files))
-    seen = {
-        (event["node"], event["peer"])
-        for event in events
-        if event["what"] == "link" and event["peer"] in result.nodes
-    }
-    if seen or any(step.key == "links" for step in result.steps):
-        found.append(tile(f"{len(seen)} / {nodes * (nodes - 1)}", "directed links shook hands"))
     operations = sum(facts.get("operations", {}).values())
     found.append(tile(f"{operations:,}", "operations of clients"))
-    if crash := facts.get("crash"):
-        late = max(crash["lost_seen"].values())
-        found.append(tile(f"{late:.2f} s", f"until all saw {crash['victim']} die"))
-        found.append(tile(f"{crash['healed']:.1f} s", "from its start to all links healed"))
-    if "acknowledged" in facts:
-        known, lost = facts["acknowledged"], facts.get("lost", 0)
-        text = f"of {known:,} acknowledged writes lost" if lost else "acknowledged writes, none lost"
-        found.append(tile(f"{lost or known:,}", text, bool(lost)))
+    found += [tile(one.number, one.text, one.bad) for one in result.summary.tiles]
     return found
-
-
-def _damaged(found: Facts) -> dict[str, Any]:
-    if found["served"]:
-        return tile(f"{found['served']}", f"of {found['loads']} loads wrong after damage", True)
-    if "seconds" not in found:
-        return tile(f"{found['cases']}", "damaged files, not all repaired", True)
-    return tile(f"{found['cases']}", f"damaged files, never served, good again in {found['seconds']:.1f} s")
-
-
-def _refused(damage: Facts) -> dict[str, Any]:
-    cases = damage["cases"]
-    if served := sum(bool(case["served"]) for case in cases):
-        return tile(f"{served} / {len(cases)}", "damaged, forged or old files served", True)
-    if damage["wrong"]:
-        return tile(f"{damage['wrong']}", "refusals of bad files for a wrong reason", True)
-    return tile(f"{len(cases)}", "damaged, forged and old files, refused by every node")
 
 
 def tile(number: str, text: str, bad: bool = False) -> dict[str, Any]:

@@ -38,6 +38,32 @@ class StepResult:
     evidence: tuple[str, ...] = ()
     excused: bool = False
     """Skipped because this machine or driver cannot do it, outside CI. In CI such a step makes the verdict unknown."""
+    explanation: str = ""
+    """What the step demands and why: see `Step.explanation`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Tile:
+    """A number at the top of the report, with what it counts. `bad` highlights it."""
+
+    number: str
+    text: str
+    bad: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """What a system's own steps add to the report.
+
+    Args:
+        sentence: Describes a successful run. If it is empty, the lab describes the trial.
+        tiles: Numbers for the top of the page.
+        details: Measurements by name, as JSON. They are saved in `result.json`.
+    """
+
+    sentence: str = ""
+    tiles: tuple[Tile, ...] = ()
+    details: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +83,7 @@ class RunResult:
     steps: tuple[StepResult, ...]
     facts: Mapping[str, Any] = field(default_factory=dict)
     left_behind: tuple[str, ...] = ()
+    summary: Summary = field(default_factory=Summary)
 
     @property
     def verdict(self) -> RunVerdict:
@@ -84,20 +111,9 @@ class RunResult:
 
     @property
     def _good(self) -> str:
-        nodes = f"{len(self.nodes)} nodes peer with each other"
-        if self.facts.get("judgements") and not {"volume", "replica_damage"} & set(self.facts):
-            return self._tried
-        if "volume" in self.facts and self.facts.get("judgements"):
-            return (
-                f"{nodes} and share one volume: one holder at a time, nothing lost, nothing stale, nothing damaged "
-                "served; every fault healed."
-            )
-        if "replica_damage" in self.facts:
-            return (
-                f"{nodes}, and their replicas answer as one store: every read is of the newest version, nothing "
-                "acknowledged is missing, nothing damaged served; every fault healed."
-            )
-        return f"{nodes}, and every fault healed."
+        return self.summary.sentence or (
+            self._tried if self.facts.get("judgements") else "Every step succeeded."
+        )
 
     @property
     def _tried(self) -> str:

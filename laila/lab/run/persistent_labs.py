@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from laila.cli.status import get
-from laila.errors import BadConfig, LabError, LailaError
+from laila.common.concurrency import in_parallel
+from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry, topology_file
-from laila.lab.drivers.base import ALIVE, Driver, NodeState
+from laila.lab.drivers.base import ALIVE, Driver
 from laila.lab.faults import fault_journal, healing
-from laila.lab.faults.base import at_once
 from laila.lab.process_id import ProcessId
+from laila.lab.run.system import System
 from laila.lab.signals import uninterruptible
-from laila.lab.topology import replicated
-from laila.node.settings import ListenAddress
+from laila.lab.topology import NodeSpec, Topology
 
-PAGE_PATIENCE = 0.5
-"""Seconds for the answer of a node's page."""
+_UNRECORDED = Topology("unrecorded", (NodeSpec("node"),), NodeSpec("stranger"), theirs=True)
+"""Stands in for the topology of a run without a record. Removing a run needs only its labels."""
 
 
 def find(run_id: str | None) -> run_registry.Run:
@@ -49,39 +47,20 @@ def down(run: run_registry.Run) -> None:
             raise LabError(f"could not remove {', '.join(left)}; try again")
 
 
-def view(driver: Driver) -> list[dict[str, Any]]:
-    """The state of every node, as `laila lab status` shows it, with the peers that the node itself lists."""
-    found = []
-    for name in driver.topology.names:
+def view(driver: Driver, system: System) -> list[dict[str, Any]]:
+    """The state of every node, as `laila lab status` shows it, with what the system says about it."""
+
+    def describe(name: str) -> dict[str, Any]:
         state = driver.state(name)
-        node: dict[str, Any] = {"name": name, "state": state.value, "address": "", "page": ""}
+        node: dict[str, Any] = {"name": name, "state": state.value, "address": "", "page": "", "peers": ()}
         if state in ALIVE:
-            with suppress(LabError):  # it is on no network, or this machine does not reach its page
+            with suppress(LabError):  # it is on no network
                 address = driver.address(name)
                 node["address"] = str(address) if address.port else address.host
-                node["page"] = (
-                    f"http://{driver.reach(name, address.status_port)}/" if address.status_port else ""
-                )
-        found.append(node)
-    pages = {node["name"]: node["page"] for node in found if node["state"] == NodeState.RUNNING.value}
-    peers = at_once(pages, lambda name: _peers(driver, name, pages[name]))
-    return [node | {"peers": peers.get(node["name"], ())} for node in found]
+            node |= system.node_status(driver, name)
+        return node
 
-
-def _peers(driver: Driver, name: str, page: str) -> tuple[str, ...]:
-    """Ask the node's page. If this machine does not reach it, start a command beside the node, which takes longer."""
-    if driver.topology.foreign:
-        return ()
-    try:
-        address = ListenAddress.parse(page.removeprefix("http://").rstrip("/"), example="")
-        return _linked(get(address, "/status.json", timeout=PAGE_PATIENCE).json()["peers"])
-    except (LailaError, KeyError, TypeError, AttributeError):  # no node answers there
-        asked = driver.exec(name, ["laila", "peers", "--json"], timeout=15)
-        return () if asked.code else _linked(json.loads(asked.stdout).get("peers", []))
-
-
-def _linked(items: list[dict[str, Any]]) -> tuple[str, ...]:
-    return tuple(sorted(str(item.get("peer_name")) for item in items if item.get("state") == "up"))
+    return list(in_parallel(describe, driver.topology.names).values())
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +136,7 @@ def labelled() -> Iterator[run_registry.Run]:
             continue
         for run_id, mode, controller in found:
             if (process := ProcessId.from_text(controller)) is not None:
-                yield run_registry.Run(run_id, driver, replicated().to_dict(), mode, process, facts=facts)
+                yield run_registry.Run(run_id, driver, _UNRECORDED.to_dict(), mode, process, facts=facts)
 
 
 Labels = tuple[list[tuple[str, str, str]], dict[str, Any]]

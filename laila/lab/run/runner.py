@@ -29,9 +29,10 @@ from laila.lab.report.evidence_page import causes_of
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun, environment
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.plan import CheckPlan, starting_steps
+from laila.lab.run.plan import CheckPlan
 from laila.lab.run.progress import ProgressDisplay
-from laila.lab.run.steps import CheckContext, CheckFailed, Step, Thresholds, Unsupported
+from laila.lab.run.steps import CheckContext, CheckFailed, Step, Unsupported
+from laila.lab.run.system import open_context, system_of
 from laila.lab.signals import interruptible, uninterruptible
 from laila.lab.topology import Topology
 
@@ -51,12 +52,11 @@ class CheckOptions:
     keep: bool = False
     fail_fast: bool = False
     """After the first failed step, run only the steps marked `always`."""
-    thresholds: Thresholds | None = None
-    """None: the usual values for this topology."""
 
 
 def begin(topology: Topology, choice: Choice, mode: str) -> Driver:
     """Register a new run, before any part of it exists, and return its driver."""
+    topology = topology.completed()
     controller = ProcessId.of(os.getpid())
     run = run_registry.Run(run_registry.new_run_id(), choice.name, topology.to_dict(), mode, controller)
     try:
@@ -86,7 +86,7 @@ def check(order: CheckOptions, progress: ProgressDisplay) -> tuple[RunResult, Pa
             trials.validate_spec(driver, plan.trial)
         folder = run_folder.make(order.out, driver.run.run_id)
         with History(folder / HISTORY) as history:
-            context = CheckContext(driver, history, progress, seed=order.seed, thresholds=order.thresholds)
+            context = open_context(driver, history, progress, order.seed)
             work = _Work(order, context, folder)
             work.run(unused)
             steps = sorted(work.results, key=lambda result: result.key == "remove")
@@ -99,12 +99,14 @@ def up(topology: Topology, choice: Choice, progress: ProgressDisplay) -> run_reg
     """Start all nodes, wait until every directed link is up, and leave them running. Raises LabError with the reason
     after a failure, which removes all.
     """
-    order = CheckOptions(CheckPlan(topology, starting_steps(topology)), choice, 0, "", keep=True)
+    order = CheckOptions(
+        CheckPlan(topology, tuple(system_of(topology).start_steps(topology))), choice, 0, "", keep=True
+    )
     with (
         _registered(topology, choice, "up") as (driver, unused),
         History(driver.run.path / HISTORY) as history,
     ):
-        work = _Work(order, CheckContext(driver, history, progress, seed=0))
+        work = _Work(order, open_context(driver, history, progress, 0))
         work.run(unused)
     for result in work.results:
         if result.state != "ok":
@@ -119,7 +121,9 @@ def attempt(step: Step, context: CheckContext) -> StepResult:
 
     def ended(state: str, detail: str, evidence: Sequence[str] = (), excused: bool = False) -> StepResult:
         seconds = context.history.now() - began
-        return StepResult(step.key, step.title, state, detail, began, seconds, tuple(evidence), excused)
+        return StepResult(
+            step.key, step.title, state, detail, began, seconds, tuple(evidence), excused, step.explanation
+        )
 
     try:
         return ended("ok", step.run(context))
@@ -157,6 +161,7 @@ def write_result(
         steps=tuple(steps),
         facts={**facts, "operations": dict(context.history.counts)},
         left_behind=tuple(left),
+        summary=context.session.summary(),
     )
     if found := causes_of(SavedRun(folder, result, context.history, environment)):
         result = replace(result, facts={**result.facts, "causes": found})
@@ -176,8 +181,18 @@ class _Work:
         self.environment: dict[str, Any] = {"seed": order.seed, "command": order.command}
 
     def run(self, unused: ExitStack) -> None:
-        prepare = Step("prepare", "make network, volumes, secrets", self._prepare)
-        remove = Step("remove", "remove what was made", self._remove)
+        prepare = Step(
+            "prepare",
+            "make network, volumes, secrets",
+            self._prepare,
+            explanation="The lab could not create the nodes' network, volumes or files, so no check ran.",
+        )
+        remove = Step(
+            "remove",
+            "remove what was made",
+            self._remove,
+            explanation="A run must leave nothing behind. `laila lab gc` removes what is still there.",
+        )
         self.progress.plan({step.key: step.title for step in (prepare, *self.plan.steps, remove)})
         try:
             try:
@@ -229,7 +244,9 @@ class _Work:
     def _record(self, step: Step, state: str, detail: str, began: float | None = None) -> None:
         now = self.history.now()
         began = now if began is None else began
-        self._keep(StepResult(step.key, step.title, state, detail, began, now - began))
+        self._keep(
+            StepResult(step.key, step.title, state, detail, began, now - began, explanation=step.explanation)
+        )
 
     def _keep(self, result: StepResult) -> None:
         self.results.append(result)

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab import faults, idle_links, workloads
@@ -25,46 +24,15 @@ from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec, Schedule, schedu
 from laila.lab.report import causes
 from laila.lab.report.result import counted
 from laila.lab.run.client import Client
-from laila.lab.run.client_programs import chosen
 from laila.lab.run.exits import ExitWatch
 from laila.lab.run.steps import CheckContext, CheckFailed, Step, Unsupported
+from laila.lab.run.system import DEFAULT_FAULTS, system_of
 from laila.lab.run.trial import PROGRESS_TIMEOUT, SETTLE, Plan, Trial
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import ClientId, Keyed, Workload
-from laila.selfcheck.steps.links import all_up
 
 ALL = "all"
-USUAL = ("pause", "kill", "isolate", "one-way", "latency", "reset", "power-loss")
-"""The faults of a trial by default, as far as the driver supports them."""
-ON_REPLICAS = (*USUAL, "slow-fsync@most")
-"""The faults in the standard check of a replicated store.
-
-While most disks are slow, a version is on few replicas for long: a client that read it must not read an older one
-later.
-"""
-ON_A_VOLUME = (
-    "pause",
-    "kill-holder:times=3",
-    "kill-holder:node=1",
-    "kill-client:workload=register:times=15",
-    "clock",
-)
-"""The faults in the standard check of a shared volume."""
-ON_A_NETWORK = (
-    "kill-holder:times=3:within=60",
-    "kill-holder:node=1:within=60",
-    "kill-client:workload=register:times=12",
-)
-"""The faults in the standard check of a network volume, where a lock passes on when the dead node was given up."""
-OF_A_NETWORK = ("register", "lock", "registrations")
-"""The workloads in the standard check of a network volume. A plain volume covers the others."""
-NEED_SAFE = frozenset({"shared", "agents"})
-"""The subjects that refuse to work on an UNSAFE volume."""
 SKIPPED = "skipped_faults"
-NOTICING = 1.0
-"""Seconds that a node may take beyond the configured time to report that a peer is gone."""
-WAITS = 10
-"""The least number of times that a client must have waited for a lock on a volume, for a verdict."""
 LEAST_PEERING = 16.0
 """The least seconds of watching the peering for a verdict."""
 SETTLE_VARIABLE = "LAILA_LAB_SETTLE"
@@ -80,7 +48,7 @@ class TrialOptions:
     """A schedule as `laila.lab.faults.schedule.schedule` takes it, or `all`, or `none`."""
     seconds: float = 0.0
     clients: int = 1
-    usual: tuple[str, ...] = USUAL
+    usual: tuple[str, ...] = DEFAULT_FAULTS
     """The faults to use when `faults` is None, as far as the driver supports them."""
     duration: float = 0.0
     """Seconds of a fault without `for`; 0: as the topology says."""
@@ -138,9 +106,15 @@ class TrialOptions:
 
 def steps(topology: Topology, order: TrialOptions) -> tuple[Step, ...]:
     """Return the steps: one plays the trial, one for each workload gives its verdict, one reports skipped faults."""
-    subjects = chosen(topology, order.workloads)
+    subjects = system_of(topology).workloads(topology, order.workloads)
     judged = tuple(
-        Step(f"judge-{one.name}", f"{one.name}: {one.summary}", partial(verdict_of, one.name), always=True)
+        Step(
+            f"judge-{one.name}",
+            f"{one.name}: {one.summary}",
+            partial(verdict_of, one.name, subjects[one.name]),
+            always=True,
+            explanation=workloads.EXPLANATIONS.get(one.name, ""),
+        )
         for one in (made_for(topology, name, order.workloads) for name in subjects)
     )
     play = Step("trial", "work while faults strike", lambda context: _play(context, order, subjects))
@@ -149,25 +123,24 @@ def steps(topology: Topology, order: TrialOptions) -> tuple[Step, ...]:
 
 
 def _play(context: CheckContext, order: TrialOptions, subjects: dict[str, str]) -> str:
-    if "unsafe" in context.facts:  # what the locks do is shown without any fault
-        subjects = {name: subject for name, subject in subjects.items() if subject not in NEED_SAFE}
+    subjects = {name: kind for name, kind in subjects.items() if not context.session.skip_reason(kind)}
+    if context.session.skip_faults:
         order = replace(order, faults="none")
     made = tuple(
         fresh(made_for(context.topology, name, order.workloads), context.driver) for name in subjects
     )
-    return play(context, order, made, partial(context.programs.start, subjects))
+    return play(context, order, made, partial(client_of, context, subjects))
+
+
+def client_of(
+    context: CheckContext, kinds: Mapping[str, str], workload: Workload, client_id: ClientId
+) -> Client:
+    return context.session.client(kinds[workload.name], workload, client_id)
 
 
 def made_for(topology: Topology, name: str, wanted: Sequence[str] = ()) -> Workload:
     """Return the workload with the options for these nodes. Those in `wanted` come first. Raises BadConfig."""
-    options: dict[str, Any] = {}
-    if name == "peering" and not topology.foreign:
-        options = {"grace": topology.dead_after + NOTICING}
-    elif name == "lock" and not topology.foreign:
-        options = {"shared": 0.2, "waits": WAITS}
-    elif name == "registrations" and (shared := topology.common_volume) is not None and shared.networked:
-        # every list reads all agents and results: 90 of them take half a minute on GlusterFS
-        options = {"most": 4}
+    options = system_of(topology).workload_options(topology, name)
     return workloads.make(name, **(options | asked_options(topology, name, wanted)))
 
 
@@ -206,7 +179,7 @@ def play(
         ExitWatch(
             context.driver, context.away.__contains__, partial(_ends, context), fault_context.wait_ready
         ),
-        settled=partial(all_up, context, context.thresholds.heal_within, " after all faults were healed"),
+        settled=context.session.wait_settled,
         alive=lambda node: node not in context.away and context.runs(node),
     )
     fault_context.holders, fault_context.writers = trial.holders, trial.writers
@@ -286,15 +259,13 @@ def _ends(context: CheckContext, node: str, exited: str = "", leave: bool = True
         text = exited or f"{node} is about to be ended"
         context.history.event("exit" if exited else "kill", text, node=node)
     if leave:
-        context.leave(node)
+        context.session.detach(node)
 
 
 def _fault_context(context: CheckContext) -> FaultContext:
     def ready(node: str) -> None:
-        context.driver.wait_ready(node, context.thresholds.ready_within)
         context.history.event("up", f"{node} started again on the same state", node=node)
-        if not context.topology.foreign:
-            context.join(node)
+        context.session.wait_ready(node)
         context.away.discard(node)
 
     rng = random.Random(context.random.randrange(1 << 31))  # noqa: S311  repeatable on purpose
@@ -359,7 +330,9 @@ def ahead(driver: Driver, order: TrialOptions, played: Collection[str]) -> Ahead
 
 def foresee(context: CheckContext, order: TrialOptions) -> None:
     """Report the faults that will be left out, with the reasons, before any node runs. Raises as `ahead` does."""
-    found = ahead(context.driver, order, chosen(context.topology, order.workloads))
+    found = ahead(
+        context.driver, order, system_of(context.topology).workloads(context.topology, order.workloads)
+    )
     context.facts[SKIPPED] = dict(found.skipped)
     for spec, why in found.skipped.items():
         context.progress.say(f"cannot be done here, skipped: {spec}: {why}")
@@ -392,10 +365,11 @@ def _unasked(spec: FaultSpec, driver: Driver) -> str:
 # -- verdicts -----------------------------------------------------------------------------------------------
 
 
-def verdict_of(workload: str, context: CheckContext) -> str:
+def verdict_of(workload: str, client_kind: str, context: CheckContext) -> str:
     found = [one for one in context.judged if one.workload == workload]
     if not found:
-        context.need_safe()
+        if reason := context.session.skip_reason(client_kind):
+            raise Unsupported(reason)
         raise LabError("nothing was judged")
     if groups := causes.grouped(one.to_dict() for one in found):
         firsts = {(group[0]["check"], group[0]["name"]) for group in groups}

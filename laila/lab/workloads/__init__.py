@@ -29,6 +29,22 @@ WORKLOADS: Mapping[str, type[Workload]] = {
         MessageQueue, Bank,
     )
 }  # fmt: skip
+EXPLANATIONS: Mapping[str, str] = {
+    "register": "Reads and writes through all nodes must behave as on a single store: no read may return an older "
+    "version than an earlier read. A writer that dies at any point leaves either the old or the new version, intact.",
+    "lock": "Two holders of one lock at the same time overwrite each other's work. The next holder must have a "
+    "greater fencing token, so that storage can refuse a late write from a dead one.",
+    "registrations": "Every node must list every acknowledged registration.",
+    "convergence": "After all faults are healed, replicas must become equal without help.",
+    "set": "An acknowledged element must stay on every list. A removed one must not come back, for example from a "
+    "node that missed the removal.",
+    "transactions": "Transactions must keep the isolation level that the store promises. In a cycle each transaction "
+    "must come before the next one, so no order of them explains what they read.",
+    "queue": "A consumer must get every acknowledged message, and get it once unless redelivery is allowed.",
+    "bank": "A transfer changes two accounts at once. A different total means that a read saw half of a transfer, or "
+    "that one transfer overwrote another.",
+}
+"""What a workload demands, for the report of a run in which its verdict is not ok."""
 
 
 def make(name: str, /, **options: Any) -> Workload:

@@ -1,1 +1,161 @@
-"""The steps of laila's own check that no history can judge."""
+"""The steps of laila's own checks, in the groups from which `LailaSystem` chooses.
+
+Each step is a function of a `LailaSession` that returns its result as a sentence, or raises `CheckFailed`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import cast
+
+from laila.lab.run.steps import Step
+from laila.lab.run.system import START
+from laila.selfcheck.session import LailaSession
+from laila.selfcheck.steps import agents, crashes, links, members, replicas, volume
+
+
+def _step(key: str, title: str, run: Callable[[LailaSession], str], explanation: str, **flags: bool) -> Step:
+    return Step(
+        key,
+        title,
+        lambda context: run(cast("LailaSession", context.session)),
+        explanation=explanation,
+        **flags,
+    )
+
+
+READY: tuple[Step, ...] = (
+    replace(
+        START,
+        title="start nodes and clients",
+        explanation="A node or its client did not start. The node's log, linked below, says why.",
+    ),
+    _step(
+        "links",
+        "every directed link shakes hands",
+        links.shake_hands,
+        "Every node must list every other node as connected. A missing link means that a node was not reachable at "
+        "its advertised address, or that the two did not accept each other's secret.",
+        vital=True,
+    ),
+    _step(
+        "lists",
+        "both ends list each other",
+        links.both_ends_list,
+        "Peering is symmetric: when one node lists another, the other must list it too, whichever node is asked.",
+    ),
+)
+PEERING: tuple[Step, ...] = (
+    _step(
+        "memory",
+        "work on each other's memory",
+        links.work_in_every_direction,
+        "A node works on another's memory as on its own. A stored value must come back with the same type and bytes, "
+        "its owner must see a replacement, and a forgotten entry must be gone.",
+    ),
+    _step(
+        "stranger",
+        "refuse the wrong secret",
+        crashes.stranger_is_refused,
+        "A node that does not know the secret must not get a link, appear in a list of peers, or disturb the others.",
+    ),
+    _step(
+        "crash",
+        "kill -9 under load, and heal",
+        crashes.kill_and_heal,
+        "A node may die at any moment. Its peers must notice in time, calls in flight must end with PeerLost, never "
+        "with a wrong value or a hang, and the links must come back without help.",
+    ),
+    _step(
+        "durable",
+        "nothing acknowledged is lost",
+        crashes.nothing_is_lost,
+        "An acknowledged write into a durable pool must survive kill -9.",
+    ),
+)
+ON_THE_VOLUME: tuple[Step, ...] = (
+    _step(
+        "volume",
+        "locks on the volume exclude",
+        volume.locks_exclude,
+        "Nodes can share files only if locks exclude each other and loads see all writes. An UNSAFE volume is not "
+        "the nodes' fault: use another volume, or add a lock service, as the reason says.",
+    ),
+    _step(
+        "full",
+        "a full volume loses nothing",
+        volume.full_loses_nothing,
+        "A full volume must refuse writes and keep the old version; when there is space again, writes must succeed.",
+    ),
+    _step(
+        "read-only",
+        "read-only readers read",
+        volume.readers_read_and_change_nothing,
+        "A reader on a read-only mount must be able to load all versions, including new ones, and to change none.",
+    ),
+    _step(
+        "damage",
+        "refuse damage, forgery, rollback",
+        volume.damage_is_refused,
+        "Changed bytes, versions signed with an unknown key and old versions that were put back must never be served.",
+    ),
+)
+ON_A_PLAIN_VOLUME: tuple[Step, ...] = (
+    _step(
+        "removed",
+        "removed artifacts are gone",
+        volume.removed_artifacts_are_gone,
+        "Every node must see immediately that an artifact was created or removed, even with a cache.",
+    ),
+    _step(
+        "alive",
+        "clock jumps change no agent's state",
+        agents.clocks_do_not_count,
+        "Only the time since an agent's last heartbeat decides whether it is active, not the clock of a machine.",
+    ),
+)
+ON_REPLICAS: tuple[Step, ...] = (
+    _step(
+        "reads",
+        "reads never return an older version",
+        replicas.what_was_read_stays,
+        "Once a version has been read, no later read may return an older one, even if its writer died halfway.",
+    ),
+    _step(
+        "missed",
+        "missed saves and forgets count",
+        replicas.missed_changes_count,
+        "A replica that was down during a save or a forget must not hide the save, nor bring the name back.",
+    ),
+    _step(
+        "hurt",
+        "damaged replicas are repaired",
+        replicas.damage_is_repaired,
+        "Bytes that a disk damaged must never be served, must be detected, and must be repaired from other replicas.",
+    ),
+)
+ON_MEMBERS: tuple[Step, ...] = (
+    _step(
+        "members",
+        "change the members under load",
+        members.change_under_load,
+        "A membership change must bring the new members up to date, and needs quorums of both groups until then. "
+        "Otherwise acknowledged saves are lost.",
+    ),
+    _step(
+        "disk",
+        "exchange a disk under load",
+        members.exchange_under_load,
+        "A replica with an empty disk must not count until it is rebuilt. Otherwise acknowledged saves appear lost.",
+    ),
+)
+INSIDE: tuple[Step, ...] = (
+    _step(
+        "inside",
+        "no node crashed inside",
+        links.no_node_crashed_inside,
+        "A node keeps running after an unexpected error, but may have dropped the operation. Its log has the details.",
+        always=True,
+    ),
+)

@@ -12,7 +12,8 @@ from laila.lab.faults.base import FaultContext
 from laila.lab.faults.clock_faults import ClockSkew
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turns import run_turn
-from laila.lab.run.steps import CheckContext, Unsupported, remaining
+from laila.lab.run.steps import Unsupported, remaining
+from laila.selfcheck.session import LailaSession
 
 JUMP = 86_400
 LONG, SHORT = 3600.0, 0.1
@@ -21,71 +22,71 @@ _KEY = "alive"
 """The directory of these agents."""
 
 
-def clocks_do_not_count(context: CheckContext) -> str:
+def clocks_do_not_count(session: LailaSession) -> str:
     """The clock of one node jumps ahead by a day, that of another one back, and both return.
 
     Agents register before and during the jump. Every node lists the active ones before, during and after it: with a
     reader that has been open since the beginning, and with a new one.
     """
-    context.need_safe()
-    if why := ClockSkew.hindrance(context.driver):
+    session.require_safe_volume()
+    if why := ClockSkew.hindrance(session.driver):
         raise Unsupported(why)
-    ahead, behind = context.random.sample(context.names, 2)
+    ahead, behind = session.random.sample(session.names, 2)
     jumps = [FaultSpec.parse(f"clock:seconds={by}@{node}") for by, node in ((JUMP, ahead), (-JUMP, behind))]
     fault_context = FaultContext(
-        context.driver,
-        context.names,
-        context.random,
-        progress=context.tell,
-        proof_timeout=context.thresholds.heal_within,
+        session.driver,
+        session.names,
+        session.random,
+        progress=session.tell,
+        proof_timeout=session.thresholds.heal_within,
     )
-    before = _register(context, "before", LONG)
-    _judge(context, before.values(), (), "before the jump")
+    before = _register(session, "before", LONG)
+    _judge(session, before.values(), (), "before the jump")
     with run_turn(fault_context, jumps) as turns:
         for turn in turns:
-            context.history.event("note", turn.proof, node=turn.nodes[0])
+            session.history.event("note", turn.proof, node=turn.nodes[0])
         _judge(
-            context,
+            session,
             before.values(),
             (),
             f"while the clock of {ahead} was a day ahead, and that of {behind} behind",
         )
         for node, agent in before.items():
-            context.must(context.programs.at(node, "agents"), "heartbeat", value=agent)
-        live = [*before.values(), *_register(context, "during", LONG).values()]
-        silent = _register(context, "silent", SHORT).values()
-        _judge(context, live, (), f"after heartbeats with the wrong clocks of {ahead} and {behind}")
-    _judge(context, live, silent, f"after the clocks of {ahead} and {behind} were set right")
+            session.must(session.programs.at(node, "agents"), "heartbeat", value=agent)
+        live = [*before.values(), *_register(session, "during", LONG).values()]
+        silent = _register(session, "silent", SHORT).values()
+        _judge(session, live, (), f"after heartbeats with the wrong clocks of {ahead} and {behind}")
+    _judge(session, live, silent, f"after the clocks of {ahead} and {behind} were set right")
     return (
         f"the clocks of {ahead} and {behind} jumped by a day and back: {len(live)} agents stayed active on all nodes, "
         f"and {len(silent)} without heartbeats expired"
     )
 
 
-def _register(context: CheckContext, kind: str, expiry: float) -> dict[str, str]:
+def _register(session: LailaSession, kind: str, expiry: float) -> dict[str, str]:
     """Register an agent beside each node. Return their ids by node."""
 
     def register(node: str) -> str:
         agent = f"{kind}-{node}"
-        context.must(context.programs.at(node, "agents"), "register", key=_KEY, value=agent, expiry=expiry)
+        session.must(session.programs.at(node, "agents"), "register", key=_KEY, value=agent, expiry=expiry)
         return agent
 
-    return context.each(register)
+    return session.each(register)
 
 
-def _judge(context: CheckContext, live: Collection[str], silent: Collection[str], when: str) -> None:
+def _judge(session: LailaSession, live: Collection[str], silent: Collection[str], when: str) -> None:
     """Fail when a list lacks a live agent, or when lists still have silent ones after a while."""
 
     def look() -> list[str]:
-        lists = context.each(
-            lambda node: context.must(context.programs.at(node, "agents"), "active", key=_KEY)
+        lists = session.each(
+            lambda node: session.must(session.programs.at(node, "agents"), "active", key=_KEY)
         )
         seen = {f"the {age} reader on {node}": ids for node in lists for age, ids in lists[node].items()}
         lacking = [f"{by} does not list {one}" for by, ids in seen.items() for one in live if one not in ids]
-        context.fail_on(lacking, f"agents counted as dead within their expiry, {when}")
+        session.fail_on(lacking, f"agents counted as dead within their expiry, {when}")
         return [f"{by} lists {one}" for by, ids in seen.items() for one in silent if one in ids]
 
-    within = context.thresholds.heal_within
-    context.fail_on(
+    within = session.thresholds.heal_within
+    session.fail_on(
         remaining(look, within, SHORT), f"agents were active {within:g} s beyond their expiry, {when}"
     )

@@ -16,7 +16,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -27,9 +27,9 @@ from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.client_connection import Outcome
 from laila.lab.drivers.base import FaultCapability
 from laila.lab.polling import in_threads, wait_until
-from laila.lab.run.steps import CheckContext, remaining
+from laila.lab.run.steps import remaining
 from laila.selfcheck.link_monitor import EVERY, Observation
-from laila.selfcheck.steps.links import all_up
+from laila.selfcheck.session import LailaSession
 
 LINK_ERRORS = frozenset({"PeerLost", "Unreachable", "UnknownPeer"})
 """The errors with which a call to a node that is down may end."""
@@ -50,7 +50,7 @@ class Load:
     was read. An operation that ended with any error is a failed one here.
     """
 
-    context: CheckContext
+    session: LailaSession
     pool: str = ""
     """Empty: the first pool of each node."""
     rest: float = 0.0
@@ -80,8 +80,8 @@ class Load:
 
     def wait_for(self, enough: Callable[[], bool]) -> None:
         """Wait for `load_for` seconds, and on a slow machine for up to `heal_within` more, until there is `enough`."""
-        time.sleep(self.context.thresholds.load_for)
-        remaining(lambda: not enough(), self.context.thresholds.heal_within, 0.05)
+        time.sleep(self.session.thresholds.load_for)
+        remaining(lambda: not enough(), self.session.thresholds.heal_within, 0.05)
 
     def _work(self, number: int, client: str, owners: Sequence[str]) -> None:
         """One write, then one read of something that was acknowledged before, again and again."""
@@ -99,15 +99,15 @@ class Load:
                 time.sleep(0.05)  # its node is down: try again, but do not use all of the CPU
 
     def _do(self, client: str, target: str, op: str, known: Op | None = None, **words: Any) -> Op:
-        pool = self.pool or self.context.topology.node(target).pools[0].name
-        ended = self.context.op(client, op, at=target, pool=pool, phase=self.phase, **words)
+        pool = self.pool or self.session.topology.node(target).pools[0].name
+        ended = self.session.op(client, op, at=target, pool=pool, phase=self.phase, **words)
         got = ended.result["prints"][0] if ended.ok else None
         key = known.key if known else ended.result["ids"][0] if ended.ok else ""
         if op == "memorize" and ended.executed == "no":
             self.unsent.append(nickname_id(words["entries"][0]["nickname"]))
         outcome = OK if ended.ok else FAIL
         value = known.value if known else got
-        start, end = (moment - self.context.history.began for moment in (ended.started, ended.ended))
+        start, end = (moment - self.session.history.began for moment in (ended.started, ended.ended))
         error = "" if ended.ok else str(ended)
         done = Op(client, target, op, key, value, got, start, end, outcome, error)
         self.done.append(done)
@@ -124,44 +124,48 @@ class Moments:
     healed: float
 
 
-def kill_and_heal(context: CheckContext) -> str:
+def kill_and_heal(session: LailaSession) -> str:
     """Workers beside the surviving nodes work on the victim's durable pool through their own node. An entry is written
     once, so a read of its id returns either the written value or a wrong one.
     """
-    victim = context.random.choice(context.names)
-    if context.topology.node(victim).pool("durable") is None:
+    victim = session.random.choice(session.names)
+    if session.topology.node(victim).pool("durable") is None:
         raise LabError(f"{victim} has no pool named durable, so its death cannot be judged")
-    survivors = [name for name in context.names if name != victim]
-    load = Load(context, "durable", phase="before")
-    context.facts |= {"victim": victim, "load": load}
-    workers = [(name, [victim]) for name in survivors for _ in range(context.thresholds.workers)]
+    survivors = [name for name in session.names if name != victim]
+    load = Load(session, "durable", phase="before")
+    session.victim = victim
+    workers = [(name, [victim]) for name in survivors for _ in range(session.thresholds.workers)]
     if len(survivors) > 1:  # and one of them works on another survivor
         workers += [(name, [survivors[number - 1]]) for number, name in enumerate(survivors)]
-    with load.work(workers):
-        moments, lost, calls = _die_and_return(context, victim, survivors, load)
+    with ExitStack() as stack:
+        stack.callback(
+            lambda: session.acknowledged.update(load.acknowledged(victim))
+        )  # even if this step fails
+        stack.enter_context(load.work(workers))
+        moments, lost, calls = _die_and_return(session, victim, survivors, load)
         load.phase = "after"
-        context.tell(f"{victim} is back; working on")
-        load.wait_for(lambda: load.succeeded_since(victim, moments.healed) >= context.thresholds.least_after)
+        session.tell(f"{victim} is back; working on")
+        load.wait_for(lambda: load.succeeded_since(victim, moments.healed) >= session.thresholds.least_after)
     slowest, healed = max(lost.values()), moments.healed - moments.starting
     cut = sum(op.error.startswith("PeerLost") for op in load.done)
-    context.facts["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
-    _judge(context, load, victim, moments)
-    _judge_executed(context, load, victim, calls)
+    session.findings["crash"] = {"victim": victim, "lost_seen": lost, "healed": healed}
+    _judge(session, load, victim, moments)
+    _judge_executed(session, load, victim, calls)
     return (
         f"{victim} killed under {len(load.done)} operations: loss seen in {slowest:.2f} s (allowed "
-        f"{context.topology.dead_after:g}), {cut} times PeerLost, healed {healed:.1f} s after its start"
+        f"{session.topology.dead_after:g}), {cut} times PeerLost, healed {healed:.1f} s after its start"
     )
 
 
 def _die_and_return(
-    context: CheckContext, victim: str, survivors: Sequence[str], load: Load
+    session: LailaSession, victim: str, survivors: Sequence[str], load: Load
 ) -> tuple[Moments, dict[str, float], dict[str, Outcome]]:
     """Return the times, the seconds until each survivor saw the loss, and two calls by the `executed` that is right.
 
     The victim is paused just before the kill, if the driver can, so that one call is sent and certainly not answered.
     """
-    thresholds, caller = context.thresholds, survivors[0]
-    context.tell(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
+    thresholds, caller = session.thresholds, survivors[0]
+    session.tell(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
     load.wait_for(lambda: len(load.acknowledged(victim)) >= thresholds.least_writes)
     if (count := len(load.acknowledged(victim))) < thresholds.least_writes:
         raise LabError(
@@ -171,45 +175,45 @@ def _die_and_return(
     load.phase = "down"
     pausing = time.monotonic()
     in_flight = False
-    if not context.driver.lever(FaultCapability.PAUSE):
-        context.driver.pause(victim)
-        sent = context.op(caller, "send", at=victim, pool="durable", nickname="sent-to-a-dying-node")
+    if not session.driver.lever(FaultCapability.PAUSE):
+        session.driver.pause(victim)
+        sent = session.op(caller, "send", at=victim, pool="durable", nickname="sent-to-a-dying-node")
         in_flight = sent.ok and not sent.result["ended"]
     killing = time.monotonic()
-    context.driver.kill(victim)
+    session.driver.kill(victim)
     dead = time.monotonic()
-    context.history.event("kill", f"{victim} killed with SIGKILL under load", node=victim, at=killing)
-    context.leave(victim)
-    lost = _loss_seen(context, victim, survivors, killing)
-    calls = {"maybe": context.op(caller, "wait")} if in_flight else {}
-    calls["no"] = context.op(caller, "exists", at=victim, pool="durable", ids=[nickname_id("after-the-loss")])
+    session.history.event("kill", f"{victim} killed with SIGKILL under load", node=victim, at=killing)
+    session.detach(victim)
+    lost = _loss_seen(session, victim, survivors, killing)
+    calls = {"maybe": session.op(caller, "wait")} if in_flight else {}
+    calls["no"] = session.op(caller, "exists", at=victim, pool="durable", ids=[nickname_id("after-the-loss")])
     time.sleep(0.5)  # some calls after all peers have seen the loss
-    context.tell(f"{victim} is dead and its peers know; starting it again")
+    session.tell(f"{victim} is dead and its peers know; starting it again")
     starting = time.monotonic()
-    context.driver.start(victim)
-    context.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
-    context.join(victim)
-    all_up(context, thresholds.heal_within, f" after {victim} was back", victim)
-    moments = (moment - context.history.began for moment in (pausing, dead, starting, time.monotonic()))
+    session.driver.start(victim)
+    session.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
+    session.join(victim)
+    session.wait_for_links(thresholds.heal_within, f" after {victim} was back", victim)
+    moments = (moment - session.history.began for moment in (pausing, dead, starting, time.monotonic()))
     return Moments(*moments), lost, calls
 
 
 def _loss_seen(
-    context: CheckContext, victim: str, survivors: Sequence[str], killing: float
+    session: LailaSession, victim: str, survivors: Sequence[str], killing: float
 ) -> dict[str, float]:
     """Seconds until each survivor itself listed the victim as gone."""
-    allowed = context.topology.dead_after + _LOOKING
+    allowed = session.topology.dead_after + _LOOKING
 
     def unaware() -> list[str]:
-        return [f"{name} still lists {victim}" for name in survivors if context.watch.up(name, victim)]
+        return [f"{name} still lists {victim}" for name in survivors if session.links.up(name, victim)]
 
     late = remaining(unaware, killing + allowed - time.monotonic())
-    context.fail_on(late, f"{allowed:.1f} s after {victim} died, not all peers saw it")
-    seen = context.watch.matrix()
+    session.fail_on(late, f"{allowed:.1f} s after {victim} died, not all peers saw it")
+    seen = session.links.matrix()
     return {name: max(0.0, seen[name, victim].seen - killing) for name in survivors if (name, victim) in seen}
 
 
-def _judge(context: CheckContext, load: Load, victim: str, moments: Moments) -> None:
+def _judge(session: LailaSession, load: Load, victim: str, moments: Moments) -> None:
     findings: dict[str, list[Op]] = {}
     for op in load.done:
         if finding := find_fault(op, victim, moments):
@@ -220,21 +224,21 @@ def _judge(context: CheckContext, load: Load, victim: str, moments: Moments) -> 
             f"{len(found)} times {finding}; the first: {found[0]}" for finding, found in findings.items()
         ]
         first = min(wrong, key=lambda op: op.end)
-        context.history.event(
-            "bad", f"the first: {first}", node=first.node, at=context.history.began + first.end
+        session.history.event(
+            "bad", f"the first: {first}", node=first.node, at=session.history.began + first.end
         )
-        context.fail(f"{len(wrong)} of {len(load.done)} operations had a wrong outcome", lines)
+        session.fail(f"{len(wrong)} of {len(load.done)} operations had a wrong outcome", lines)
     there = [op for op in load.done if op.node == victim]
     cut = sum(op.start < moments.dead and op.error.startswith("PeerLost") for op in there)
     after = load.succeeded_since(victim, moments.healed)
     if not cut:
         raise LabError("no call was in flight when the node died, so there is no verdict; use more workers")
-    if after < context.thresholds.least_after:
+    if after < session.thresholds.least_after:
         raise LabError(f"only {after} operations went through after {victim} was back: too few to judge")
-    context.facts["cut_calls"] = cut
+    session.findings["cut_calls"] = cut
 
 
-def _judge_executed(context: CheckContext, load: Load, victim: str, calls: Mapping[str, Outcome]) -> None:
+def _judge_executed(session: LailaSession, load: Load, victim: str, calls: Mapping[str, Outcome]) -> None:
     """A caller repeats a call that cannot have run. So a wrong "no" runs it twice, and a wrong "maybe" gives it up."""
     when = {
         "maybe": f"that was sent to {victim} and not answered",
@@ -247,11 +251,11 @@ def _judge_executed(context: CheckContext, load: Load, victim: str, calls: Mappi
     ]
     for begin in range(0, len(load.unsent), _BATCH):
         ids = load.unsent[begin : begin + _BATCH]
-        exists = context.must(victim, "exists", ids=ids, pool="durable")["exists"]
+        exists = session.must(victim, "exists", ids=ids, pool="durable")["exists"]
         there = [one for one, yes in zip(ids, exists, strict=True) if yes]
         wrong += [f"the write of {one} ended with executed='no', and {victim} has it" for one in there]
-    context.fail_on(wrong[:_SHOWN], f"PeerLost.executed was wrong for {len(wrong)} calls")
-    if "maybe" not in calls and not context.driver.lever(FaultCapability.PAUSE):
+    session.fail_on(wrong[:_SHOWN], f"PeerLost.executed was wrong for {len(wrong)} calls")
+    if "maybe" not in calls and not session.driver.lever(FaultCapability.PAUSE):
         raise LabError(
             f"no call could be sent to {victim} just before its death; the machine may be too busy"
         )
@@ -280,30 +284,30 @@ def find_fault(op: Op, victim: str, moments: Moments) -> str:
     return "" if error in LINK_ERRORS else "a call to a dead node that did not end with a link error"
 
 
-def nothing_is_lost(context: CheckContext) -> str:
+def nothing_is_lost(session: LailaSession) -> str:
     """Read every acknowledged entry on the node that was killed, with a client beside it."""
-    victim = context.facts.get("victim", "")
-    if victim not in context.clients:
+    victim = session.victim
+    if victim not in session.clients:
         raise LabError("no node was killed and started again, so there are no writes to look for")
-    known: dict[str, str] = context.facts["load"].acknowledged(victim)
+    known = session.acknowledged
     ids, lost = list(known), []
     for begin in range(0, len(ids), _BATCH):
         part = ids[begin : begin + _BATCH]
-        exists = context.must(victim, "exists", ids=part, pool="durable")["exists"]
+        exists = session.must(victim, "exists", ids=part, pool="durable")["exists"]
         there = [one for one, yes in zip(part, exists, strict=True) if yes]
-        prints = context.must(victim, "remember", ids=there, pool="durable")["prints"] if there else []
+        prints = session.must(victim, "remember", ids=there, pool="durable")["prints"] if there else []
         now = dict(zip(there, prints, strict=True))
         lost += [
             f"{one} {'changed' if one in now else 'is gone'}" for one in part if now.get(one) != known[one]
         ]
-        context.tell(f"{begin + len(part)} of {len(ids)} entries compared")
-    context.facts |= {"acknowledged": len(ids), "lost": len(lost)}
+        session.tell(f"{begin + len(part)} of {len(ids)} entries compared")
+    session.findings |= {"acknowledged": len(ids), "lost": len(lost)}
     if lost:
         more = [f"and {len(lost) - _SHOWN} more"] if len(lost) > _SHOWN else []
-        context.history.event("bad", f"{len(lost)} acknowledged writes are not on {victim}", node=victim)
+        session.history.event("bad", f"{len(lost)} acknowledged writes are not on {victim}", node=victim)
         why = f"{len(lost)} of {len(ids)} acknowledged durable writes are lost or changed"
-        context.fail(why, [*lost[:_SHOWN], *more])
-    if len(ids) < context.thresholds.least_writes:
+        session.fail(why, [*lost[:_SHOWN], *more])
+    if len(ids) < session.thresholds.least_writes:
         raise LabError(f"only {len(ids)} durable writes were acknowledged: too few to judge")
     return f"all {len(ids)} acknowledged durable writes are on {victim}, byte for byte"
 
@@ -315,77 +319,77 @@ _CALM = 2.0
 """Seconds without a change after which links count as settled."""
 
 
-def stranger_is_refused(context: CheckContext) -> str:
-    name = context.topology.stranger.name
-    links_before = _settled(context)
-    refused_before = {node: refusals(context, node) for node in context.names}
-    load = Load(context, rest=0.02)
-    context.driver.start(name)
-    context.history.event("up", f"{name} started, with another secret", node=name)
-    with load.work([(node, [other for other in context.names if other != node]) for node in context.names]):
+def stranger_is_refused(session: LailaSession) -> str:
+    name = session.topology.stranger.name
+    links_before = _settled(session)
+    refused_before = {node: refusals(session, node) for node in session.names}
+    load = Load(session, rest=0.02)
+    session.driver.start(name)
+    session.history.event("up", f"{name} started, with another secret", node=name)
+    with load.work([(node, [other for other in session.names if other != node]) for node in session.names]):
         try:
-            context.join(name)
-            times = _wait_until_counted(context, name, refused_before)
-            _knock(context, name)
-            time.sleep(context.thresholds.stranger_stays)
-            _nobody_listed(context, name)
+            session.join(name)
+            times = _wait_until_counted(session, name, refused_before)
+            _knock(session, name)
+            time.sleep(session.thresholds.stranger_stays)
+            _nobody_listed(session, name)
         finally:
-            context.leave(name)
-    context.driver.stop(name, grace=5)
-    context.history.event("down", f"{name} stopped", node=name)
-    _undisturbed(context, links_before, load.done)
+            session.detach(name)
+    session.driver.stop(name, grace=5)
+    session.history.event("down", f"{name} stopped", node=name)
+    _undisturbed(session, links_before, load.done)
     return f"refused {times} times, listed by no node; {len(load.done)} operations succeeded meanwhile"
 
 
-def _settled(context: CheckContext) -> dict[tuple[str, str], Observation]:
+def _settled(session: LailaSession) -> dict[tuple[str, str], Observation]:
     """Return the links between nodes when none changes any more.
 
     If two nodes dial each other at the same time, one of the two links closes soon after.
     """
 
     def links() -> dict[tuple[str, str], Observation]:
-        return {link: sight for link, sight in context.watch.matrix().items() if link[1] in context.names}
+        return {link: sight for link, sight in session.links.matrix().items() if link[1] in session.names}
 
     def calm() -> bool:
         return all(time.monotonic() - sight.seen > _CALM for sight in links().values())
 
-    wait_until(calm, context.thresholds.ready_within, "links that stay as they are", every=0.02)
+    wait_until(calm, session.thresholds.ready_within, "links that stay as they are", every=0.02)
     return links()
 
 
-def refusals(context: CheckContext, node: str) -> float:
+def refusals(session: LailaSession, node: str) -> float:
     """Return the number of handshakes that this node has refused, by its own metrics."""
-    samples = context.must(node, "metrics", prefix="laila_refused")["samples"]
+    samples = session.must(node, "metrics", prefix="laila_refused")["samples"]
     return float(sum(number for name, number in samples.items() if "_created" not in name))
 
 
-def _wait_until_counted(context: CheckContext, name: str, before: dict[str, float]) -> int:
+def _wait_until_counted(session: LailaSession, name: str, before: dict[str, float]) -> int:
     """Wait until every node has refused the stranger. Return the number of refusals."""
-    counted = dict.fromkeys(context.names, 0)
+    counted = dict.fromkeys(session.names, 0)
 
     def silent() -> list[str]:
-        for node in context.names:
-            if _lists(context, node, name):
-                context.fail(f"{node} accepted the stranger as a peer")
-            new = int(refusals(context, node) - before[node])
+        for node in session.names:
+            if _lists(session, node, name):
+                session.fail(f"{node} accepted the stranger as a peer")
+            new = int(refusals(session, node) - before[node])
             if new and not counted[node]:
-                context.history.event("refused", f"{node} refused {name}", node=node)
+                session.history.event("refused", f"{node} refused {name}", node=node)
             counted[node] = new
-        context.tell(f"refused by {sum(map(bool, counted.values()))} of {len(counted)} nodes")
+        session.tell(f"refused by {sum(map(bool, counted.values()))} of {len(counted)} nodes")
         return [f"{node} counted no refusal" for node, count in counted.items() if not count]
 
     late = remaining(silent, _COUNTED_WITHIN, 0.2)
-    context.fail_on(late, f"within {_COUNTED_WITHIN:g} s, not every node refused the stranger")
+    session.fail_on(late, f"within {_COUNTED_WITHIN:g} s, not every node refused the stranger")
     return sum(counted.values())
 
 
-def _knock(context: CheckContext, name: str) -> None:
+def _knock(session: LailaSession, name: str) -> None:
     """Connect a client beside the stranger, with its secret, to each node; each must refuse it with the right error."""
     wrong = []
-    for node in context.names:
-        argv = context.driver.client_argv(name, 0.0, connect=context.driver.door(node, seen_from=name))
+    for node in session.names:
+        argv = session.driver.client_argv(name, 0.0, connect=session.driver.door(node, seen_from=name))
         try:
-            left = context.driver.exec(name, argv, timeout=20)
+            left = session.driver.exec(name, argv, timeout=20)
         except DeadlineExceeded as error:
             wrong.append(f"{node}: {error}")
             continue
@@ -394,28 +398,28 @@ def _knock(context: CheckContext, name: str) -> None:
             wrong.append(f"{node} accepted a client with the wrong secret")
         elif not words or "AuthenticationFailed" not in words[-1]:
             wrong.append(f"{node}: no AuthenticationFailed, but {words[-1:] or 'nothing'} (exit {left.code})")
-    context.fail_on(wrong, "a client with the wrong secret was not refused as it should be")
+    session.fail_on(wrong, "a client with the wrong secret was not refused as it should be")
 
 
-def _nobody_listed(context: CheckContext, name: str) -> None:
-    wrong = [f"{node} lists {name}" for node in context.names if _lists(context, node, name)]
-    if found := context.must(name, "peers")["peers"]:
+def _nobody_listed(session: LailaSession, name: str) -> None:
+    wrong = [f"{node} lists {name}" for node in session.names if _lists(session, node, name)]
+    if found := session.must(name, "peers")["peers"]:
         wrong.append(f"{name} lists {', '.join(str(item.get('peer_name')) for item in found)}")
-    context.fail_on(wrong, "the stranger is a peer")
+    session.fail_on(wrong, "the stranger is a peer")
 
 
-def _lists(context: CheckContext, node: str, name: str) -> bool:
-    return any(item.get("peer_name") == name for item in context.must(node, "peers")["peers"])
+def _lists(session: LailaSession, node: str, name: str) -> bool:
+    return any(item.get("peer_name") == name for item in session.must(node, "peers")["peers"])
 
 
-def _undisturbed(context: CheckContext, before: Mapping[tuple[str, str], object], work: Sequence[Op]) -> None:
-    now = context.watch.matrix()
+def _undisturbed(session: LailaSession, before: Mapping[tuple[str, str], object], work: Sequence[Op]) -> None:
+    now = session.links.matrix()
     wrong = [
         f"the link {a}→{b} changed while the stranger was there"
         for (a, b), was in before.items()
         if now.get((a, b)) != was
     ]
     wrong += [f"an operation failed: {done}" for done in work if not done.ok or done.result != done.value][:5]
-    context.fail_on(wrong, "the stranger disturbed the others")
+    session.fail_on(wrong, "the stranger disturbed the others")
     if len(work) < len(before):
-        context.fail(f"only {len(work)} operations were done beside the stranger")
+        session.fail(f"only {len(work)} operations were done beside the stranger")

@@ -19,7 +19,8 @@ from laila.lab.checkers import atomic
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.polling import in_threads
-from laila.lab.run.steps import CheckContext, remaining
+from laila.lab.run.steps import remaining
+from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 
 _REST = 0.02
@@ -36,18 +37,18 @@ Steps = list[tuple[str, bool]]
 class _Load:
     """A client beside each node writes and reads one name of the store. These are the programs of the trial."""
 
-    def __init__(self, context: CheckContext) -> None:
-        self.context, self.key = context, f"{context.step}-load-{context.random.getrandbits(32):08x}"
+    def __init__(self, session: LailaSession) -> None:
+        self.session, self.key = session, f"{session.context.step}-load-{session.random.getrandbits(32):08x}"
         self.done: list[Op] = []
         self.over = threading.Event()
 
     def work(self, node: str) -> None:
-        context, program = self.context, self.context.programs.at(node, "replicas")
+        session, program = self.session, self.session.programs.at(node, "replicas")
         for turn in itertools.count():
             op, value = ("read", None) if turn % 3 else ("write", f"{node}.{turn}")
-            told = context.op(program, op, key=self.key, value=value, timeout=replicas.op_limit(context))
+            told = session.op(program, op, key=self.key, value=value, timeout=replicas.op_limit(session))
             outcome = OK if told.ok else FAIL if op == "read" else UNKNOWN
-            start, end = (moment - context.history.began for moment in (told.started, told.ended))
+            start, end = (moment - session.history.began for moment in (told.started, told.ended))
             times = start, math.inf if outcome == UNKNOWN else end
             result, error = told.result.get("value"), "" if told.ok else str(told)
             self.done.append(Op(program.name, node, op, self.key, value, result, *times, outcome, error))
@@ -56,36 +57,36 @@ class _Load:
 
     def served(self, when: str) -> None:
         """Wait until every client has completed a new write and a new read; the step fails when one does not."""
-        since, within = self.context.history.now(), self.context.thresholds.heal_within
+        since, within = self.session.history.now(), self.session.thresholds.heal_within
 
         def waiting() -> list[str]:
             ops = tuple(self.done)
             good = {(op.node, op.op) for op in ops if op.ok and op.start > since}
             errors = {op.node: f": {op.error}" for op in ops if op.error}
-            wanted = itertools.product(self.context.names, ("write", "read"))
+            wanted = itertools.product(self.session.names, ("write", "read"))
             return [
                 f"no {op} beside {node}{errors.get(node, '')}"
                 for node, op in wanted
                 if (node, op) not in good
             ]
 
-        self.context.fail_on(remaining(waiting, within), f"the store did not work for {within:g} s {when}")
+        self.session.fail_on(remaining(waiting, within), f"the store did not work for {within:g} s {when}")
 
     def judge(self) -> None:
         judged = atomic.judge_all(self.done)
         wrong = [str(one) for one in judged if one.verdict is Verdict.ILLEGAL]
         wrong += [str(op) for op in self.done if op.error.startswith("RolledBack")][:1]
-        self.context.fail_on(wrong, "the answers to the load were not linearizable")
+        self.session.fail_on(wrong, "the answers to the load were not linearizable")
         if undecided := [str(one) for one in judged if one.verdict is Verdict.UNKNOWN]:
             raise LabError(undecided[0])
 
 
 @contextmanager
-def _under_load(context: CheckContext) -> Iterator[_Load]:
+def _under_load(session: LailaSession) -> Iterator[_Load]:
     """Run the load during the block and a little longer, then judge it."""
-    load = _Load(context)
-    context.each(lambda node: (replicas.store_at(context, node), context.programs.at(node, "replicas")))
-    with in_threads({f"load {node}": partial(load.work, node) for node in context.names}, load.over):
+    load = _Load(session)
+    session.each(lambda node: (replicas.store_at(session, node), session.programs.at(node, "replicas")))
+    with in_threads({f"load {node}": partial(load.work, node) for node in session.names}, load.over):
         load.served("before the step began")
         yield load
         load.served("afterwards")
@@ -95,25 +96,25 @@ def _under_load(context: CheckContext) -> Iterator[_Load]:
 # -- a change of the members
 
 
-def change_under_load(context: CheckContext) -> str:
+def change_under_load(session: LailaSession) -> str:
     """A member leaves and joins again. No acknowledged save is lost, and the store works all the time.
 
     The change stops halfway, as if its program had died. Then a program with the old membership must be refused by a
     quorum of the old members alone. Before the change ends, it must copy a save that one of the next members missed.
     Further members leave first: of four members, a quorum is always a quorum of the next three too.
     """
-    behind, other, leaving, *further = context.random.sample(context.names, len(context.names))
-    change, wrong, changes = partial(_change, context, behind), [], 2 * len(further)
-    with _under_load(context) as load:
+    behind, other, leaving, *further = session.random.sample(session.names, len(session.names))
+    change, wrong, changes = partial(_change, session, behind), [], 2 * len(further)
+    with _under_load(session) as load:
         for node in further:
             change("remove", node)
         for attempt in range(_ATTEMPTS):
-            context.tell(f"{leaving} leaves the store, and joins again")
-            with replicas.reaching(context, leaving, (other, leaving)) as writer:
-                name = replicas.missed(context, writer, behind)
+            session.tell(f"{leaving} leaves the store, and joins again")
+            with replicas.reaching(session, leaving, (other, leaving)) as writer:
+                name = replicas.missed(session, writer, behind)
                 if not attempt:  # later attempts do not stop, so that nodes have less time to repair
                     change("remove", leaving, stop=_CATCH_UP)
-                    late = context.op(writer, "write", key=f"{name}-late", timeout=replicas.op_limit(context))
+                    late = session.op(writer, "write", key=f"{name}-late", timeout=replicas.op_limit(session))
                     if late.error != "QuorumLost":
                         wrong.append(f"halfway, a save without {behind} gave {late} instead of QuorumLost")
                     load.served("during the change")
@@ -127,7 +128,7 @@ def change_under_load(context: CheckContext) -> str:
                 break
         for node in further:
             change("add", node)
-        context.fail_on(wrong, f"acknowledged saves could be lost while {leaving} left the store")
+        session.fail_on(wrong, f"acknowledged saves could be lost while {leaving} left the store")
     if before:
         raise LabError(
             f"{_ATTEMPTS} times, nodes repaired {behind} before the change had to, so it showed nothing"
@@ -138,12 +139,12 @@ def change_under_load(context: CheckContext) -> str:
     )
 
 
-def _change(context: CheckContext, beside: str, how: str, node: str, **words: str) -> Steps:
+def _change(session: LailaSession, beside: str, how: str, node: str, **words: str) -> Steps:
     """Let the program beside a node change the members. Return its steps."""
-    program, timeout = replicas.store_at(context, beside), context.thresholds.converge_within
-    told = context.must(program, "change", how=how, at=replicas.replica_at(node), timeout=timeout, **words)
+    program, timeout = replicas.store_at(session, beside), session.thresholds.converge_within
+    told = session.must(program, "change", how=how, at=replicas.replica_at(node), timeout=timeout, **words)
     steps: Steps = told["steps"]
-    context.history.event("note", steps[-1][0], node=node)
+    session.history.event("note", steps[-1][0], node=node)
     return steps
 
 
@@ -158,40 +159,40 @@ def _around_catch_up(steps: Steps) -> tuple[bool, bool]:
 # -- an exchanged disk
 
 
-def exchange_under_load(context: CheckContext) -> str:
+def exchange_under_load(session: LailaSession) -> str:
     """The replica of a running node is replaced by an empty directory. It counts only after it was rebuilt.
 
     Some saves were acknowledged by a quorum with that replica. A reader asks that replica and the ones that missed the
     saves: it must find the names, or report that it has no quorum. The replica must have all names when it counts.
     """
-    nodes = context.random.sample(context.names, len(context.names))
+    nodes = session.random.sample(session.names, len(session.names))
     behind, victim = nodes[0], nodes[len(nodes) // 2]
-    beside, wrong, asked, over = replicas.store_at(context, victim), set(), [], threading.Event()
-    everywhere = set.intersection(*map(set, replicas.digests_of_all(context).values()))
-    with _under_load(context) as load, replicas.two_quorums(context, nodes) as (writer, reader):
-        names = {how: replicas.missed(context, writer, behind) for how in reversed(replicas.HOW)}
+    beside, wrong, asked, over = replicas.store_at(session, victim), set(), [], threading.Event()
+    everywhere = set.intersection(*map(set, replicas.digests_of_all(session).values()))
+    with _under_load(session) as load, replicas.two_quorums(session, nodes) as (writer, reader):
+        names = {how: replicas.missed(session, writer, behind) for how in reversed(replicas.HOW)}
 
         def ask() -> None:
             for how, name in itertools.cycle(names.items()):
-                told = context.op(reader, "find", how=how, key=name, timeout=replicas.op_limit(context))
+                told = session.op(reader, "find", how=how, key=name, timeout=replicas.op_limit(session))
                 asked.append(how)
                 if not told.result.get("found") and told.error != "QuorumLost":
                     wrong.add(f"{how} did not find {name}{'' if told.ok else f': {told}'}")
                 if len(asked) >= len(names) and over.wait(_REST):
                     return
 
-        context.op(reader, "find", how="exists", key=load.key)  # a program trusts a stamp for a second
-        if not (exchanged := context.op(beside, "exchange")).ok:
+        session.op(reader, "find", how="exists", key=load.key)  # a program trusts a stamp for a second
+        if not (exchanged := session.op(beside, "exchange")).ok:
             raise LabError(f"the replica of {victim} cannot be replaced by an empty directory: {exchanged}")
-        context.history.event(
+        session.history.event(
             "damage", f"{victim}: the replica is replaced by an empty directory", node=victim
         )
         with in_threads({"reader": ask}, over):
-            there = context.must(beside, "rebuilt", timeout=context.thresholds.converge_within)["names"]
+            there = session.must(beside, "rebuilt", timeout=session.thresholds.converge_within)["names"]
             seconds = time.monotonic() - exchanged.ended
         if lacking := sorted({*everywhere, *names.values()} - set(there)):
             wrong.add(f"the replica counted again while it lacked {len(lacking)} names, such as {lacking[0]}")
-        context.fail_on(sorted(wrong), f"the empty disk of {victim} counted before it was rebuilt")
+        session.fail_on(sorted(wrong), f"the empty disk of {victim} counted before it was rebuilt")
     return (
         f"{victim} was rebuilt with {len(there)} names in {seconds:.1f} s, during {len(load.done)} linearizable "
         f"operations; {len(asked)} reads through it missed no save"

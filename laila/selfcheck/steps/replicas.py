@@ -16,8 +16,9 @@ from contextlib import contextmanager
 from laila.errors import LabError
 from laila.lab.checkers.operations import short
 from laila.lab.run.client import ProgramClient
-from laila.lab.run.steps import CheckContext, remaining
+from laila.lab.run.steps import remaining
 from laila.lab.topology import STORE
+from laila.selfcheck.session import LailaSession
 
 _LONGEST = 2000
 """The most characters that a value has in addition to its beginning."""
@@ -39,9 +40,9 @@ Digests = Mapping[str, Mapping[str, str]]
 """For each node, the digest of each name in its replica."""
 
 
-def store_at(context: CheckContext, node: str, number: int = 0) -> ProgramClient:
+def store_at(session: LailaSession, node: str, number: int = 0) -> ProgramClient:
     """Return a program beside the node that has the store open, with links to all nodes."""
-    return context.programs.at(node, "replicas", number, part=str(len(context.names)))
+    return session.programs.at(node, "replicas", number, variant=str(len(session.names)))
 
 
 def _new_value(rng: random.Random, unique: str) -> str:
@@ -49,23 +50,23 @@ def _new_value(rng: random.Random, unique: str) -> str:
     return f"{unique} {rng.getrandbits(32):08x} {'x' * rng.randrange(_LONGEST)}"
 
 
-def digests_of_all(context: CheckContext) -> Digests:
+def digests_of_all(session: LailaSession) -> Digests:
     """Read the replica files of all nodes in parallel."""
-    return context.each(lambda node: context.must(store_at(context, node), "digest")["digests"])
+    return session.each(lambda node: session.must(store_at(session, node), "digest")["digests"])
 
 
 def _settle(
-    context: CheckContext, wanted: Callable[[Digests], Mapping[str, str]], what: str, within: float = 0.0
+    session: LailaSession, wanted: Callable[[Digests], Mapping[str, str]], what: str, within: float = 0.0
 ) -> tuple[float, str]:
     """Wait until all nodes have the `wanted` digests; after `within` seconds, request one explicit scrub and repair.
 
     Returns the seconds that it took, and a text that says how it was done. Fails when the repair was not enough.
     """
-    within = within or context.thresholds.converge_within
+    within = within or session.thresholds.converge_within
     began = time.monotonic()
 
     def missing() -> list[str]:
-        found = digests_of_all(context)
+        found = digests_of_all(session)
         return [
             f"{node} has {'other bytes' if name in there else 'nothing'} as {name}"
             for node, there in found.items()
@@ -75,12 +76,12 @@ def _settle(
 
     if not (late := remaining(missing, within, _BETWEEN_LOOKS)):
         return time.monotonic() - began, _BY_THEMSELVES
-    context.tell(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
+    session.tell(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
     for line in late[:_NOTED]:
-        context.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
-    context.must(store_at(context, context.names[0]), "repair", timeout=2 * context.thresholds.file_timeout)
-    still = remaining(missing, context.thresholds.converge_within, _BETWEEN_LOOKS)
-    context.fail_on(
+        session.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
+    session.must(store_at(session, session.names[0]), "repair", timeout=2 * session.thresholds.file_timeout)
+    still = remaining(missing, session.thresholds.converge_within, _BETWEEN_LOOKS)
+    session.fail_on(
         still[:_NOTED], f"{what}: not within {within:g} s, and not by an explicit scrub and repair either"
     )
     return (
@@ -94,107 +95,107 @@ def replica_at(node: str) -> str:
     return f"laila://{node}/{STORE}"
 
 
-def has(context: CheckContext, node: str, name: str) -> bool:
+def has(session: LailaSession, node: str, name: str) -> bool:
     """Return whether the node's replica has a file of this name."""
-    return name in context.must(store_at(context, node), "digest")["digests"]
+    return name in session.must(store_at(session, node), "digest")["digests"]
 
 
 @contextmanager
-def reaching(context: CheckContext, node: str, nodes: Sequence[str]) -> Iterator[ProgramClient]:
+def reaching(session: LailaSession, node: str, nodes: Sequence[str]) -> Iterator[ProgramClient]:
     """Yield the program beside a node, with links only to these nodes during the block."""
-    program, within = store_at(context, node), context.thresholds.ready_within
+    program, within = store_at(session, node), session.thresholds.ready_within
     try:
-        context.must(program, "reach", nodes=list(nodes), timeout=within)
+        session.must(program, "reach", nodes=list(nodes), timeout=within)
         yield program
     finally:
-        context.op(program, "reach", nodes=list(context.names), timeout=within)
+        session.op(program, "reach", nodes=list(session.names), timeout=within)
 
 
 @contextmanager
-def two_quorums(context: CheckContext, nodes: Sequence[str]) -> Iterator[tuple[ProgramClient, ProgramClient]]:
+def two_quorums(session: LailaSession, nodes: Sequence[str]) -> Iterator[tuple[ProgramClient, ProgramClient]]:
     """Yield a writer that reaches a majority at the end of `nodes`, and a reader that reaches one at their beginning.
 
     The first node misses the writer's work. The middle one is in both quorums, and its program reaches all nodes.
     """
     most = len(nodes) // 2 + 1
     with (
-        reaching(context, nodes[-1], nodes[-most:]) as writer,
-        reaching(context, nodes[0], nodes[:most]) as reader,
+        reaching(session, nodes[-1], nodes[-most:]) as writer,
+        reaching(session, nodes[0], nodes[:most]) as reader,
     ):
         yield writer, reader
 
 
-def missed(context: CheckContext, writer: ProgramClient, node: str, *, forget: bool = False) -> str:
+def missed(session: LailaSession, writer: ProgramClient, node: str, *, forget: bool = False) -> str:
     """Return a new name whose save, or forget, the node's replica has missed. The writer has no link to that node.
 
     Nodes repair their replicas every few seconds, so it may take several attempts. Raises LabError.
     """
-    within = context.thresholds.heal_within
+    within = session.thresholds.heal_within
     deadline = time.monotonic() + within
     while time.monotonic() < deadline:
-        name = f"{'forgotten' if forget else 'saved'}-without-{node}-{context.random.getrandbits(32):08x}"
-        first = store_at(context, node) if forget else writer
-        context.must(first, "write", key=name, value=name, timeout=op_limit(context))
+        name = f"{'forgotten' if forget else 'saved'}-without-{node}-{session.random.getrandbits(32):08x}"
+        first = store_at(session, node) if forget else writer
+        session.must(first, "write", key=name, value=name, timeout=op_limit(session))
         if forget:
-            if remaining(lambda: not has(context, node, name), within):  # noqa: B023  it is called at once
-                context.fail(
+            if remaining(lambda: not has(session, node, name), within):  # noqa: B023  it is called at once
+                session.fail(
                     f"{node} did not get {name} within {within:g} s, though its writer has a link to it"
                 )
-            context.must(writer, "forget", key=name, timeout=op_limit(context))
-        if has(context, node, name) == forget:
+            session.must(writer, "forget", key=name, timeout=op_limit(session))
+        if has(session, node, name) == forget:
             return name
     raise LabError(f"for {within:g} s, {node} got every change of a writer without a link to it")
 
 
-def _finds(context: CheckContext, reader: ProgramClient, how: str, name: str, **words: str) -> bool:
-    return bool(context.must(reader, "find", how=how, key=name, timeout=op_limit(context), **words)["found"])
+def _finds(session: LailaSession, reader: ProgramClient, how: str, name: str, **words: str) -> bool:
+    return bool(session.must(reader, "find", how=how, key=name, timeout=op_limit(session), **words)["found"])
 
 
-def op_limit(context: CheckContext) -> float:
+def op_limit(session: LailaSession) -> float:
     """Return the seconds that one operation on the store may take."""
-    return context.thresholds.replica_timeout + context.thresholds.op_timeout
+    return session.thresholds.replica_timeout + session.thresholds.op_timeout
 
 
 # -- reads
 
 
-def what_was_read_stays(context: CheckContext) -> str:
+def what_was_read_stays(session: LailaSession) -> str:
     """A version that `load`, `exists` or `names` has reported stays: later reads never return an older one.
 
     A writer is killed when only one replica has its version. A reader that reports this version must first have written
     it to a quorum. To prove that, a reader without a link to that replica must report it too.
     """
     wrong: list[str] = []
-    context.each(lambda node: store_at(context, node))
-    for node in context.names:
-        context.tell(f"a writer dies beside {node}; later reads must not go back")
-        others = [other for other in context.names if other != node]
-        with reaching(context, others[0], others) as later:
-            wrong += _left_by_a_writer(context, node, later)
+    session.each(lambda node: store_at(session, node))
+    for node in session.names:
+        session.tell(f"a writer dies beside {node}; later reads must not go back")
+        others = [other for other in session.names if other != node]
+        with reaching(session, others[0], others) as later:
+            wrong += _left_by_a_writer(session, node, later)
     if wrong:
-        context.history.event("bad", wrong[0])
-        context.fail(f"{len(wrong)} reads gave an older version than an earlier read", wrong)
+        session.history.event("bad", wrong[0])
+        session.fail(f"{len(wrong)} reads gave an older version than an earlier read", wrong)
     return (
-        f"{len(context.names) * len(HOW)} versions that a dying writer left on one replica were read by "
+        f"{len(session.names) * len(HOW)} versions that a dying writer left on one replica were read by "
         f"{', '.join(HOW)}, and then found without that replica"
     )
 
 
-def _left_by_a_writer(context: CheckContext, node: str, later: ProgramClient) -> list[str]:
+def _left_by_a_writer(session: LailaSession, node: str, later: ProgramClient) -> list[str]:
     """Leave versions on this node alone, read each, and read it with the `later` program; return the faults."""
-    names, reader = {how: f"{how}-once-{node}" for how in HOW}, store_at(context, node)
-    old, new = (_new_value(context.random, which) for which in ("old", "new"))
-    context.must(reader, "write", key=names["load"], value=old, timeout=op_limit(context))
-    writer = store_at(context, node, 1)
-    end = context.op(writer, "write_and_die", keys=[*names.values()], value=new, at=replica_at(node))
-    context.programs.dismiss(writer)
+    names, reader = {how: f"{how}-once-{node}" for how in HOW}, store_at(session, node)
+    old, new = (_new_value(session.random, which) for which in ("old", "new"))
+    session.must(reader, "write", key=names["load"], value=old, timeout=op_limit(session))
+    writer = store_at(session, node, 1)
+    end = session.op(writer, "write_and_die", keys=[*names.values()], value=new, at=replica_at(node))
+    session.programs.dismiss(writer)
     if end.ok or end.error != "ClientGone":
         raise LabError(f"the writer beside {node} should have died during its save, but answered: {end}")
-    wrong, within = [], context.thresholds.heal_within
+    wrong, within = [], session.thresholds.heal_within
     for how, name in names.items():
-        if remaining(lambda: not _finds(context, reader, how, name, value=new), within):  # noqa: B023  as above
+        if remaining(lambda: not _finds(session, reader, how, name, value=new), within):  # noqa: B023  as above
             raise LabError(f"the dead writer's version of {name} was not read within {within:g} s")
-        if not _finds(context, later, how, name, value=new):
+        if not _finds(session, later, how, name, value=new):
             wrong.append(
                 f"{how} found the new version of {name} through {node}, and not afterwards without {node}"
             )
@@ -204,30 +205,30 @@ def _left_by_a_writer(context: CheckContext, node: str, later: ProgramClient) ->
 # -- missed saves and forgets
 
 
-def missed_changes_count(context: CheckContext) -> str:
+def missed_changes_count(session: LailaSession) -> str:
     """A replica that missed a save or a forget changes no answer, and a repair removes the forgotten artifact there.
 
     The reader's quorum contains that replica. Each question is about a new name, because a read repairs the replica.
     """
     wrong = []
-    context.each(lambda node: store_at(context, node))
+    session.each(lambda node: store_at(session, node))
     for turn in range(_TURNS):
-        nodes = context.names[turn:] + context.names[:turn]
+        nodes = session.names[turn:] + session.names[:turn]
         behind = nodes[0]
-        context.tell(f"{behind} misses saves and forgets")
-        with two_quorums(context, nodes) as (writer, reader):
+        session.tell(f"{behind} misses saves and forgets")
+        with two_quorums(session, nodes) as (writer, reader):
             for how, forget in itertools.product(HOW, (False, True)):
-                name = missed(context, writer, behind, forget=forget)
-                if _finds(context, reader, how, name) == forget:
+                name = missed(session, writer, behind, forget=forget)
+                if _finds(session, reader, how, name) == forget:
                     wrong.append(f"{how} {'found' if forget else 'did not find'} {name}")
-            name = missed(context, writer, behind, forget=True)
-            context.must(store_at(context, nodes[1]), "repair", timeout=2 * context.thresholds.file_timeout)
+            name = missed(session, writer, behind, forget=True)
+            session.must(store_at(session, nodes[1]), "repair", timeout=2 * session.thresholds.file_timeout)
         wrong += [
             f"{node} has {name} after a repair"
-            for node, there in digests_of_all(context).items()
+            for node, there in digests_of_all(session).items()
             if name in there
         ]
-    context.fail_on(
+    session.fail_on(
         wrong, f"{len(wrong)} saves or forgets did not count, because one replica had missed them"
     )
     return (
@@ -248,51 +249,51 @@ _CASES: Mapping[str, str] = {
 """The damage to the file of each name."""
 
 
-def damage_is_repaired(context: CheckContext) -> str:
+def damage_is_repaired(session: LailaSession) -> str:
     """Files of one node's replica are damaged: no read returns damaged bytes, and the replica is repaired.
 
     A bit is flipped, a file is cut short, one is removed, and an older version is put back, each under its own name.
     Then every node loads every name at once. The replica must get its good files back, by itself or after one explicit
     scrub and repair. Damaged files must be in quarantine.
     """
-    victim = context.random.choice(context.names)
-    surgeon, spec = context.programs.at(victim, "files"), context.topology.node(victim).replica(STORE)
+    victim = session.random.choice(session.names)
+    surgeon, spec = session.programs.at(victim, "files"), session.topology.node(victim).replica(STORE)
     place = "" if spec is None else spec.path.removeprefix("{state}/")
-    good = _save_everywhere(context, victim, surgeon, place)
-    digests = digests_of_all(context)[victim]
+    good = _save_everywhere(session, victim, surgeon, place)
+    digests = digests_of_all(session)[victim]
     for name, what in _CASES.items():
-        context.tell(f"{victim}: {what}")
-        _hurt(context, surgeon, name, f"{place}/{name}.maif")
-        if context.must(surgeon, "look", path=f"{place}/{name}.maif")["digest"].startswith(digests[name]):
+        session.tell(f"{victim}: {what}")
+        _hurt(session, surgeon, name, f"{place}/{name}.maif")
+        if session.must(surgeon, "look", path=f"{place}/{name}.maif")["digest"].startswith(digests[name]):
             raise LabError(f"{what}, but {victim} still has the good bytes: the damage had no effect")
-        context.history.event("damage", f"{victim}: {name}: {what}", node=victim)
-    loads, served = _ROUNDS * len(good) * len(context.names), _load_everywhere(context, good)
+        session.history.event("damage", f"{victim}: {name}: {what}", node=victim)
+    loads, served = _ROUNDS * len(good) * len(session.names), _load_everywhere(session, good)
     facts = {"victim": victim, "cases": len(_CASES), "loads": loads, "served": len(served)}
-    context.facts["replica_damage"] = facts
+    session.findings["replica_damage"] = facts
     if served:
-        context.history.event("bad", served[0], node=victim)
-        context.fail(
+        session.history.event("bad", served[0], node=victim)
+        session.fail(
             f"{len(served)} of {loads} loads did not give the newest version after one replica was damaged",
             served[:_NOTED],
         )
     what = f"the damaged files of {victim} are repaired"
-    seconds, by = _settle(context, lambda found: digests, what, context.thresholds.repair_within)
-    kept = context.must(surgeon, "names", path=f"{place}/.laila/quarantine")["names"]
+    seconds, by = _settle(session, lambda found: digests, what, session.thresholds.repair_within)
+    kept = session.must(surgeon, "names", path=f"{place}/.laila/quarantine")["names"]
     lost = [name for name in (_FLIPPED, _CUT) if not any(file.startswith(f"{name}.") for file in kept)]
-    context.fail_on(
+    session.fail_on(
         [f"{name}: {_CASES[name]}" for name in lost],
         f"{len(lost)} damaged files of {victim} were thrown away instead of put into quarantine",
     )
     facts |= {"seconds": seconds, "by": by}
     return (
         f"{len(_CASES)} files of {victim} damaged ({', '.join(_CASES.values())}): {loads} loads through "
-        f"{len(context.names)} nodes all gave the newest version, the files were good again after {seconds:.1f} s, "
+        f"{len(session.names)} nodes all gave the newest version, the files were good again after {seconds:.1f} s, "
         f"{by}, and the damaged ones are in quarantine"
     )
 
 
 def _save_everywhere(
-    context: CheckContext, victim: str, surgeon: ProgramClient, place: str
+    session: LailaSession, victim: str, surgeon: ProgramClient, place: str
 ) -> dict[str, str]:
     """Save two versions of each name; the first one is kept aside on the node that will be damaged."""
     values: dict[str, str] = {}
@@ -304,42 +305,42 @@ def _save_everywhere(
 
     for turn in ("older", "newer"):
         for name in _CASES:
-            values[name] = _new_value(context.random, turn)
-            context.must(store_at(context, victim), "write", key=name, value=values[name])
-        _settle(context, newest, f"the {turn} versions are on all nodes")
+            values[name] = _new_value(session.random, turn)
+            session.must(store_at(session, victim), "write", key=name, value=values[name])
+        _settle(session, newest, f"the {turn} versions are on all nodes")
         if turn == "older":
-            before = digests_of_all(context)[victim]
+            before = digests_of_all(session)[victim]
             for name in _CASES:
-                context.must(surgeon, "copy", path=f"{place}/{name}.maif", to=f"{_ASIDE}/{name}")
+                session.must(surgeon, "copy", path=f"{place}/{name}.maif", to=f"{_ASIDE}/{name}")
     return values
 
 
-def _hurt(context: CheckContext, surgeon: ProgramClient, name: str, file: str) -> None:
+def _hurt(session: LailaSession, surgeon: ProgramClient, name: str, file: str) -> None:
     """Damage a file as `_CASES` says."""
-    rng = context.random
+    rng = session.random
     if name in (_FLIPPED, _CUT):
-        told = context.must(surgeon, "sections", path=file)
+        told = session.must(surgeon, "sections", path=file)
         begin, end = next(marks for what, *marks in told["sections"] if what == "the content")
         if name == _FLIPPED:
-            context.must(surgeon, "flip", path=file, at=rng.randrange(begin, end), bit=rng.randrange(8))
+            session.must(surgeon, "flip", path=file, at=rng.randrange(begin, end), bit=rng.randrange(8))
         else:
-            context.must(surgeon, "cut", path=file, size=rng.randrange(1, told["size"]))
+            session.must(surgeon, "cut", path=file, size=rng.randrange(1, told["size"]))
     elif name == _REMOVED:
-        context.must(surgeon, "remove", path=file)
+        session.must(surgeon, "remove", path=file)
     else:
-        context.must(surgeon, "copy", path=f"{_ASIDE}/{name}", to=file)
+        session.must(surgeon, "copy", path=f"{_ASIDE}/{name}", to=file)
 
 
-def _load_everywhere(context: CheckContext, good: Mapping[str, str]) -> list[str]:
+def _load_everywhere(session: LailaSession, good: Mapping[str, str]) -> list[str]:
     """Load every name through every node, a few times; return the wrong results."""
 
     def work(node: str) -> list[str]:
         wrong = []
         for name, value in [*good.items()] * _ROUNDS:
-            outcome = context.op(store_at(context, node), "read", key=name)
+            outcome = session.op(store_at(session, node), "read", key=name)
             if outcome.error or outcome.result["value"] != value:
                 got = outcome if outcome.error else short(outcome.result["value"])
                 wrong.append(f"a load of {name} through {node} gave {got} instead of {short(value)}")
         return wrong
 
-    return [line for lines in context.each(work).values() for line in lines]
+    return [line for lines in session.each(work).values() for line in lines]

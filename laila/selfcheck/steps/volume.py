@@ -21,8 +21,9 @@ from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turns import run_turn
 from laila.lab.run.client import ProgramClient
-from laila.lab.run.steps import CheckContext, Unsupported
+from laila.lab.run.steps import Unsupported
 from laila.lab.topology import VolumeSpec
+from laila.selfcheck.session import LailaSession
 from laila.volumecheck import check
 from laila.volumecheck.nodes import NodeLink, failure
 from laila.volumecheck.verdict import BAD, SAFE, UNKNOWN
@@ -42,22 +43,22 @@ _ASIDE = "lab-check/aside"
 _CORRUPT = ("ArtifactCorrupt", "NotAnArtifact", "UnsupportedVersion")
 
 
-def _files(context: CheckContext, node: str, number: int = WRITER, volume: str = "") -> ProgramClient:
+def _files(session: LailaSession, node: str, number: int = WRITER, volume: str = "") -> ProgramClient:
     """Return a program beside the node that works on a volume, by default the shared one."""
-    return context.programs.at(node, "files", number, volume or context.volume.name)
+    return session.programs.at(node, "files", number, volume or session.volume.name)
 
 
-def _mounted_by_all(context: CheckContext) -> list[VolumeSpec]:
-    return [spec for spec in context.topology.volumes if all(map(spec.mounted_by, context.names))]
+def _mounted_by_all(session: LailaSession) -> list[VolumeSpec]:
+    return [spec for spec in session.topology.volumes if all(map(spec.mounted_by, session.names))]
 
 
 class ProgramNode(NodeLink):
     """A program beside a node that carries out the steps of a volume check."""
 
-    def __init__(self, context: CheckContext, node: str) -> None:
+    def __init__(self, session: LailaSession, node: str) -> None:
         self.name = node
-        self.path = context.driver.volume_path(node, context.volume.name)
-        self._context, self._program = context, _files(context, node)
+        self.path = session.driver.volume_path(node, session.volume.name)
+        self._context, self._program = session, _files(session, node)
 
     def ask(self, step: dict[str, Any], timeout: float) -> dict[str, Any]:
         name = str(step.get("do"))
@@ -71,32 +72,32 @@ class ProgramNode(NodeLink):
         raise failure(outcome.error, outcome.message, outcome.reason)
 
 
-def locks_exclude(context: CheckContext) -> str:
+def locks_exclude(session: LailaSession) -> str:
     """Check the volume; fail for UNSAFE, and raise LabError for UNKNOWN."""
-    spec = context.volume
-    nodes = context.each(lambda node: ProgramNode(context, node))
+    spec = session.volume
+    nodes = session.each(lambda node: ProgramNode(session, node))
     verdict = check.run(
-        context.driver.volume_path(context.names[0], spec.name),
+        session.driver.volume_path(session.names[0], spec.name),
         list(nodes.values()),
-        seconds=context.thresholds.volume_for,
-        tell=lambda line: context.tell(line.strip()),
+        seconds=session.thresholds.volume_for,
+        tell=lambda line: session.tell(line.strip()),
     )
-    context.facts["volume"] = {"name": spec.name, "kind": spec.kind, **verdict.to_dict()}
+    session.findings["volume"] = {"name": spec.name, "kind": spec.kind, **verdict.to_dict()}
     if verdict.answer == SAFE:
         return f"SAFE: {verdict.reason}"
-    for node in context.names:
-        context.history.event("bad", str(verdict), node=node)
+    for node in session.names:
+        session.history.event("bad", str(verdict), node=node)
     if verdict.answer == UNKNOWN:
         raise LabError(f"no verdict on the volume {spec.name}: {verdict.reason}")
-    context.facts["unsafe"] = verdict.reason
+    session.mark_volume_unsafe()
     lines = [f"{line.check}: {line.text}" for line in verdict.evidence if line.outcome == BAD]
-    lines += [_store_refuses(context, node) for node in context.names]
-    context.fail(f"the volume {spec.name} ({verdict.mount.fstype}) is UNSAFE: {verdict.reason}", lines)
+    lines += [_store_refuses(session, node) for node in session.names]
+    session.fail(f"the volume {spec.name} ({verdict.mount.fstype}) is UNSAFE: {verdict.reason}", lines)
 
 
-def _store_refuses(context: CheckContext, node: str) -> str:
+def _store_refuses(session: LailaSession, node: str) -> str:
     """Return a text that says whether a store on this node refuses the volume."""
-    outcome = context.op(_files(context, node), "create", store="lab-check/refused", name="refused", seed=0)
+    outcome = session.op(_files(session, node), "create", store="lab-check/refused", name="refused", seed=0)
     if outcome.error == "UnsafeVolume":
         return f"a store on {node} refuses to work there, as it should: UnsafeVolume"
     return f"a store on {node} does not refuse to work there: {outcome}"
@@ -109,25 +110,25 @@ def _store_refuses(context: CheckContext, node: str) -> str:
 class _Artifact:
     """One name in a store on a volume: by default the checks' store on the shared volume."""
 
-    context: CheckContext
+    session: LailaSession
     name: str
     store: str = STORE
     volume: str = ""
 
     def readers(self) -> list[ProgramClient]:
         """Return the reader beside each node; missing ones start in parallel."""
-        return [*self.context.each(lambda node: _files(self.context, node, READER, self.volume)).values()]
+        return [*self.session.each(lambda node: _files(self.session, node, READER, self.volume)).values()]
 
     def create(self, program: ProgramClient) -> str:
         """Create a new version and return its fingerprint."""
-        seed = self.context.random.randrange(1 << 40)
-        return str(self.context.must(program, "create", store=self.store, name=self.name, seed=seed)["print"])
+        seed = self.session.random.randrange(1 << 40)
+        return str(self.session.must(program, "create", store=self.store, name=self.name, seed=seed)["print"])
 
     def refused(self, right: Callable[[Outcome], bool]) -> tuple[str, list[str]]:
         """Try to create with every reader. Returns the errors, and the outcomes that are not `right`."""
         told, wrong = set(), []
         for program in self.readers():
-            outcome = self._op(program, "create", seed=self.context.random.randrange(1 << 40))
+            outcome = self._op(program, "create", seed=self.session.random.randrange(1 << 40))
             told.add(f"{outcome.error} {outcome.reason}".strip())
             if not right(outcome):
                 wrong.append(f"create by {program.name} gave {outcome}")
@@ -135,8 +136,8 @@ class _Artifact:
 
     def load(self, how: str) -> dict[str, Outcome]:
         """Load on every node in parallel."""
-        reader = partial(_files, self.context, number=READER, volume=self.volume)
-        return self.context.each(lambda node: self._op(reader(node), "load", how=how))
+        reader = partial(_files, self.session, number=READER, volume=self.volume)
+        return self.session.each(lambda node: self._op(reader(node), "load", how=how))
 
     def not_loaded(self, expected: str) -> list[str]:
         """Load on every node, with and without the cache. Returns the results that are not this version."""
@@ -148,43 +149,43 @@ class _Artifact:
         ]
 
     def _op(self, program: ProgramClient, op: str, **words: Any) -> Outcome:
-        timeout = self.context.thresholds.file_timeout
-        return self.context.op(program, op, timeout=timeout, store=self.store, name=self.name, **words)
+        timeout = self.session.thresholds.file_timeout
+        return self.session.op(program, op, timeout=timeout, store=self.store, name=self.name, **words)
 
 
 # -- a full volume
 
 
-def full_loses_nothing(context: CheckContext) -> str:
+def full_loses_nothing(session: LailaSession) -> str:
     """Publishing fails with the right error, the old version stays, and work continues when there is space.
 
     A small separate volume is filled until the system refuses every further byte (ENOSPC), so that nothing else on the
     machine runs out of space.
     """
-    names = context.names
-    spec = next((one for one in _mounted_by_all(context) if one.size_mib), None)
+    names = session.names
+    spec = next((one for one in _mounted_by_all(session) if one.size_mib), None)
     if spec is None:
         raise Unsupported("the topology has no volume with a size limit")
-    if hindrance := context.driver.hindrance(spec.name):
+    if hindrance := session.driver.hindrance(spec.name):
         raise Unsupported(f"no volume of {spec.size_mib} MiB can be made here: {hindrance}")
-    kept = _Artifact(context, "kept", "store", spec.name)
+    kept = _Artifact(session, "kept", "store", spec.name)
     programs, missed = kept.readers(), "not every node loads the last acknowledged version"
     first = kept.create(programs[0])
-    context.fail_on(kept.not_loaded(first), f"{missed} before")
+    session.fail_on(kept.not_loaded(first), f"{missed} before")
     fault_context = FaultContext(
-        context.driver,
+        session.driver,
         names,
-        context.random,
-        progress=context.tell,
-        proof_timeout=context.thresholds.heal_within,
+        session.random,
+        progress=session.tell,
+        proof_timeout=session.thresholds.heal_within,
     )
     with run_turn(fault_context, [FaultSpec("disk-full", {"volume": spec.name})]) as turns:
         refused, wrong = kept.refused(lambda outcome: outcome.reason in _FULL)
-        context.fail_on(wrong, "a create on a full volume was not refused as it should be")
-        context.fail_on(kept.not_loaded(first), f"{missed} while it is full")
+        session.fail_on(wrong, "a create on a full volume was not refused as it should be")
+        session.fail_on(kept.not_loaded(first), f"{missed} while it is full")
     again = [kept.create(program) for program in programs]
-    context.fail_on(kept.not_loaded(again[-1]), f"{missed} after there was room again")
-    context.programs.dismiss(*programs)
+    session.fail_on(kept.not_loaded(again[-1]), f"{missed} after there was room again")
+    session.programs.dismiss(*programs)
     return (
         f"{turns[0].proof.partition(';')[0]}: {len(programs)} creates refused ({refused}), the old version loaded on "
         f"{len(names)} nodes; with room again {len(again)} creates went through"
@@ -194,41 +195,41 @@ def full_loses_nothing(context: CheckContext) -> str:
 # -- a read-only mount
 
 
-def readers_read_and_change_nothing(context: CheckContext) -> str:
+def readers_read_and_change_nothing(session: LailaSession) -> str:
     """Readers on a read-only mount load old and new versions, and change nothing.
 
     The same volume is mounted a second time, read-only. The system's refusal of a plain write proves that. Then another
     node publishes, and every read-only reader must load the new version at once.
     """
-    context.need_safe()
-    shared = context.volume.name
-    spec = next((one for one in _mounted_by_all(context) if one.read_only_of == shared), None)
+    session.require_safe_volume()
+    shared = session.volume.name
+    spec = next((one for one in _mounted_by_all(session) if one.read_only_of == shared), None)
     if spec is None:
         raise Unsupported("the topology has no second, read-only mount of its volume")
-    artifact = _Artifact(context, "read-only")
+    artifact = _Artifact(session, "read-only")
     read_only = replace(artifact, volume=spec.name)
     readers = read_only.readers()
-    artifact.create(_files(context, context.names[0]))
-    driver = context.driver
+    artifact.create(_files(session, session.names[0]))
+    driver = session.driver
     if writable := [
         node
-        for node in context.names
+        for node in session.names
         if written(driver, node, driver.volume_path(node, spec.name), 4) != "EROFS"
     ]:
         why = driver.hindrance(spec.name)
         raise Unsupported(f"{', '.join(writable)} can write: no read-only mount can be made here: {why}")
-    loads, wrong, expected = _VERSIONS * len(HOW) * len(context.names), [], ""
+    loads, wrong, expected = _VERSIONS * len(HOW) * len(session.names), [], ""
     for turn in range(_VERSIONS):
-        expected = artifact.create(_files(context, context.names[turn % len(context.names)]))
+        expected = artifact.create(_files(session, session.names[turn % len(session.names)]))
         wrong += read_only.not_loaded(expected)
-    context.fail_on(
+    session.fail_on(
         wrong, f"{len(wrong)} of {loads} loads through read-only mounts did not give the newest version"
     )
     right = ("StorageError", "LockUnavailable")
     told, wrong = read_only.refused(lambda outcome: outcome.error in right)
     wrong += [f"afterwards {line}" for line in artifact.not_loaded(expected)]
-    context.fail_on(wrong, "a reader on a read-only mount could publish, or got the wrong error")
-    context.programs.dismiss(*readers)
+    session.fail_on(wrong, "a reader on a read-only mount could publish, or got the wrong error")
+    session.programs.dismiss(*readers)
     return (
         f"{len(readers)} readers on a read-only mount (a plain write there: EROFS) made {loads} loads, each of the "
         f"version just created elsewhere; publishing there was refused ({told})"
@@ -238,23 +239,23 @@ def readers_read_and_change_nothing(context: CheckContext) -> str:
 # -- removed artifacts
 
 
-def removed_artifacts_are_gone(context: CheckContext) -> str:
+def removed_artifacts_are_gone(session: LailaSession) -> str:
     """Every node creates and removes one name in turn. After each change all nodes must agree on whether it exists."""
-    context.need_safe()
-    artifact, methods = _Artifact(context, "removed"), ("exists", "names", *HOW)
+    session.require_safe_volume()
+    artifact, methods = _Artifact(session, "removed"), ("exists", "names", *HOW)
     readers, wrong, words = artifact.readers(), [], {"store": artifact.store, "name": artifact.name}
-    for node, there in itertools.product(context.names, (True, False)):
+    for node, there in itertools.product(session.names, (True, False)):
         if there:
-            artifact.create(_files(context, node))
+            artifact.create(_files(session, node))
         else:
-            context.must(_files(context, node), "forget", **words)
+            session.must(_files(session, node), "forget", **words)
         wrong += [
             f"{how} by {reader.name} {'did not find' if there else 'found'} it after {node} "
             f"{'created' if there else 'removed'} it"
             for reader, how in itertools.product(readers, methods)
-            if context.must(reader, "find", how=how, **words)["found"] != there
+            if session.must(reader, "find", how=how, **words)["found"] != there
         ]
-    context.fail_on(wrong, f"{len(wrong)} answers on whether an artifact exists were wrong")
+    session.fail_on(wrong, f"{len(wrong)} answers on whether an artifact exists were wrong")
     return f"each of {len(readers)} nodes created and removed a name; {', '.join(methods)} were right on all nodes"
 
 
@@ -272,7 +273,7 @@ class _Case(NamedTuple):
     """More errors that are right for `load_cached`, which reads only the head of a file."""
 
 
-def damage_is_refused(context: CheckContext) -> str:
+def damage_is_refused(session: LailaSession) -> str:
     """Every node refuses damaged, forged and old files with the right error, and continues with the good file.
 
     Every node has first loaded the newest version. Then a program beside one node changes the file, as an accident or
@@ -280,41 +281,41 @@ def damage_is_refused(context: CheckContext) -> str:
     must end with the right error, and `load_cached` with an error, or with the newest version from its own verified
     copy. After each case the good file is put back, and every node loads it.
     """
-    context.need_safe()
-    node = context.random.choice(context.names)
-    surgeon, artifact = _files(context, node), _Artifact(context, _NAME)
+    session.require_safe_volume()
+    node = session.random.choice(session.names)
+    surgeon, artifact = _files(session, node), _Artifact(session, _NAME)
     for _ in range(_VERSIONS - 1):
         artifact.create(surgeon)
-    context.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/old")
+    session.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/old")
     newest = artifact.create(surgeon)
-    good = context.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
-    context.fail_on(artifact.not_loaded(newest), "a node cannot load the version just created")
+    good = session.must(surgeon, "copy", path=_FILE, to=f"{_ASIDE}/good")["digest"]
+    session.fail_on(artifact.not_loaded(newest), "a node cannot load the version just created")
     findings: list[str] = []
     done: list[dict[str, Any]] = []
-    cases = _cases(context, surgeon)
+    cases = _cases(session, surgeon)
     for number, case in enumerate(cases, 1):
-        context.tell(f"{number} of {len(cases)}: {case.what}")
-        context.must(surgeon, case.op, **case.words)
-        done.append(_one_case(context, case, good, newest, findings))
-        context.must(surgeon, "copy", path=f"{_ASIDE}/good", to=_FILE)
+        session.tell(f"{number} of {len(cases)}: {case.what}")
+        session.must(surgeon, case.op, **case.words)
+        done.append(_one_case(session, case, good, newest, findings))
+        session.must(surgeon, "copy", path=f"{_ASIDE}/good", to=_FILE)
         findings += [f"after the good file was put back: {line}" for line in artifact.not_loaded(newest)]
-    context.facts["damage"] = {"cases": done, "wrong": len(findings)}
-    context.fail_on(findings, f"{len(findings)} loads of damaged, forged or old files had a wrong outcome")
-    loads = len(cases) * len(context.names) * len(HOW)
+    session.findings["damage"] = {"cases": done, "wrong": len(findings)}
+    session.fail_on(findings, f"{len(findings)} loads of damaged, forged or old files had a wrong outcome")
+    loads = len(cases) * len(session.names) * len(HOW)
     return (
         f"{len(cases)} cases beside {node} (a bit of every section flipped, truncations, unknown signers,"
-        f" another artifact's file, an old version): {loads} loads on {len(context.names)} nodes, none served, "
+        f" another artifact's file, an old version): {loads} loads on {len(session.names)} nodes, none served, "
         "each for the right reason; then all loaded the good file again"
     )
 
 
-def _cases(context: CheckContext, surgeon: ProgramClient) -> list[_Case]:
-    told, found = context.must(surgeon, "sections", path=_FILE), []
+def _cases(session: LailaSession, surgeon: ProgramClient) -> list[_Case]:
+    told, found = session.must(surgeon, "sections", path=_FILE), []
     for section, begin, end in told["sections"]:
         words = {
             "path": _FILE,
-            "at": context.random.randrange(begin, end),
-            "bit": context.random.randrange(8),
+            "at": session.random.randrange(begin, end),
+            "bit": session.random.randrange(8),
         }
         # In a file's head a damaged lineage looks like a missing one, as in files that are older than lineages.
         cached = ("RolledBack",) if section == "the lineage" else ()
@@ -336,26 +337,26 @@ def _cases(context: CheckContext, surgeon: ProgramClient) -> list[_Case]:
         ("old", "the version before it replaces it", "RolledBack"),
     ):
         if kind != "old":
-            context.must(surgeon, "forge", path=_FILE, to=f"{_ASIDE}/{kind}", kind=kind)
+            session.must(surgeon, "forge", path=_FILE, to=f"{_ASIDE}/{kind}", kind=kind)
         found.append(_Case(what, "copy", {"path": f"{_ASIDE}/{kind}", "to": _FILE}, (error,)))
     return found
 
 
 def _one_case(
-    context: CheckContext, case: _Case, good: str, newest: str, findings: list[str]
+    session: LailaSession, case: _Case, good: str, newest: str, findings: list[str]
 ) -> dict[str, Any]:
     """Load the damaged file on every node; return the case for the report, and add what was wrong to `findings`."""
     digests = {
-        node: context.must(_files(context, node), "look", path=_FILE)["digest"] for node in context.names
+        node: session.must(_files(session, node), "look", path=_FILE)["digest"] for node in session.names
     }
     if blind := [node for node, digest in digests.items() if digest == good]:
         raise LabError(
             f"{case.what}, but {', '.join(blind)} still read the old bytes: the damage had no effect"
         )
-    said: dict[str, list[dict[str, Any]]] = {node: [] for node in context.names}
+    said: dict[str, list[dict[str, Any]]] = {node: [] for node in session.names}
     served = 0
     for how in HOW:
-        for node, got in _Artifact(context, _NAME).load(how).items():
+        for node, got in _Artifact(session, _NAME).load(how).items():
             cached = how == "load_cached"
             same = got.result.get("print") == newest
             fine = (
@@ -368,6 +369,6 @@ def _one_case(
             said[node].append({"how": how, "said": words, "good": fine})
             if not fine:
                 findings.append(f"{case.what}: {how} on {node} gave {words if got.ok else got}")
-                context.history.event("bad", findings[-1], node=node)
+                session.history.event("bad", findings[-1], node=node)
     proof = f"sha256 {good[:8]}… became {next(iter(digests.values()))[:8] or 'nothing'}… on every node"
     return {"what": case.what, "proof": proof, "said": said, "served": served}

@@ -34,10 +34,11 @@ from laila.lab.run.plan import CheckPlan
 from laila.lab.run.progress import LineProgress
 from laila.lab.run.runner import CheckOptions, check
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import HostSpec, NodeSpec, Topology, replicated, shared_volume
+from laila.lab.topology import HostSpec, NodeSpec, Topology
+from laila.selfcheck.topologies import replicated, shared_volume
 from laila.testing.lab import Lab
 from tests.support.effort import slow_clients
-from tests.support.labs import QUICK, evidence, lab, processes_of, states, typed
+from tests.support.labs import QUICK, evidence, lab, processes_of, states, typed, with_thresholds
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -193,12 +194,11 @@ def tried(order: TrialOptions, out: Path) -> tuple[RunResult, Path, list[str]]:
     said = io.StringIO()
     done, folder = check(
         CheckOptions(
-            CheckPlan.of(replicated(), order),
+            CheckPlan.of(with_thresholds(replicated(), QUICK), order),
             Choice("process", "a test"),
             7,
             "a test",
             str(out),
-            thresholds=QUICK,
         ),
         LineProgress(said),
     )

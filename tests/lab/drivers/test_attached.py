@@ -246,7 +246,7 @@ def test_advice_fits_containers_without_a_topology(lab: Lab, fault: str) -> None
 
 
 def test_a_run_needs_a_client_in_python(lab: Lab) -> None:
-    with pytest.raises(BadConfig, match="^adopted containers need a client in Python"):
+    with pytest.raises(BadConfig, match="'adopted' has no client: .*pass a client in Python"):
         lab.run("register")
 
 

@@ -17,8 +17,9 @@ from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.drivers.docker import engine
 from laila.lab.run import persistent_labs
-from laila.lab.topology import replicated, shared_volume
-from laila.lab.topology_file import load
+from laila.selfcheck.system import LailaSystem
+from laila.selfcheck.topologies import replicated, shared_volume
+from laila.topologies import load
 from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, project, running, write
 from tests.support.driver_conformance import DriverConformance
 from tests.support.labs import collects, only, run_check
@@ -84,9 +85,9 @@ def test_the_same_check_as_everywhere(tmp_path: Path) -> None:
 
 def test_volumes_that_a_check_adds_are_mounted_in_the_services() -> None:
     """One of a given size, and one that nobody may write, beside the one that the file says."""
-    from laila.lab.run.plan import READ_ONLY, SMALL, with_requirements
+    from laila.selfcheck.system import READ_ONLY, SMALL
 
-    shape = with_requirements(shared_volume(2))
+    shape = LailaSystem().for_check(shared_volume(2))
     driver = drivers.make(new_run(shape), shape)
     try:
         driver.prepare()

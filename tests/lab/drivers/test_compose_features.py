@@ -12,8 +12,8 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import FaultCapability, NodeState
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.faults import probes
-from laila.lab.topology_file import load
 from laila.testing import Lab
+from laila.topologies import load
 from tests.support.compose_projects import need_engine, project, running, write
 from tests.support.waiting import wait_until
 

@@ -26,8 +26,9 @@ from laila.lab.drivers.compose.file import (
     without,
 )
 from laila.lab.drivers.compose.lifecycle import reached
-from laila.lab.topology import replicated
-from laila.lab.topology_file import from_dict, from_toml, load, node_name
+from laila.lab.topology_file import from_dict, node_name
+from laila.selfcheck.topologies import replicated
+from laila.topologies import from_toml, load
 
 LABELS = {"laila.lab.run": "R"}
 BRIDGE = {"com.docker.network.bridge.name": "br-of-all"}

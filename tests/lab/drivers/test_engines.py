@@ -25,7 +25,7 @@ from laila.lab.drivers.compose import project as compose_project
 from laila.lab.drivers.docker import containers, endpoint, engine, podman
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.run import persistent_labs, runner
-from laila.lab.topology import replicated
+from laila.selfcheck.topologies import replicated
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.fake_engine import FakeEngine
 

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 import yaml
 
+from laila import topologies
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry, topology, topology_file
 from laila.lab.drivers.base import FaultCapability, node_environment
@@ -28,7 +29,8 @@ from laila.lab.remote import supervisor
 from laila.lab.run import persistent_labs
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import ClusterSpec, replicated, shared_volume
+from laila.lab.topology import ClusterSpec
+from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
@@ -186,9 +188,9 @@ def test_the_cluster_of_a_topology_is_kept() -> None:
     shape = replace(replicated(), cluster=ClusterSpec(context="blue", shared_class="nfs"))
     assert topology_file.from_dict(json.loads(json.dumps(shape.to_dict()))) == shape
     text = 'nodes = [{name = "a"}, {name = "b"}]\n[cluster]\ncontext = "blue"'
-    assert topology_file.from_toml(text).cluster.context == "blue"
+    assert topologies.from_toml(text).cluster.context == "blue"
     with pytest.raises(BadConfig, match="contxt; ClusterSpec has context"):
-        topology_file.from_toml('nodes = [{name = "a"}, {name = "b"}]\n[cluster]\ncontxt = "blue"')
+        topologies.from_toml('nodes = [{name = "a"}, {name = "b"}]\n[cluster]\ncontxt = "blue"')
 
 
 # -- what is said

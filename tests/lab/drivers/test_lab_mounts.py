@@ -14,7 +14,8 @@ import pytest
 from laila.errors import BadConfig
 from laila.lab.drivers.linux import volume_mounts
 from laila.lab.remote import supervisor
-from laila.lab.topology import VolumeSpec, shared_volume
+from laila.lab.topology import VolumeSpec
+from laila.selfcheck.topologies import shared_volume
 
 pytestmark = pytest.mark.real
 

@@ -24,7 +24,8 @@ from laila.lab.drivers.base import FaultCapability
 from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 from tests.support.labs import processes_of
 from tests.support.waiting import wait_until
 

@@ -25,9 +25,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
+from laila import topologies
 from laila.common.line_channel import MAX_LINE, Output
 from laila.errors import BadConfig, DeadlineExceeded, LabError
-from laila.lab import drivers, run_registry, topology_file
+from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, FaultCapability, NodeState
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.ssh import connection
@@ -36,8 +37,9 @@ from laila.lab.drivers.supervised import AGENT_LEASE as LEASE
 from laila.lab.faults import healing
 from laila.lab.process_id import ProcessId
 from laila.lab.run import persistent_labs
-from laila.lab.run.plan import READY
-from laila.lab.topology import HostSpec, Topology, VolumeSpec, replicated
+from laila.lab.topology import HostSpec, Topology, VolumeSpec
+from laila.selfcheck.steps import READY
+from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
 from tests.support.driver_conformance import DriverConformance
 from tests.support.fault_conformance import FaultConformance, holding
@@ -700,10 +702,10 @@ def test_a_topology_file_names_hosts() -> None:
     address = "vm.example"
     port = 2222
     """
-    left, right = topology_file.from_toml(text).nodes
+    left, right = topologies.from_toml(text).nodes
     assert left.host == HostSpec("10.0.0.5", user="admin", inner="192.168.0.5")
     assert right.host == HostSpec("vm.example", 2222)
-    assert drivers.choose("auto", topology_file.from_toml(text)).name == "ssh"
+    assert drivers.choose("auto", topologies.from_toml(text)).name == "ssh"
 
 
 def test_sockets_take_the_address_of_a_host_with_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:

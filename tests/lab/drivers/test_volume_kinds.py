@@ -12,7 +12,8 @@ from laila.errors import BadConfig, LabError
 from laila.lab import drivers, run_registry
 from laila.lab.drivers.base import Driver, node_environment
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import NETWORK_KINDS, PLAIN, VOLUME_KINDS, Topology, replicated, shared_volume
+from laila.lab.topology import NETWORK_KINDS, PLAIN, VOLUME_KINDS, Topology
+from laila.selfcheck.topologies import replicated, shared_volume
 
 
 def registered(shape: Topology) -> run_registry.Run:

@@ -23,7 +23,8 @@ from laila.lab.drivers.base import Driver, FaultCapability
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance
 from tests.support.waiting import wait_until

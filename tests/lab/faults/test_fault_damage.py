@@ -19,7 +19,8 @@ from laila.lab.drivers.base import Driver
 from laila.lab.faults import damage, fault_journal, healing
 from laila.lab.faults.base import Fault, FaultHadNoEffect, NotHealed
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 from laila.testing import Lab
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance, beginning, hurried, interrupt

@@ -18,7 +18,8 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, NotHealed
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import Topology, VolumeSpec, replicated, shared_volume
+from laila.lab.topology import Topology, VolumeSpec
+from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.effort import amount
 from tests.support.fault_conformance import FaultConformance
 from tests.support.fault_holder import is_ready

@@ -19,7 +19,8 @@ from laila.lab.faults import fault_journal, healing
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Unrecovered
 from laila.lab.faults.kill_client import KillHolder
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.topology import Topology, shared_volume
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import shared_volume
 from tests.support.fault_conformance import SEED, FaultConformance, holding, interrupt
 from tests.support.waiting import wait_until
 

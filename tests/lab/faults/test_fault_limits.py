@@ -15,7 +15,8 @@ from laila.lab.drivers.linux import cgroups
 from laila.lab.faults import fault_journal
 from laila.lab.faults.limit_faults import files
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.topology import ClientSpec, Topology, replicated
+from laila.lab.topology import ClientSpec, Topology
+from laila.selfcheck.topologies import replicated
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance
 from tests.support.waiting import wait_until

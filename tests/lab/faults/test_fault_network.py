@@ -18,7 +18,8 @@ from laila.lab.faults import fault_journal, link_selection
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.process_id import ProcessId
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 from tests.support.fault_conformance import FaultConformance, made
 
 pytestmark = pytest.mark.real

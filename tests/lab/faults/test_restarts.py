@@ -16,7 +16,7 @@ from laila.lab.drivers.docker import engine
 from laila.lab.faults import fault_class
 from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.topology import replicated
+from laila.selfcheck.topologies import replicated
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine, write
 from tests.support.labs import lab as laila_lab

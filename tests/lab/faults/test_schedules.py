@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from laila import topologies
 from laila.common.line_channel import Output
 from laila.errors import BadConfig, LabError
 from laila.lab import faults, topology_file
@@ -22,7 +23,8 @@ from laila.lab.faults.schedule import FaultSpec, Timing, schedule
 from laila.lab.remote import supervisor
 from laila.lab.run.plan import CheckPlan
 from laila.lab.run.trial_steps import TrialOptions
-from laila.lab.topology import Topology, replicated
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import replicated
 from tests.support.clock import ManualClock
 
 DURATION = 2.0
@@ -382,7 +384,7 @@ def test_a_topology_has_a_schedule_roles_and_hooks() -> None:
     text = (
         f'faults = "kill@leader:for=9"\nduration = 4\n{PAIR}[roles]\nleader = "x"\n[hooks]\nfix = ["y", "z"]'
     )
-    shape = topology_file.from_toml(text)
+    shape = topologies.from_toml(text)
     assert topology_file.from_dict(shape.to_dict()) == shape
     assert CheckPlan.of(shape).trial == TrialOptions(faults=shape.faults)
     assert CheckPlan.of(shape, TrialOptions(seconds=5)).trial == TrialOptions(faults=shape.faults, seconds=5)
@@ -403,4 +405,4 @@ def test_a_topology_has_a_schedule_roles_and_hooks() -> None:
 )
 def test_wrong_roles_and_hooks_of_a_topology_are_refused(before: str, after: str, said: str) -> None:
     with pytest.raises(BadConfig, match=said):
-        topology_file.from_toml(before + PAIR + after)
+        topologies.from_toml(before + PAIR + after)

@@ -10,7 +10,6 @@ import threading
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,6 +18,7 @@ from laila.errors import LabError
 from laila.lab import workloads
 from laila.lab.checkers.operations import UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
+from laila.lab.client_connection import RemoteClient
 from laila.lab.drivers.compose.driver import LocalPrograms
 from laila.lab.faults.base import FaultContext, Unrecovered
 from laila.lab.history import client_errors
@@ -186,7 +186,8 @@ def test_a_call_that_hangs_is_one_unknown_operation_also_when_it_returns_later(t
 )
 def test_a_program_that_cannot_start_ends_the_trial(tmp_path: Path, argv: list[str], said: str) -> None:
     local = LocalPrograms("a-test")
-    driver: Any = SimpleNamespace(open_client=lambda node, number: local.open(node, argv, {}))
-    programs = Programs(driver, 5.0, 600.0)
+    programs = Programs(lambda key: RemoteClient(local.open(key.node, argv, {}), key.node), 600.0)
     with pytest.raises(LabError, match=f"^the client does not work: east/register/0: .*({said})"):
-        play(tmp_path, lambda workload, client_id: programs.start({"register": ""}, workload, client_id))
+        play(
+            tmp_path, lambda workload, client_id: programs.for_workload(client_id.node, "", client_id.number)
+        )

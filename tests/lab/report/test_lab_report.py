@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from laila.lab.report import evidence_page
 from laila.lab.report import render as report
 from laila.lab.report import run_folder as folders
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
+from laila.selfcheck.summary import summarize
 from tests.support.reports import NODES, clients_at_work, run_folder, with_a_stale_read
 
 EVENTS: list[dict[str, Any]] = [
@@ -350,7 +352,8 @@ def test_without_scripts_the_page_tells_the_verdict_and_why(tmp_path: Path) -> N
 
 
 def test_lost_writes_are_not_called_kept() -> None:
-    tile = evidence_page.tiles(result("failed", facts={"acknowledged": 1000, "lost": 4}), EVENTS)[-1]
+    summary = summarize({"acknowledged": 1000, "lost": 4}, ("a", "b"), (), judged=False)
+    tile = evidence_page.tiles(replace(result("failed"), summary=summary))[-1]
     assert tile == {"number": "4", "text": "of 1,000 acknowledged writes lost", "bad": True}
 
 

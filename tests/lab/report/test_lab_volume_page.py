@@ -17,6 +17,7 @@ from laila.lab.report import evidence_page
 from laila.lab.report import render as report
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
 from laila.lab.report.run_folder import SavedRun
+from laila.selfcheck.summary import summarize
 
 VERDICT = {
     "name": "shared",
@@ -62,7 +63,7 @@ def test_the_holds_of_locks_are_drawn_between_their_operations(tmp_path: Path) -
     ],
 )
 def test_bad_numbers_are_marked(facts: dict[str, Any], number: str, bad: bool) -> None:
-    tile, _operations = evidence_page.tiles(result(**facts), ())
+    _operations, tile = evidence_page.tiles(result(**facts))
     assert (tile["number"], tile.get("bad", False)) == (number, bad)
 
 
@@ -77,7 +78,10 @@ def result(**facts: Any) -> RunResult:
         StepResult("volume", "locks on the volume exclude", "ok", "SAFE", 0.0, 1.0),
         StepResult("full", "a full volume loses nothing", "skipped", "no root", 1.0, 0.0, excused=True),
     )
-    return RunResult("r", "shared-volume", "process", "t", ("a", "b"), 7, "repeat", 0.0, 3.0, steps, facts)
+    summary = summarize(facts, ("a", "b"), (), "judgements" in facts)
+    return RunResult(
+        "r", "shared-volume", "process", "t", ("a", "b"), 7, "repeat", 0.0, 3.0, steps, facts, summary=summary
+    )
 
 
 def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:

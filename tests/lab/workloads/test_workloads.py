@@ -39,10 +39,12 @@ from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.history.read import judge_history
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.client_programs import chosen
-from laila.lab.topology import ClientSpec, replicated
+from laila.lab.run.system import System
+from laila.lab.topology import ClientSpec
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
+from laila.selfcheck.system import LailaSystem
+from laila.selfcheck.topologies import replicated
 from tests.support.histories import kind_of, seeded
 
 NODES = ("node1", "node2", "node3")
@@ -618,10 +620,10 @@ def test_options_that_cannot_be_are_refused(name: str, options: dict[str, Any]) 
 def test_options_of_the_command_replace_those_of_the_topology() -> None:
     client = ClientSpec(("true",), workloads=("transactions:isolation=read-committed:keys=2", "bank"))
     shape = replace(replicated(), client=client)
-    assert list(chosen(shape, ())) == ["transactions", "bank"]
+    assert list(System().workloads(shape, ())) == ["transactions", "bank"]
     settings = trials.made_for(shape, "transactions", ["transactions:keys=9", "bank:total=5"]).settings()
     assert (settings["isolation"], settings["keys"]) == ("read-committed", 9)
-    assert chosen(replicated(), ["register=memory:keys=2", "set:most=3"]) == {
+    assert LailaSystem().workloads(replicated(), ["register=memory:keys=2", "set:most=3"]) == {
         "register": "memory",
         "set": "replicas",
     }

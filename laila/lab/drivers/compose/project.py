@@ -36,7 +36,7 @@ from laila.lab.drivers.docker.engine import NODE_LABEL, connect, has_start_inter
 from laila.lab.drivers.docker.job_container import in_container
 from laila.lab.remote import supervisor
 from laila.lab.run_registry import Run
-from laila.lab.topology import HERE, SHIPPED, Topology
+from laila.lab.topology import HERE, Topology
 
 _FOR_THE_FILE = "main"
 """The name of the secret that compose files get by the variable LAILA_SECRET_FILE."""
@@ -46,6 +46,7 @@ SHIPPED_FILES = Path(__file__).parents[4] / "compose"
 """The directory of laila's compose files. It is part of laila's sources, not of the package, like the Dockerfile of the
 nodes' image.
 """
+SHIPPED = ("replicated", "shared-volume")
 STRANGER = "stranger"
 _STATE = "laila-lab-stranger"
 _KEPT = (

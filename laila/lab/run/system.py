@@ -1,0 +1,152 @@
+"""What the lab needs to know about the software under test."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, ClassVar, cast
+
+from laila.errors import BadConfig
+from laila.lab import workloads
+from laila.lab.drivers.base import Driver
+from laila.lab.history.record import History
+from laila.lab.run.progress import ProgressDisplay
+from laila.lab.run.session import Session, Thresholds
+from laila.lab.run.steps import CheckContext, Step
+from laila.lab.topology import Topology
+
+DEFAULT_FAULTS = ("pause", "kill", "isolate", "one-way", "latency", "reset", "power-loss")
+"""The faults that a trial injects by default, if the driver supports them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Defaults:
+    """The trial of a system's standard check.
+
+    Args:
+        workloads: The workloads to run. Empty means all that the system offers.
+        faults: The faults to inject, in random order. Those that the driver does not support are skipped.
+    """
+
+    workloads: tuple[str, ...] = ()
+    faults: tuple[str, ...] = DEFAULT_FAULTS
+
+
+class System:
+    """The software under test: how it is configured, which steps check it, and which workloads it offers.
+
+    The default of every method does what the topology file says, so most systems need no subclass. Write one to add
+    steps, and name it in the topology file with `system = "FILE.py:CLASS"`. A system keeps no state of a run; that
+    belongs to its `Session`.
+
+    Example:
+        ```python
+        from laila.testing import Step, System
+
+        def reports_its_version(context):
+            for node in context.names:
+                if b"version" not in context.driver.logs(node):
+                    context.fail(f"{node} did not log its version")
+            return "every node logged its version"
+
+        class MyServer(System):
+            def steps(self, topology):
+                return [Step("version", "nodes log their version", reports_its_version)]
+        ```
+    """
+
+    name: ClassVar[str] = "generic"
+    """The name under which the system appears in the record of a run."""
+
+    def complete(self, topology: Topology) -> Topology:
+        """Return the topology with the commands, environment, ports, files and extra nodes that the system needs.
+
+        This may be called again on its own result, and must then change nothing.
+        """
+        return topology
+
+    def for_check(self, topology: Topology) -> Topology:
+        """Return the topology with additions that only `steps` need, such as extra volumes."""
+        return topology
+
+    def thresholds(self, topology: Topology) -> Thresholds:
+        """Return the timeouts and minimum counts for these nodes."""
+        return Thresholds()
+
+    def start_steps(self, topology: Topology) -> Sequence[Step]:
+        """Return the steps that start the nodes and wait until they are ready."""
+        return (START,)
+
+    def steps(self, topology: Topology) -> Sequence[Step]:
+        """Return the checks that no history can judge. The standard check runs them before its trial."""
+        return ()
+
+    def final_steps(self, topology: Topology) -> Sequence[Step]:
+        """Return the steps that run after the trial of every check."""
+        return ()
+
+    def defaults(self, topology: Topology) -> Defaults | None:
+        """Return the trial of the standard check, or None if it has no trial."""
+        faults = (kind for kind in DEFAULT_FAULTS if topology.state_mib or kind != "power-loss")
+        return Defaults(faults=tuple(faults))
+
+    def workloads(self, topology: Topology, requested: Sequence[str]) -> dict[str, str]:
+        """Return the kind of client for each requested workload, or for all offered ones if none is requested.
+
+        The empty string stands for the topology's `[client]`.
+
+        Raises:
+            BadConfig: No client can run these workloads.
+        """
+        if topology.client is None:
+            raise BadConfig(
+                f"the topology {topology.name!r} has no client: add a [client] table (docs/lab/clients.md), or, in a "
+                "test, pass a client in Python: lab.run('register', client=Client)"
+            )
+        return dict.fromkeys(workloads.parse(requested or topology.client.workloads), "")
+
+    def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
+        """Return the default options of a workload on this system."""
+        return {}
+
+    def session(self, context: CheckContext) -> Session:
+        """Return the object that holds the system's state during one run."""
+        return Session(context.driver, context.thresholds)
+
+    def node_status(self, driver: Driver, node: str) -> dict[str, Any]:
+        """Return the `page` (a URL) and the `peers` that `laila lab status` shows for a running or paused node."""
+        return {"page": "", "peers": ()}
+
+
+def system_of(topology: Topology) -> System:
+    """Return the system that a topology names, or the generic one."""
+    # Topologies are below the runner and know only the part of a system that completes them.
+    return cast("System", topology.system or System())
+
+
+def open_context(driver: Driver, history: History, progress: ProgressDisplay, seed: int) -> CheckContext:
+    """Return a context for steps on these nodes, with a new session of their system."""
+    system = system_of(driver.topology)
+    thresholds = system.thresholds(driver.topology)
+    return CheckContext(
+        driver, history, progress, seed=seed, thresholds=thresholds, open_session=system.session
+    )
+
+
+def start_nodes(context: CheckContext) -> str:
+    """Start all nodes before waiting for any, because a node may need the others to become ready."""
+    for name in context.names:
+        context.driver.start(name)
+        context.history.event("up", f"{name} started", node=name)
+    context.tell("waiting for nodes to be ready")
+    context.each(context.session.wait_started)
+    return f"{len(context.names)} nodes are ready"
+
+
+START = Step(
+    "start",
+    "start nodes",
+    start_nodes,
+    vital=True,
+    explanation="A node did not become ready. Its log, linked below, says why.",
+)

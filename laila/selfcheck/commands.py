@@ -1,0 +1,66 @@
+"""The command lines of laila's client programs, and how to start one on a node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from laila.errors import BadConfig
+from laila.lab.drivers.base import Driver
+from laila.lab.topology import STORE
+
+TRIAL_DIRECTORY = "lab-trial"
+"""The directory of a trial on a shared volume."""
+
+
+def client_argv(driver: Driver, node: str, kind: str, variant: str = "", timeout: float = 5.0) -> list[str]:
+    """Return the command line of a client program on a node.
+
+    Args:
+        driver: The driver that runs the node.
+        node: The name of the node.
+        kind: A key of `laila.selfcheck.clients.MODULES`.
+        variant: For `files`, the volume (empty: the node's state directory). For `replicas`, the number of nodes that
+            must be connected (empty: a majority); such a program belongs to a step, and delivers no hints.
+        timeout: Seconds for one operation on replicas.
+    """
+    argv = ["laila", "lab", "subject", kind]
+    for name, value in _options(driver, node, kind, variant, timeout).items():
+        argv += ["--set", f"{name}={value}"]
+    return argv
+
+
+def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float) -> Mapping[str, str]:
+    topology = driver.topology
+    if kind == "memory":
+        return {"connect": driver.inside(node).peer, "nodes": ",".join(topology.names), "own": node}
+    if kind == "files":
+        return {"directory": driver.volume_path(node, variant) if variant else driver.state_path(node)}
+    if kind == "replicas":
+        return _replica_options(driver, node, variant, timeout)
+    shared = topology.common_volume
+    if shared is None:
+        raise BadConfig(
+            f"a {kind!r} client needs a shared volume, and the nodes of {topology.name!r} have none"
+        )
+    directory = f"{driver.volume_path(node, shared.name)}/{TRIAL_DIRECTORY}"
+    if kind == "locks":
+        return {"service": f"{directory}/locks", "values": f"{directory}/values"}
+    return {"directory": f"{directory}/{kind}"}
+
+
+def _replica_options(driver: Driver, node: str, links: str, timeout: float) -> Mapping[str, str]:
+    topology = driver.topology
+    addresses = {
+        name: driver.inside(name).peer if name == node else driver.door(name, seen_from=node)
+        for name in topology.names
+    }
+    spec = topology.node(node).replica(STORE)
+    if spec is None:
+        raise BadConfig(f"{node} serves no replica named {STORE!r}")
+    return {
+        "nodes": ",".join(f"{name}={address}" for name, address in addresses.items()),
+        "replicas": ",".join(f"laila://{name}/{STORE}" for name in topology.names),
+        "patience": f"{timeout:g}",
+        "directory": spec.path.format(state=driver.state_path(node)),
+        **({"links": links, "background": "no"} if links else {}),
+    }

@@ -1,0 +1,194 @@
+"""The state of one run on laila's nodes: a client on each node, the link monitor, and what the steps have found.
+
+Every operation of a step goes through `LailaSession.op`, so that it is in the history.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from laila.errors import LabError
+from laila.lab.client_connection import Outcome, RemoteClient
+from laila.lab.report.result import Summary
+from laila.lab.run.client import Client, ProgramClient
+from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
+from laila.lab.run.session import Session
+from laila.lab.run.steps import CheckContext, Unsupported, remaining
+from laila.lab.topology import VolumeSpec
+from laila.lab.workloads.base import ClientId, Workload
+from laila.selfcheck.commands import client_argv
+from laila.selfcheck.link_monitor import LinkMonitor
+from laila.selfcheck.summary import summarize
+from laila.selfcheck.thresholds import LailaThresholds
+
+UNSAFE = "the volume is UNSAFE, and stores refuse to work on it"
+NEED_SAFE_VOLUME = frozenset({"shared", "agents"})
+"""The kinds of clients that refuse to work on an UNSAFE volume."""
+
+
+class LailaSession(Session):
+    """What laila's steps work with. It offers the parts of the lab's context that they need."""
+
+    thresholds: LailaThresholds
+
+    def __init__(self, context: CheckContext, thresholds: LailaThresholds) -> None:
+        super().__init__(context.driver, thresholds)
+        self.context = context
+        self.topology, self.names, self.history = context.topology, context.names, context.history
+        self.random, self.tell, self.each = context.random, context.tell, context.each
+        self.fail, self.fail_on = context.fail, context.fail_on
+        self.links = LinkMonitor(context.history)
+        self.clients: dict[str, ProgramClient] = {}
+        """The client of each node's memory."""
+        self.findings: dict[str, Any] = {}
+        """What the steps have measured, as JSON for the report."""
+        self.victim = ""
+        """The node that was killed under load."""
+        self.acknowledged: dict[str, str] = {}
+        """The fingerprint of each write that the victim acknowledged, by id."""
+        self._volume_is_unsafe = False
+
+    # -- called by the lab
+
+    def wait_started(self, node: str) -> None:
+        self.join(node)  # faster than the health check of a container
+
+    def wait_ready(self, node: str) -> None:
+        super().wait_ready(node)
+        self.join(node)
+
+    def attach(self, nodes: Sequence[str], *, healthy: bool) -> None:
+        self.each(self.join, nodes)
+        if healthy:
+            self.wait_for_links(self.thresholds.ready_within)
+
+    def detach(self, node: str) -> None:
+        self.links.unfollow(node)
+        super().detach(node)
+        if (client := self.clients.pop(node, None)) is not None:
+            client.client.close()
+
+    def wait_settled(self) -> None:
+        self.wait_for_links(self.thresholds.heal_within, " after all faults were healed")
+
+    def client(self, kind: str, workload: Workload, client_id: ClientId) -> Client:
+        """Clients of one kind on a node share a program, except for locks: two holders in one process prove less."""
+        return self.programs.for_workload(client_id.node, kind, client_id.number if kind == "locks" else 0)
+
+    def open_program(self, key: ProgramKey) -> RemoteClient:
+        argv = client_argv(self.driver, key.node, key.kind, key.variant, self.thresholds.replica_timeout)
+        return RemoteClient(self.driver.open(key.node, argv), key.node)
+
+    def skip_reason(self, kind: str) -> str:
+        return UNSAFE if self._volume_is_unsafe and kind in NEED_SAFE_VOLUME else ""
+
+    def summary(self) -> Summary:
+        return summarize(self.findings, self.names, self.history.events, bool(self.context.judged))
+
+    def close(self) -> None:
+        super().close()
+        for name in list(self.clients):
+            self.detach(name)
+        self.links.close()
+
+    # -- called by steps
+
+    @property
+    def volume(self) -> VolumeSpec:
+        """The volume that all nodes share. Raises LabError if there is none."""
+        if (found := self.topology.common_volume) is None:
+            raise LabError(f"the nodes of {self.topology.name!r} share no volume")
+        return found
+
+    def mark_volume_unsafe(self) -> None:
+        """Record that locks on the volume do not exclude each other. The trial shows that without any fault."""
+        self._volume_is_unsafe = self.skip_faults = True
+
+    def require_safe_volume(self) -> None:
+        """Raise Unsupported if the volume is known to be UNSAFE."""
+        if self._volume_is_unsafe:
+            raise Unsupported(UNSAFE)
+
+    def op(
+        self,
+        client: str | ProgramClient,
+        op: str,
+        *,
+        at: Any = None,
+        timeout: float = 0.0,
+        phase: str = "",
+        **fields: Any,
+    ) -> Outcome:
+        """Run one operation with a program, or with the memory client of a node, and add it to the history.
+
+        `at` is the other node on whose memory that client works; a program gets it as a field of its request.
+        """
+        program = self.clients[client] if isinstance(client, str) else client
+        if at is not None and at != client:
+            fields["at"] = at
+        outcome = program.client.call(op, timeout=timeout or self.thresholds.op_timeout, **fields)
+        brief: dict[str, Any] = {key: fields[key] for key in ("name", "path", "pool") if key in fields}
+        if "key" in fields:
+            brief["name"] = fields["key"]
+        if several := fields.get("ids") or fields.get("entries"):
+            brief["count"] = len(several)
+        node = at if at and isinstance(client, str) else program.client.node
+        self.history.op(op, outcome, client=program.name, at=node, phase=phase or self.context.step, **brief)
+        return outcome
+
+    def must(self, client: str | ProgramClient, op: str, **fields: Any) -> dict[str, Any]:
+        """Return the result of an operation that must succeed; the step fails if it does not."""
+        outcome = self.op(client, op, **fields)
+        if not outcome.ok:
+            name, at = client if isinstance(client, str) else client.name, fields.get("at")
+            self.fail(f"{op} by {name}{f' on {at}' if at else ''} failed: {outcome}")
+        return outcome.result
+
+    def join(self, name: str) -> None:
+        """Connect a client to a node that was just started, and monitor the node's links from now on.
+
+        Raises LabError with the node's last log line.
+        """
+        timeout, runs = self.thresholds.ready_within, self.context.runs
+        try:
+            client = self.driver.client(name, wait=timeout)
+            client.greet(f"the client beside {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
+        except LabError as error:
+            what = f"{error}; {name} says" if runs(name) else f"{name} ended right after its start"
+            lines = self.driver.logs(name).decode("utf-8", "replace").strip().splitlines()
+            raise LabError(f"{what}: {lines[-1] if lines else 'nothing'}") from error
+        former, self.clients[name] = self.clients.get(name), ProgramClient(client, name=name)
+        if former is not None:  # the client of the node's previous run
+            former.client.close(0.1)
+        self.links.follow(client)
+
+    def wait_for_links(self, timeout: float, since: str = "", node: str = "") -> None:
+        """Wait until all directed links are up, or those of one node; the step fails if they do not come up.
+
+        `since` ends the message: it names the event after which they should have come up.
+        """
+        links = [link for link in self.topology.directed_links() if not node or node in link]
+
+        def down() -> list[tuple[str, str]]:
+            found = [link for link in links if not self.links.up(*link)]
+            if found:
+                self.tell(f"{len(links) - len(found)} of {len(links)} links are up")
+            return found
+
+        missing = [f"{a} does not see {b}{self._link_error(a, b)}" for a, b in remaining(down, timeout)]
+        count = f"{len(missing)} of {len(links)} directed links"
+        self.fail_on(missing, f"{count} did not come up within {timeout:g} s{since}")
+
+    def _link_error(self, node: str, peer: str) -> str:
+        """Return the node's last logged error about its link to the peer as the end of a sentence, or ''."""
+        address = self.driver.door(peer, seen_from=node)
+        for line in reversed(self.driver.logs(node).decode("utf-8", "replace").splitlines()):
+            try:
+                record = json.loads(line)
+            except ValueError:
+                continue
+            if isinstance(record, dict) and record.get("address") == address and record.get("error"):
+                return f"; its log says: {record['error']}"
+        return ""

@@ -1,0 +1,157 @@
+"""laila as a system under test.
+
+Every topology gets the steps on peering. Nodes that share a volume also get the steps on that volume; on a network file
+system these replace the peering steps, which a plain volume covers. If every node serves a replica, the replicated
+store is checked through the nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar
+
+from laila.errors import BadConfig
+from laila.lab import workloads
+from laila.lab.drivers.base import Driver
+from laila.lab.run.session import Session
+from laila.lab.run.steps import CheckContext, Step
+from laila.lab.run.system import DEFAULT_FAULTS, Defaults, System
+from laila.lab.topology import STORE, Topology, VolumeSpec
+from laila.selfcheck import status, steps
+from laila.selfcheck.session import LailaSession
+from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
+
+MIN_REPLICAS = 3
+SMALL, READ_ONLY = "check-small", "check-read-only"
+"""The volumes that a check adds: one to be filled, and a read-only mount of the shared volume."""
+SMALL_MIB = 8
+DETECTION_MARGIN = 1.0
+"""Seconds that a node may take beyond `dead_after` to report that a peer is gone."""
+MIN_LOCK_WAITS = 10
+"""How often a client must have waited for a lock on a volume before there is a verdict."""
+
+REPLICATED_TRIAL = Defaults(faults=(*DEFAULT_FAULTS, "slow-fsync@most"))
+"""While most disks are slow, a version stays on few replicas for a long time: a client that has read it must not read
+an older one later.
+"""
+VOLUME_TRIAL = Defaults(
+    faults=(
+        "pause",
+        "kill-holder:times=3",
+        "kill-holder:node=1",
+        "kill-client:workload=register:times=15",
+        "clock",
+    )
+)
+NETWORK_VOLUME_TRIAL = Defaults(
+    workloads=("register", "lock", "registrations"),
+    faults=(
+        "kill-holder:times=3:within=60",
+        "kill-holder:node=1:within=60",
+        "kill-client:workload=register:times=12",
+    ),
+)
+"""A plain volume covers the other workloads. Here a lock passes on only after the dead node has been given up."""
+
+
+@dataclass(frozen=True)
+class LailaSystem(System):
+    """Nodes that run `laila node`.
+
+    Args:
+        fixed_thresholds: Thresholds to use instead of those that suit the topology.
+    """
+
+    name: ClassVar[str] = "laila"
+    fixed_thresholds: LailaThresholds | None = None
+
+    def for_check(self, topology: Topology) -> Topology:
+        """Give a shared volume a small volume to be filled, and a read-only mount.
+
+        Only checks use these, so the topology that people run, and the compose files that match it, do not have them.
+        """
+        shared = topology.common_volume
+        if shared is None:
+            return topology
+        added = [
+            VolumeSpec(SMALL, f"/mnt/{SMALL}", topology.names, size_mib=SMALL_MIB),
+            VolumeSpec(READ_ONLY, f"/mnt/{READ_ONLY}", topology.names, read_only_of=shared.name),
+        ]
+        known = {volume.name for volume in topology.volumes}
+        return replace(
+            topology, volumes=(*topology.volumes, *(one for one in added if one.name not in known))
+        )
+
+    def thresholds(self, topology: Topology) -> LailaThresholds:
+        if self.fixed_thresholds is not None:
+            return self.fixed_thresholds
+        if (shared := topology.common_volume) is None:
+            return LailaThresholds()
+        return NETWORKED if shared.networked else SHARED
+
+    def start_steps(self, topology: Topology) -> Sequence[Step]:
+        return steps.READY[:2]
+
+    def steps(self, topology: Topology) -> Sequence[Step]:
+        found, shared = steps.READY[2:], topology.common_volume
+        if shared is not None:
+            found += steps.ON_THE_VOLUME
+        if shared is not None and not shared.networked:
+            found += steps.ON_A_PLAIN_VOLUME
+        if shared is None or not shared.networked:
+            found += steps.PEERING
+        if serves_a_store(topology):
+            found += steps.ON_REPLICAS
+            if not topology.attach:  # the members and the data of a running project are not the lab's
+                found += steps.ON_MEMBERS
+        return found
+
+    def final_steps(self, topology: Topology) -> Sequence[Step]:
+        return steps.INSIDE
+
+    def defaults(self, topology: Topology) -> Defaults | None:
+        if (shared := topology.common_volume) is not None:
+            return NETWORK_VOLUME_TRIAL if shared.networked else VOLUME_TRIAL
+        return REPLICATED_TRIAL if serves_a_store(topology) else None
+
+    def workloads(self, topology: Topology, requested: Sequence[str]) -> dict[str, str]:
+        available = offered_workloads(topology)
+        if not requested:
+            return available
+        found = {}
+        for name, (kind, _) in workloads.parse(requested).items():
+            if not kind and name not in available:
+                listed = ", ".join(f"{workload}={client}" for workload, client in available.items())
+                raise BadConfig(f"{topology.name} offers no workload {name!r}; it offers {listed}")
+            found[name] = kind or available[name]
+        return found
+
+    def workload_options(self, topology: Topology, name: str) -> dict[str, Any]:
+        if name == "peering":
+            return {"grace": topology.dead_after + DETECTION_MARGIN}
+        if name == "lock":
+            return {"shared": 0.2, "waits": MIN_LOCK_WAITS}
+        if name == "registrations" and (shared := topology.common_volume) is not None and shared.networked:
+            return {"most": 4}  # every list reads all agents and results: 90 take half a minute on GlusterFS
+        return {}
+
+    def session(self, context: CheckContext) -> Session:
+        return LailaSession(context, self.thresholds(context.topology))
+
+    def node_status(self, driver: Driver, node: str) -> dict[str, Any]:
+        return status.node_status(driver, node)
+
+
+def serves_a_store(topology: Topology) -> bool:
+    return len(topology.nodes) >= MIN_REPLICAS and all(node.replica(STORE) for node in topology.nodes)
+
+
+def offered_workloads(topology: Topology) -> dict[str, str]:
+    """Return the workloads that these nodes offer, each with its kind of client. Replicas come before a volume."""
+    found = {"peering": "memory", "sessions": "memory"}
+    if topology.common_volume is not None:
+        found |= {"register": "shared", "cas": "shared", "lock": "locks", "registrations": "agents"}
+    if serves_a_store(topology):
+        found |= {"register": "replicas", "set": "replicas", "convergence": "replicas"}
+    return found

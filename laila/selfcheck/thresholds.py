@@ -1,0 +1,45 @@
+"""The amounts, limits and timeouts of laila's own checks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from laila.lab.run.session import Thresholds
+
+
+@dataclass(frozen=True, slots=True)
+class LailaThresholds(Thresholds):
+    """The lab's thresholds, and those of laila's steps. Sizes are in bytes, times in seconds."""
+
+    small: int = 20
+    array_bytes: int = 64 << 20
+    workers: int = 4
+    load_for: float = 2.0
+    """The minimum time for which the load runs undisturbed before a node is killed, and again after it is back."""
+    least_writes: int = 50
+    """Durable writes that must have been acknowledged before the kill; with fewer there is no verdict."""
+    least_after: int = 20
+    array_timeout: float = 60.0
+    stranger_stays: float = 2.0
+    volume_for: float = 4.0
+    """The time for all repeated parts of the volume check."""
+    replica_timeout: float = 5.0
+    """The timeout of one operation on the replicated store."""
+    converge_within: float = 60.0
+    """The time from the end of all work until the replicas are equal, without a manual repair."""
+    repair_within: float = 4.0
+    """The time that damaged replicas get to repair themselves before a scrub is requested."""
+    file_timeout: float = 30.0
+
+
+SHARED = LailaThresholds(array_bytes=16 << 20)
+"""For a volume on one machine. The larger arrays are used only when peering alone is checked."""
+NETWORKED = LailaThresholds(
+    volume_for=6.0,
+    least_tried=3,
+    file_timeout=120.0,
+    op_timeout=90.0,
+    heal_within=240.0,
+    ready_within=120.0,
+)
+"""For network volumes, where every operation is slow: fewer operations and longer timeouts."""
