@@ -85,7 +85,7 @@ def test_nodes_that_acknowledge_before_they_fsync_are_caught_by_a_power_failure(
 
 
 def test_the_page_names_the_mutants() -> None:
-    page = (Path(__file__).parents[2] / "docs/lab/guide.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/lab/selfcheck.md").read_text()
     assert {path.parent.name for path in MUTANTS.glob("*/sitecustomize.py")} <= set(
         re.findall(r"`(\w+)`", page)
     )
