@@ -59,7 +59,7 @@ def _client(
         outcome = OK if not cut else FAIL if luck < 0.6 else UNKNOWN
         end, error = round(time + lasts, 6), "" if not cut else "QuorumLost: 1 of 5 replicas answered"
         key, write = f"register-{rng.randrange(4)}", rng.random() < 0.4
-        value = integrity.sealed(f"{name}.{turn}:") if write else None
+        value = integrity.with_checksum(f"{name}.{turn}:") if write else None
         instant = rng.uniform(time, end)
         start = round(time, 6)
         op = Op(name, node, "write" if write else "read", key, value, None, start, end, outcome, error)
@@ -130,7 +130,7 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
         for op in ops:
             history.invoke("register", op)
         state = "failed" if illegal else "ok"
-        detail = f"{len(illegal)} contradictions" if illegal else f"{len(ops)} operations judged"
+        detail = f"{len(illegal)} violations" if illegal else f"{len(ops)} operations judged"
         steps = (
             StepResult("trial", "work while faults strike", "ok", "a lot of work", 0.0, seconds),
             StepResult("judge-register", "register: reads and writes", state, detail, seconds, 0.1),

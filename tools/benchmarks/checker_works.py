@@ -62,7 +62,7 @@ def register(count: int, share_of_swaps: float = 0.0) -> Iterator[Op]:
         start, end = (number - rng.random() * 6) / 1e4 + 1, (number + rng.random() * 6) / 1e4 + 1
         known = rng.random() > 0.001
         last, outcome = (end, OK) if known else (math.inf, UNKNOWN)
-        value = integrity.sealed(f"{client}.0.{number}:xxxxxxxxxxxxxxxx")
+        value = integrity.with_checksum(f"{client}.0.{number}:xxxxxxxxxxxxxxxx")
         if dice < 0.4 * (1 - share_of_swaps):
             there[key] = value if known or rng.random() < 0.5 else there[key]
             yield Op(client, node, "write", key, value, None, start, last, outcome)

@@ -1,8 +1,8 @@
-"""Checkers: pure functions that find faults in recorded operations, so that a saved history can be judged again.
+"""Checkers: pure functions that find violations in recorded operations, so a saved history can be judged again.
 
-A checker reports a fault only when no other explanation is possible. An operation takes effect between its start and
-its end. One without an acknowledgement may take effect at any later time, or never.
+A checker reports a violation only when no other explanation is possible. An operation takes effect between its start
+and its end. An unacknowledged operation may take effect at any later time, or never.
 
-Such an operation can *excuse* what would otherwise be a fault, such as a missing message. A judgement that needs
-excuses gives their number, and is unknown if the history shows nothing without them.
+Such an operation can *excuse* what would otherwise be a violation, such as a missing message. A judgement that relies
+on excuses reports how many it needed, and is unknown if the history proves nothing without them.
 """

@@ -1,21 +1,20 @@
-"""Linearizability of registers with concurrent writes and reads: decided exactly, in O(n log n), for each key.
+"""Linearizability of read/write registers, decided exactly in O(n log n) for each key.
 
-`write` has in `value` a value that is written only once. `read` has in `result` the value that was found; None is an
-empty register. A write with unknown outcome may take effect at any later time, or never. A refused write never takes
-effect: its value must not be read. Failed reads are ignored.
+The `value` of each `write` is unique. The `result` of a `read` is the value it found; None is an empty register. A
+write with an unknown outcome may take effect at any later time, or never. A refused write never takes effect, so its
+value must not be read. Failed reads are ignored.
 
-Linearizable means: each operation takes effect at one instant between its start and its end, and every read returns the
-value of the last write before it. The write of each read is known, so the question can be decided after Gibbons and
-Korach ("Testing shared memories", 1997):
+A history is linearizable if each operation can take effect at one instant between its start and its end, such that
+every read returns the value of the last write before it. Because each read identifies its write, this can be decided as
+in Gibbons and Korach ("Testing shared memories", 1997):
 
-- The operations with one value (its write and its reads) are a *cluster*. They follow each other without another value
-  in between, so a cluster has a zone: from the earliest end to the latest start in it.
-- A history is correct when no read ends before its write starts, and no two clusters must each come before the other. A
-  cluster must come before another one if one of its operations ended before one of the other started.
+- A write and its reads form a *cluster*. No other value can come between them, so a cluster occupies a zone, from its
+  earliest end to its latest start.
+- A history is correct if no read ends before its write starts, and no two clusters must each precede the other. A
+  cluster must precede another if one of its operations ended before one of the other's started.
 
-The reads join their clusters in the order of their ends, so each step judges a longer prefix of the history. A read
-that makes the prefix illegal is wrong: it is counted and left out. The first one is explained, and so is
-the first lost write.
+Reads join their clusters in the order in which they ended, so each step judges a longer prefix of the history. A read
+that makes the prefix illegal is counted and dropped. The first such read is explained, as is the first lost write.
 """
 
 from __future__ import annotations
@@ -26,15 +25,15 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
 from laila.lab.checkers.missed_writes import late_writes, later_loss, lost_or_stale
-from laila.lab.checkers.operations import FAIL, OK, Op, plain, said, short
+from laila.lab.checkers.operations import FAIL, OK, Op, describe, hashable, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
 CHECK = "linearizable register"
 READ, WRITE = "read", "write"
 PHANTOM = "a value that no client wrote"
 REFUSED = "a value whose write was refused"
-EARLY = "a value before its write was begun"
-LOST = "an acknowledged write that is not there"
+EARLY = "a value read before its write began"
+LOST = "an acknowledged write is missing"
 STALE = "a value older than an acknowledged one"
 BACK = "a value older than one that was read before"
 
@@ -46,20 +45,22 @@ def judge_all(ops: Iterable[Op]) -> list[Judgement]:
 
 def judge(ops: Sequence[Op], key: str) -> Judgement:
     """Judge one register; the verdict is unknown when no read began after an acknowledged write."""
-    made = [op for op in ops if op.op == WRITE and op.outcome != FAIL]
-    seen = [op for op in ops if op.op == READ and op.outcome == OK]
-    zones = _Zones(made, seen)
+    writes = [op for op in ops if op.op == WRITE and op.outcome != FAIL]
+    reads = [op for op in ops if op.op == READ and op.outcome == OK]
+    zones = _Zones(writes, reads)
     if reason := zones.undecidable():
         return conclude(CHECK, key, len(zones.ops), reason=reason)
     wrong = zones.wrong_reads()
     if (first := next(wrong, None)) is None:
         reason, excuses = late_writes(ops)
-        return conclude(CHECK, key, len(zones.ops), reason=_vacuous(made, seen) or reason, excuses=excuses)
+        return conclude(
+            CHECK, key, len(zones.ops), reason=_why_vacuous(writes, reads) or reason, excuses=excuses
+        )
     number, newer = first
     if newer is None:
         value = zones.values[number]
-        writes = [op for op in ops if op.op == WRITE and plain(op.value) == value]
-        why = impossible(zones.ops[number], min(writes, key=lambda op: op.outcome == FAIL, default=None))
+        candidates = [op for op in ops if op.op == WRITE and hashable(op.value) == value]
+        why = impossible(zones.ops[number], min(candidates, key=lambda op: op.outcome == FAIL, default=None))
         assert why is not None
     else:
         why = lost_or_stale(zones.explain(number, newer), ops)
@@ -70,41 +71,41 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     return conclude(CHECK, key, len(zones.ops), [why], count=1 + len(rest), loss=loss)
 
 
-def _vacuous(made: Sequence[Op], seen: Sequence[Op]) -> str:
-    """Return why a correct history proves nothing; empty when it proves something."""
-    first = min((op.end for op in made if op.outcome == OK), default=math.inf)
+def _why_vacuous(writes: Sequence[Op], reads: Sequence[Op]) -> str:
+    """Return why a correct history proves nothing, or an empty string if it does prove something."""
+    first = min((op.end for op in writes if op.outcome == OK), default=math.inf)
     if first == math.inf:
         return "no write was acknowledged, so nothing could have been lost"
-    if not any(op.start > first for op in seen):
+    if not any(op.start > first for op in reads):
         return "no read followed an acknowledged write, so there is nothing to judge"
     return ""
 
 
 def impossible(read: Op, write: Op | None) -> Explanation | None:
-    """Return the fault when `write`, the one with the value that was read, cannot have caused that; else None."""
+    """Return a violation if `write`, which wrote the value that was read, cannot have caused the read."""
     if write is None:
-        return Explanation(PHANTOM, f"{said(read)}, which no client wrote", (read,), read)
+        return Explanation(PHANTOM, f"{describe(read)}, which no client wrote", (read,), read)
     if write.start > read.end:
-        text = f"{said(read)} was over before {said(write)} was begun"
+        text = f"{describe(read)} ended before {describe(write)} began"
         return Explanation(EARLY, text, (read, write), read)
     if write.outcome == FAIL:
-        text = f"{said(read)}, though {said(write)}" + (f" ({write.error})" if write.error else "")
+        text = f"{describe(read)}, despite {describe(write)}" + (f" ({write.error})" if write.error else "")
         return Explanation(REFUSED, text, (write, read), read)
     return None
 
 
 class _Zones:
-    """Operations by number: first the writes, then the reads, as columns, so that a million of them take seconds.
+    """Numbered operations, writes before reads, stored as columns so that a million of them take only seconds.
 
-    The cluster of write n has the number n, and the last one is that of the initial value.
+    Write n has cluster n. The last cluster belongs to the initial value.
     """
 
-    def __init__(self, made: Sequence[Op], seen: Sequence[Op]) -> None:
-        self.ops, self.count = [*made, *seen], len(made)
+    def __init__(self, writes: Sequence[Op], reads: Sequence[Op]) -> None:
+        self.ops, self.count = [*writes, *reads], len(writes)
         self.values: list[Hashable] = [
-            value if type(value := op.value) is str else plain(value) for op in made
+            value if type(value := op.value) is str else hashable(value) for op in writes
         ]
-        self.values += [value if type(value := op.result) is str else plain(value) for op in seen]
+        self.values += [value if type(value := op.result) is str else hashable(value) for op in reads]
         self.starts = [op.start for op in self.ops]
         self.ends = [op.end if op.outcome == OK else math.inf for op in self.ops]
         self.cluster: dict[Hashable, int] = {value: n for n, value in enumerate(self.values[: self.count])}
@@ -116,19 +117,15 @@ class _Zones:
 
     def undecidable(self) -> str:
         """Return why this history cannot be judged; empty when it can."""
-        wrote = self.values[: self.count]
-        if len(set(wrote)) < self.count:
-            value, times = Counter(wrote).most_common(1)[0]
-            return (
-                f"{short(value)} was written {times} times, so it cannot be known which write a read has seen"
-            )
-        if None in wrote:
-            return (
-                f"{said(self.ops[wrote.index(None)])} wrote the empty value, which is also the initial value"
-            )
+        written = self.values[: self.count]
+        if len(set(written)) < self.count:
+            value, times = Counter(written).most_common(1)[0]
+            return f"{short(value)} was written {times} times, so a read cannot be matched to its write"
+        if None in written:
+            return f"{describe(self.ops[written.index(None)])} wrote the empty value, which is also the initial value"
         if not all(map(operator.le, self.starts, self.ends)):
             wrong = [*map(operator.le, self.starts, self.ends)].index(False)
-            return f"{said(self.ops[wrong])} ended before it began: its times are unusable"
+            return f"{describe(self.ops[wrong])} ended before it began, so its timestamps are unusable"
         return ""
 
     def wrong_reads(self) -> Iterator[tuple[int, int | None]]:
@@ -184,7 +181,7 @@ class _Zones:
         """Explain a read of an old value, in as few operations as possible; writes are preferred to reads.
 
         `older`, of its value, ended before `begun`, of a newer value, began. `seen`, of that newer value, ended before
-        the read began. Mostly `begun` and `seen` are one operation.
+        the read began. Usually `begun` and `seen` are the same operation.
         """
         ops, starts, ends, offender = self.ops, self.starts, self.ends, self.ops[read]
         own = self.cluster[self.values[read]]
@@ -199,12 +196,13 @@ class _Zones:
         older = None if own == self.count else next(before)
         kind = BACK if seen.op == READ else LOST if older is None else STALE
         text = (
-            f"{said(offender)} began after {said(seen)} {'had ended' if kind == BACK else 'was acknowledged'}"
+            f"{describe(offender)} began after {describe(seen)} "
+            f"{'had ended' if kind == BACK else 'was acknowledged'}"
         )
         if older is not None and begun is seen:
-            text += f", and that one after {said(older)} had ended"
+            text += f", and that {begun.op} began after {describe(older)} had ended"
         elif older is not None:
-            text += f", and {said(older)} had ended before {said(begun)} was begun"
+            text += f", and {describe(older)} had ended before {describe(begun)} began"
         return Explanation.of(kind, text, (older, begun, seen, offender), offender)
 
     def _members(self, cluster: int) -> Iterator[Op]:

@@ -1,7 +1,7 @@
-"""Banks: transfers move money between accounts, so every read of all balances has the same total.
+"""Bank: transfers move money between accounts, so every read of all balances must have the same total.
 
-`balances` has a list of whole numbers in `result`, one for each account. The list may be empty until its node has shown
-the accounts once, because a replica may get them late.
+The `result` of `balances` is a list of integers, one per account. The list may be empty until a node has returned the
+accounts once, because a replica may receive them late.
 """
 
 from __future__ import annotations
@@ -11,51 +11,51 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from operator import attrgetter
 
-from laila.lab.checkers.operations import Op, backwards, concurrent, said
+from laila.lab.checkers.operations import Op, concurrent, describe, invalid_times
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 
 CHECK = "bank"
-TOTAL = "the balances have a wrong total"
+TOTAL = "the total of the balances is wrong"
 ACCOUNTS = "the number of accounts is wrong"
 NEGATIVE = "an account is overdrawn"
 
 
 def judge_all(ops: Iterable[Op], accounts: int, total: int) -> list[Judgement]:
-    """Judge each key, sorted by key. Each is a bank with so many accounts, and so much money in all of them."""
+    """Judge each key, sorted by key. Each key is a bank with `accounts` accounts that hold `total` together."""
     return judge_each(CHECK, ops, ("transfer", "balances"), partial(judge, accounts=accounts, total=total))
 
 
 def judge(ops: Sequence[Op], key: str, accounts: int, total: int) -> Judgement:
-    """Judge one bank. An explanation has the wrong read, and the last right one before it."""
-    if reason := backwards(ops):
+    """Judge one bank. An explanation shows the wrong read and the last correct one before it."""
+    if reason := invalid_times(ops):
         return conclude(CHECK, key, len(ops), reason=reason)
     reads = sorted((op for op in ops if op.op == "balances" and op.ok), key=attrgetter("end"))
     opened: dict[str, float] = {}
-    faults, right = [], None
+    violations, last_correct = [], None
     for op in reads:
         if op.result:
             opened.setdefault(op.node, op.end)
         elif op.start <= opened.get(op.node, math.inf):
             continue
         if len(op.result) != accounts:
-            kind, but = ACCOUNTS, f"has {len(op.result)} accounts, not {accounts}"
+            kind, detail = ACCOUNTS, f"has {len(op.result)} accounts, not {accounts}"
         elif sum(op.result) != total:
-            kind, but = TOTAL, f"has a total of {sum(op.result)}, not {total}"
+            kind, detail = TOTAL, f"has a total of {sum(op.result)}, not {total}"
         elif min(op.result) < 0:
-            kind, but = NEGATIVE, f"has {min(op.result)} in account {op.result.index(min(op.result))}"
+            kind, detail = NEGATIVE, f"has {min(op.result)} in account {op.result.index(min(op.result))}"
         else:
-            right = op
+            last_correct = op
             continue
-        faults.append(Explanation.of(kind, f"{said(op)} {but}", (right, op), op))
-    return conclude(CHECK, key, len(ops), faults, _vacuous(ops, reads, set(opened)))
+        violations.append(Explanation.of(kind, f"{describe(op)} {detail}", (last_correct, op), op))
+    return conclude(CHECK, key, len(ops), violations, _why_vacuous(ops, reads, set(opened)))
 
 
-def _vacuous(ops: Sequence[Op], reads: Sequence[Op], opened: set[str]) -> str:
-    """Return why a correct history proves nothing; empty when it proves something."""
-    if blind := sorted({op.node for op in reads} - opened):
-        return f"no read through {', '.join(blind)} found the accounts"
+def _why_vacuous(ops: Sequence[Op], reads: Sequence[Op], opened: set[str]) -> str:
+    """Return why a correct history proves nothing, or an empty string if it does prove something."""
+    if never_opened := sorted({op.node for op in reads} - opened):
+        return f"no read through {', '.join(never_opened)} found the accounts"
     if len({tuple(op.result) for op in reads if op.result}) < 2:
-        return "no two reads gave different balances, so no transfer was seen"
+        return "all reads returned the same balances, so no transfer was observed"
     last = max((op.end for op in ops if op.op == "transfer" and op.ok), default=-math.inf)
     if not concurrent([op for op in ops if op.start <= last]):
         return "no two operations ran at the same time, so their isolation was not tested: use more clients"

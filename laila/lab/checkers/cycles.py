@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 Graph = Mapping[int, Collection[int]]
 """The successors of every node. Each successor is a node too, and no node is its own successor."""
-EFFORT = 20
-"""The nodes that the search for a shorter cycle may visit, for each node of a component."""
+VISITS_PER_NODE = 20
+"""How many nodes the search for a shorter cycle may visit, per node of a component."""
 
 
 def components(graph: Graph) -> Iterator[list[int]]:
@@ -48,9 +48,9 @@ def components(graph: Graph) -> Iterator[list[int]]:
 def short_cycle(graph: Graph, component: Sequence[int]) -> list[int]:
     """Return the nodes of a short cycle of a component, in their order. It prefers nodes with low numbers.
 
-    The shortest cycle would take quadratic time, so the search ends after EFFORT visits for each node.
+    The shortest cycle would take quadratic time, so the search ends after VISITS_PER_NODE visits per node.
     """
-    inside, visits = set(component), EFFORT * len(component)
+    inside, visits = set(component), VISITS_PER_NODE * len(component)
     best: list[int] = []
     for start in sorted(component):
         cycle, visited = _through(graph, inside, start, len(best) - 1 if best else len(component))
@@ -60,10 +60,12 @@ def short_cycle(graph: Graph, component: Sequence[int]) -> list[int]:
     return best
 
 
-def _through(graph: Graph, inside: Collection[int], start: int, most: int) -> tuple[list[int], int]:
-    """Search breadth first for a cycle through `start` of at most `most` nodes. Returns it and the number of visits."""
+def _through(graph: Graph, inside: Collection[int], start: int, max_length: int) -> tuple[list[int], int]:
+    """Search breadth first for a cycle through `start` of at most `max_length` nodes. Returns it and the number of
+    visits.
+    """
     parents, level = {start: start}, [start]
-    while level and most:
+    while level and max_length:
         following = []
         for node in level:
             if start in graph[node]:
@@ -75,5 +77,5 @@ def _through(graph: Graph, inside: Collection[int], start: int, most: int) -> tu
                 if successor in inside and successor not in parents:
                     parents[successor] = node
                     following.append(successor)
-        level, most = following, most - 1
+        level, max_length = following, max_length - 1
     return [], len(parents)

@@ -4,7 +4,7 @@ The graph and the names of its cycles are those of Adya (Weak Consistency, 1999)
 cycles with two anti-dependencies in a row (Cerone and Gotsman, Analysing Snapshot Isolation, 2016). Whether a forbidden
 cycle exists is decided in linear time; only the choice of a short one has a limit.
 
-Snapshot isolation also needs an order of the appends to a list that no read has. That takes a search with a limit.
+Snapshot isolation also requires an order for the appends that no read observed. Finding one takes a bounded search.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ LEVELS: Mapping[str, int] = {
     "strict-serializable": 5,
 }
 """The isolation levels, and how many of the searches each needs."""
-TOLD = 6
-"""The most dependencies of a cycle that an explanation has."""
+MAX_LISTED = 6
+"""The maximum number of dependencies in an explanation."""
 VISITS = 200_000
 """The transactions and pairs of them that the search for an order of unread appends may visit, for each component."""
 
@@ -83,15 +83,15 @@ class Dependencies:
                 cycle = cycles.short_cycle(graph, component)
                 cycle = self._without_waits(_simple(cycle) if search == _SNAPSHOTS else cycle)
                 steps = [(a, b, self._edge(a, b)) for a, b in zip(cycle, [*cycle[1:], cycle[0]], strict=True)]
-                kind = _named([edge[0] for _, _, edge in steps])
-                if kind in _FORBIDDEN[search]:  # else an earlier search has reported this group
-                    yield self._explained(kind, steps)
+                kind = _cycle_name([edge[0] for _, _, edge in steps])
+                if kind in _FORBIDDEN[search]:  # otherwise an earlier search has reported this group
+                    yield self._explain(kind, steps)
 
     def conflicts(self, unread: Iterable[tuple[Any, Sequence[int]]]) -> Iterator[Explanation]:
         """Yield the groups of transactions whose unread appends fit in no order under snapshot isolation.
 
-        `unread` has keys, each with the transactions whose appends no read has. Only pairs within a component matter:
-        all others can follow the order of the components. The graph must have no forbidden cycle.
+        `unread` has keys, each with the transactions whose appends were never read. Only pairs within a component
+        matter: all others can follow the order of the components. The graph must have no forbidden cycle.
         """
         if self.searches != _SNAPSHOTS + 1:  # a serial order is such an order, and weaker levels need none
             return
@@ -105,9 +105,10 @@ class Dependencies:
         for place, keys in pairs.items():
             if conflict := self._conflict(set(components[place]), keys):
                 ops = [self.ops[number] for number in conflict]
-                who = " and ".join(f"the transaction by {op.client} {times(op)}" for op in ops)
+                actors = " and ".join(f"the transaction by {op.client} {times(op)}" for op in ops)
                 text = (
-                    f"{who} both appended to {keys[conflict]}, so one must have seen the other's commit. No read shows "
+                    f"{actors} both appended to {keys[conflict]}, so one must have seen the other's "
+                    "commit. No read shows "
                     "which, but each order of the unread appends contradicts what the transactions read"
                 )
                 yield Explanation.of(WRITE_CONFLICT, text, ops, ops[1] if ops[1].ok else ops[0])
@@ -116,16 +117,14 @@ class Dependencies:
         """Search for an order of each pair. Returns a pair of the conflict if there is certainly none.
 
         The graph has the snapshot of a transaction as 2n, and its commit as 2n + 1. The pairs begin in the order of
-        their ends, which is nearly always right. Only those on a cycle are turned round, each in a branch of its own.
+        their ends, which is nearly always right. Only those on a cycle are reversed, each in its own branch.
         """
         known = {2 * a: {2 * a + 1} for a in component} | {2 * a + 1: set() for a in component}
         for a in component:
             for b in self.edges[a].keys() & component:
                 missed = self.edges[a][b][0] == RW
                 known[2 * a + (not missed)].add(2 * b + missed)
-        branches: list[dict[tuple[int, int], bool]] = [
-            {}
-        ]  # the decided pairs, and whether each is turned round
+        branches: list[dict[tuple[int, int], bool]] = [{}]  # the decided pairs, and whether each is reversed
         conflict = None
         for _ in range(1 + VISITS // (len(component) + len(pairs))):
             decided = branches.pop()
@@ -147,7 +146,7 @@ class Dependencies:
             if not branches:
                 return conflict
         self.undecided = (
-            f"no order was found for the unread appends of {len(component):,} transactions: read them"
+            f"no order was found for the unread appends of {len(component):,} transactions; add reads of them"
         )
         return None
 
@@ -170,8 +169,10 @@ class Dependencies:
         """Return the graph of a search. That of snapshots has each transaction twice: 2n, and 2n + 1 for the end of an
         anti-dependency, where no other one begins.
         """
-        most = (WW, WR, RW, RW, RT)[search]
-        graph = {a: [b for b, edge in self.edges[a].items() if edge[0] <= most and b in nodes] for a in nodes}
+        max_kind = (WW, WR, RW, RW, RT)[search]
+        graph = {
+            a: [b for b, edge in self.edges[a].items() if edge[0] <= max_kind and b in nodes] for a in nodes
+        }
         if search != _SNAPSHOTS:
             return graph
         doubled = {2 * a: [2 * b + (self.edges[a][b][0] == RW) for b in graph[a]] for a in graph}
@@ -182,22 +183,22 @@ class Dependencies:
         around = zip([cycle[-1], *cycle], cycle, [*cycle[1:], cycle[0]], strict=False)
         return [b for a, b, c in around if not self.edges[a][b][0] == self.edges[b][c][0] == RT]
 
-    def _explained(self, kind: str, steps: Sequence[tuple[int, int, Dependency]]) -> Explanation:
+    def _explain(self, kind: str, steps: Sequence[tuple[int, int, Dependency]]) -> Explanation:
         """Name the transactions T1, T2, … in the order of their starts, as the report lists them."""
         last = max(range(len(steps)), key=lambda at: (self.ops[steps[at][0]].ok, steps[at][0]))
-        told = [*steps[last:], *steps[:last]][:TOLD]
-        numbers = sorted({n for a, b, _ in told for n in (a, b)}, key=lambda n: (self.ops[n].start, n))
+        listed = [*steps[last:], *steps[:last]][:MAX_LISTED]
+        numbers = sorted({n for a, b, _ in listed for n in (a, b)}, key=lambda n: (self.ops[n].start, n))
         names = {number: f"T{place}" for place, number in enumerate(numbers, 1)}
         parts = [
             f"{names[a]} must come before {names[b]}, because "
             + _BECAUSE[how].format(a=names[a], b=names[b], key=key, element=short(element))
-            for a, b, (how, key, element) in told
+            for a, b, (how, key, element) in listed
         ]
-        if len(steps) > TOLD:
-            parts.append(f"{len(steps) - TOLD} more dependencies lead back to {names[told[0][0]]}")
-        who = ", ".join(f"{names[n]} is by {self.ops[n].client} {times(self.ops[n])}" for n in numbers)
-        text = f"{'; '.join(parts)}. {who}"
-        return Explanation.of(kind, text, (self.ops[n] for n in numbers), self.ops[told[0][0]])
+        if len(steps) > MAX_LISTED:
+            parts.append(f"{len(steps) - MAX_LISTED} more dependencies lead back to {names[listed[0][0]]}")
+        actors = ", ".join(f"{names[n]} is by {self.ops[n].client} {times(self.ops[n])}" for n in numbers)
+        text = f"{'; '.join(parts)}. {actors}"
+        return Explanation.of(kind, text, (self.ops[n] for n in numbers), self.ops[listed[0][0]])
 
 
 def _simple(doubled: Sequence[int]) -> list[int]:
@@ -212,7 +213,7 @@ def _simple(doubled: Sequence[int]) -> list[int]:
     return [doubled[(begin + step) % size] // 2 for step in range(length)]
 
 
-def _named(kinds: Sequence[int]) -> str:
+def _cycle_name(kinds: Sequence[int]) -> str:
     """Return the name of a cycle with these dependencies."""
     if RT in kinds:
         return REAL_TIME

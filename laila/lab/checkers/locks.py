@@ -2,10 +2,10 @@
 
 Shared holds may overlap each other, but no exclusive one. Their token is at least that of the last exclusive hold.
 
-Two checks look at each lock. The first compares the times of sure holds and their tokens, and finds releases by clients
-that never acquired the lock. It is exact, in O(n log n), and its explanations name one or two holders. The second
-looks for an order of all exclusive holds that a lock with fencing tokens allows: it tries the order of the tokens, and
-then searches (`laila.lab.checkers.wing_gong`) within bounds. If it cannot decide, the verdict is unknown.
+Each lock is checked twice. The first check compares the times of certain holds and their tokens, and finds releases by
+clients that never acquired the lock. It is exact, in O(n log n), and its explanations name one or two holders. The
+second looks for an order of all exclusive holds that a lock with fencing tokens allows: it tries the order of the
+tokens, and then searches (`laila.lab.checkers.wing_gong`) within bounds. If it cannot decide, the verdict is unknown.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, backwards, by_client, without_collector
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, by_client, gc_paused, invalid_times
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, nothing
 from laila.lab.checkers.wing_gong import (
+    DEFAULT_BOUNDS,
     IMPOSSIBLE,
-    USUAL,
     Bounds,
     ModelCall,
     SearchResult,
@@ -32,48 +32,50 @@ from laila.lab.checkers.wing_gong import (
 
 CHECK = "mutual exclusion"
 OVERLAP = "two holders at the same time"
-UNRISEN = "a fencing token that does not rise"
+NOT_INCREASING = "a fencing token that does not increase"
 STRAY = "a lock released by a client that did not hold it"
 NO_ORDER = "holds that no order allows"
 
-MOST = 12
-"""The most operations that an explanation lists beside the offender."""
-_TAKE, _GIVE = range(2)
+MAX_LISTED = 12
+"""The maximum number of operations in an explanation, besides the offender."""
+_ACQUIRE, _RELEASE = range(2)
 
 
-@without_collector()
+@gc_paused()
 def judge_all(
-    ops: Iterable[Op], lease: float = 0.0, bounds: Bounds = USUAL, waits: int = 1
+    ops: Iterable[Op], lease: float = 0.0, bounds: Bounds = DEFAULT_BOUNDS, waits: int = 1
 ) -> list[Judgement]:
-    """Judge each lock, sorted by key. For `ops` and `lease` see `tenures`."""
-    taken = tenures(ops, lease)
-    return [judge(taken[key], key, lease, bounds, waits) for key in sorted(taken)] or [nothing(CHECK)]
+    """Judge each lock, sorted by key. For `ops` and `lease` see `holds_by_lock`."""
+    lock = holds_by_lock(ops, lease)
+    return [judge(lock[key], key, lease, bounds, waits) for key in sorted(lock)] or [nothing(CHECK)]
 
 
 def judge(
-    taken: LockTaken, key: str, lease: float = 0.0, bounds: Bounds = USUAL, waits: int = 1
+    lock: LockHistory, key: str, lease: float = 0.0, bounds: Bounds = DEFAULT_BOUNDS, waits: int = 1
 ) -> Judgement:
-    """Judge one lock. The verdict is unknown if clients waited less than `waits` times for another one."""
-    count = sum(len(one.ops) for one in taken.tenures) + len(taken.strays)
-    if reason := backwards(one.acquired for one in taken.tenures):
+    """Judge one lock. The verdict is unknown if clients had to wait for each other fewer than `waits` times."""
+    count = sum(len(one.ops) for one in lock.holds) + len(lock.strays)
+    if reason := invalid_times(one.acquired for one in lock.holds):
         return conclude(CHECK, key, count, reason=reason)
-    faults = [*overlaps(taken.tenures), *unrisen(taken.tenures), *(() if lease > 0 else strays(taken))]
-    if faults:
-        return conclude(CHECK, key, count, faults, count=len({id(fault.offender) for fault in faults}))
-    if in_turn(taken, leased=lease > 0):
-        return conclude(CHECK, key, count, reason=_vacuous(taken, waits))
-    units = calls_of(taken, leased=lease > 0)
+    violations = [*overlaps(lock.holds), *stale_tokens(lock.holds), *(() if lease > 0 else strays(lock))]
+    if violations:
+        return conclude(
+            CHECK, key, count, violations, count=len({id(fault.offender) for fault in violations})
+        )
+    if ordered_by_token(lock, leased=lease > 0):
+        return conclude(CHECK, key, count, reason=_why_vacuous(lock, waits))
+    units = calls_of(lock, leased=lease > 0)
     found = decide(units, bounds)
     if found.blocked is not None:
-        faults.append(_explained(units, found.blocked))
-    return conclude(CHECK, key, count, faults, found.reason or _vacuous(taken, waits))
+        violations.append(_explain(units, found.blocked))
+    return conclude(CHECK, key, count, violations, found.reason or _why_vacuous(lock, waits))
 
 
 # -- by times and tokens
 
 
 def overlaps(held: Sequence[LockInterval]) -> list[Explanation]:
-    """Return a fault for each hold that overlaps an earlier one, if one of the two is exclusive.
+    """Return a violation for each hold that overlaps an earlier one, if one of the two is exclusive.
 
     Each hold is compared only with the earlier one that ends last.
     """
@@ -91,24 +93,24 @@ def overlaps(held: Sequence[LockInterval]) -> list[Explanation]:
     return found
 
 
-def unrisen(held: Sequence[LockInterval]) -> list[Explanation]:
-    """Return a fault for each hold whose token is not greater than those of all exclusive ones before it. A shared hold
-    may have the same.
+def stale_tokens(held: Sequence[LockInterval]) -> list[Explanation]:
+    """Return a violation for each hold whose token is not greater than those of all exclusive ones before it. A shared
+    hold may have the same.
     """
-    given = sorted((one for one in held if one.token is not None), key=lambda one: one.got)
-    exclusive = [one for one in given if not one.shared]
+    with_token = sorted((one for one in held if one.token is not None), key=lambda one: one.got)
+    exclusive = [one for one in with_token if not one.shared]
     greatest: list[LockInterval] = []
     for one in exclusive:
         greatest.append(one if not greatest or _number(one) > _number(greatest[-1]) else greatest[-1])
     ends = [one.got for one in exclusive]
     found = []
-    for one in given:
+    for one in with_token:
         # a hold that lasted was there when its answer came; any other one began some time after its request
-        turn = bisect.bisect_left(ends, one.got if one.lasted else one.acquired.start)
-        if turn and _number(one) < _number(before := greatest[turn - 1]) + (not one.shared):
+        index = bisect.bisect_left(ends, one.got if one.lasted else one.acquired.start)
+        if index and _number(one) < _number(before := greatest[index - 1]) + (not one.shared):
             who = "one client held it twice" if before.client == one.client else "two clients held it in turn"
             text = f"{who}{_tokens(before, one)}: {before}, then {one}"
-            found.append(Explanation(UNRISEN, text, (before.acquired, one.acquired), one.acquired))
+            found.append(Explanation(NOT_INCREASING, text, (before.acquired, one.acquired), one.acquired))
     return found
 
 
@@ -120,8 +122,8 @@ def _tokens(first: LockInterval, second: LockInterval) -> str:
     return f", with tokens {first.token} and {second.token}"
 
 
-def strays(taken: LockTaken) -> list[Explanation]:
-    """Return a fault for each successful release by a client that had never acquired the lock."""
+def strays(lock: LockHistory) -> list[Explanation]:
+    """Return a violation for each successful release by a client that had never acquired the lock."""
     return [
         Explanation(
             STRAY,
@@ -129,7 +131,7 @@ def strays(taken: LockTaken) -> list[Explanation]:
             (one,),
             one,
         )
-        for one in taken.strays
+        for one in lock.strays
     ]
 
 
@@ -140,9 +142,9 @@ def _number(one: LockInterval) -> int:
 # -- by search
 
 
-def in_turn(taken: LockTaken, *, leased: bool) -> bool:
+def ordered_by_token(lock: LockHistory, *, leased: bool) -> bool:
     """Return whether the order of the tokens, or else of the answers, is valid. That saves the search."""
-    holds = [one for one in taken.tenures if not one.shared]
+    holds = [one for one in lock.holds if not one.shared]
     tokens = [one.token for one in holds]
     ranks: Sequence[Any] = [one.got for one in holds] if None in tokens else tokens
     free, last = -math.inf, -math.inf
@@ -153,7 +155,7 @@ def in_turn(taken: LockTaken, *, leased: bool) -> bool:
         if free > one.acquired.end or free > until or since > until or (token is not None and token <= last):
             return False
         free, last = max(free, since), last if token is None else token
-    return not taken.doubtful
+    return not lock.indeterminate
 
 
 def _release(one: LockInterval, leased: bool) -> tuple[float, float]:
@@ -164,25 +166,25 @@ def _release(one: LockInterval, leased: bool) -> tuple[float, float]:
     return one.until if one.lasted else one.acquired.start, math.inf
 
 
-def calls_of(taken: LockTaken, *, leased: bool) -> list[Unit]:
+def calls_of(lock: LockHistory, *, leased: bool) -> list[Unit]:
     """Return acquisitions and releases of exclusive holds as calls, those of one hold together.
 
     A release that may have happened by itself is an open call. An acquisition with unknown outcome is ignored, unless a
     later release succeeded. Releases without an acquisition are left out: `strays` reports them before any search.
     """
     units: list[Unit] = []
-    for number, one in enumerate(one for one in taken.tenures if not one.shared):
-        take = ModelCall((_TAKE, number, one.token), one.acquired.start, one.got, one.acquired)
-        give = ModelCall((_GIVE, number), *_release(one, leased), one.released or one.acquired)
+    for number, one in enumerate(one for one in lock.holds if not one.shared):
+        take = ModelCall((_ACQUIRE, number, one.token), one.acquired.start, one.got, one.acquired)
+        give = ModelCall((_RELEASE, number), *_release(one, leased), one.released or one.acquired)
         units.append((take, give))
-    doubtful = [pair for pair in taken.doubtful if pair[0].value != SHARED]
-    for number, (asked, release) in enumerate(doubtful, len(units)):
-        take = ModelCall((_TAKE, number, None), asked.start, math.inf, asked)
-        units.append((take, ModelCall((_GIVE, number), release.start, release.end, release)))
+    indeterminate = [pair for pair in lock.indeterminate if pair[0].value != SHARED]
+    for number, (asked, release) in enumerate(indeterminate, len(units)):
+        take = ModelCall((_ACQUIRE, number, None), asked.start, math.inf, asked)
+        units.append((take, ModelCall((_RELEASE, number), release.start, release.end, release)))
     return units
 
 
-def decide(units: Sequence[Unit], bounds: Bounds = USUAL) -> SearchResult:
+def decide(units: Sequence[Unit], bounds: Bounds = DEFAULT_BOUNDS) -> SearchResult:
     """Search for an order of the calls that a lock allows."""
     return search((None, -math.inf), step, (call for unit in units for call in unit), bounds)
 
@@ -190,7 +192,7 @@ def decide(units: Sequence[Unit], bounds: Bounds = USUAL) -> SearchResult:
 def step(state: tuple[Hashable, float], what: tuple[Any, ...]) -> Any:
     """The model of a lock: the state is its holder and the last token."""
     holder, last = state
-    if what[0] == _GIVE:
+    if what[0] == _RELEASE:
         return (None, last) if holder == what[1] else IMPOSSIBLE
     if holder is not None:
         return IMPOSSIBLE
@@ -200,7 +202,7 @@ def step(state: tuple[Hashable, float], what: tuple[Any, ...]) -> Any:
     return (what[1], token) if token > last else IMPOSSIBLE
 
 
-def _explained(units: Sequence[Unit], blocked: ModelCall) -> Explanation:
+def _explain(units: Sequence[Unit], blocked: ModelCall) -> Explanation:
     def related(unit: Unit) -> bool:
         return bool(unit[0].what[1] == blocked.what[1])
 
@@ -209,35 +211,39 @@ def _explained(units: Sequence[Unit], blocked: ModelCall) -> Explanation:
     ops = {id(call.op): call.op for unit in kept for call in unit}
     chosen = sorted(ops.values(), key=lambda op: (op.start, op.end))
     offender = blocked.op if id(blocked.op) in ops else chosen[-1]
-    told = [op for op in chosen if op is not offender][-MOST:]
-    text = f"{offender}: no order has a place for it beside {'; '.join(map(str, told))}"
-    return Explanation(NO_ORDER, text, tuple(op for op in chosen if op in told or op is offender), offender)
+    listed = [op for op in chosen if op is not offender][-MAX_LISTED:]
+    text = f"{offender}: no order is consistent with it and {'; '.join(map(str, listed))}"
+    return Explanation(NO_ORDER, text, tuple(op for op in chosen if op in listed or op is offender), offender)
 
 
-def count_waits(taken: LockTaken) -> int:
+def count_waits(lock: LockHistory) -> int:
     """Return how often a client got the lock after it had waited for another one."""
-    sure = sorted((one for one in taken.tenures if one.got <= one.until), key=lambda one: one.got)
-    starts, waited = [one.got for one in sure], 0
-    for one in taken.tenures:
-        turn = bisect.bisect_left(starts, one.got) - 1
-        waited += turn >= 0 and sure[turn].client != one.client and sure[turn].until > one.acquired.start
+    certain = sorted((one for one in lock.holds if one.got <= one.until), key=lambda one: one.got)
+    starts, waited = [one.got for one in certain], 0
+    for one in lock.holds:
+        index = bisect.bisect_left(starts, one.got) - 1
+        waited += (
+            index >= 0 and certain[index].client != one.client and certain[index].until > one.acquired.start
+        )
     return waited
 
 
-def _vacuous(taken: LockTaken, waits: int) -> str:
-    """Return why a correct history proves nothing; empty when it proves something."""
-    if len(taken.tenures) < 2:
-        return f"the lock was acquired {len(taken.tenures)} times, and mutual exclusion needs two"
-    if not (waited := count_waits(taken)):
-        return "no client waited for another one, so exclusion was not tested"
-    return "" if waited >= waits else f"clients waited for another one {waited} times, and {waits} are needed"
+def _why_vacuous(lock: LockHistory, waits: int) -> str:
+    """Return why a correct history proves nothing, or an empty string if it does prove something."""
+    if len(lock.holds) < 2:
+        return (
+            f"the lock was acquired {len(lock.holds)} times, and testing mutual exclusion takes at least two"
+        )
+    if not (waited := count_waits(lock)):
+        return "no client had to wait for the lock, so exclusion was not tested"
+    return "" if waited >= waits else f"clients waited for the lock {waited} times; a verdict needs {waits}"
 
 
 # -- the times for which clients held locks, from their requests and answers
 #
-# A client surely holds the lock from the end of its `acquire` to the beginning of its `release`, if the release
+# A client certainly holds the lock from the end of its `acquire` to the beginning of its `release`, if the release
 # succeeded. Otherwise the hold counts only until the last operation that the client answered. It may have died right
-# after that, before the answer arrived, and the lock may have been taken back. A leased lock is held at most for the
+# after that, before the response arrived, and the lock may have been taken back. A leased lock is held at most for the
 # lease, counted from the request.
 
 ACQUIRE, RELEASE = "acquire", "release"
@@ -252,15 +258,15 @@ class LockInterval:
 
     acquired: Op
     until: float
-    """The client surely held the lock until then."""
+    """The client certainly held the lock until then."""
     released: Op | None = None
     """The release; None when the client never asked for it."""
     got: float = field(init=False)
     shared: bool = field(init=False)
     token: int | None = field(init=False)
     lasted: bool = field(init=False)
-    """Whether the client surely held the lock for some time. False when the client gave no answer after that of
-    `acquire`: this one may have come late, so the hold was at an unknown time after the request.
+    """Whether the client certainly held the lock for some time. False if its last response was that to `acquire`, which
+    may have arrived late: the hold then took place at an unknown time after the request.
     """
 
     def __post_init__(self) -> None:
@@ -282,57 +288,57 @@ class LockInterval:
 
 
 @dataclass(slots=True)
-class LockTaken:
+class LockHistory:
     """All holds of one lock."""
 
-    tenures: list[LockInterval]
+    holds: list[LockInterval]
     strays: list[Op]
     """Successful releases by clients that had never acquired the lock."""
-    doubtful: list[tuple[Op, Op]]
+    indeterminate: list[tuple[Op, Op]]
     """Acquisitions with unknown outcome, each with the later successful release that proves that it succeeded."""
 
 
-def tenures(ops: Iterable[Op], lease: float = 0.0) -> dict[str, LockTaken]:
+def holds_by_lock(ops: Iterable[Op], lease: float = 0.0) -> dict[str, LockHistory]:
     """Return the holds of each lock, by key.
 
-    `ops` are all operations of the clients, on any key: they show how long each client lived. `lease` is in seconds; 0:
-    a lock is held until it is released.
+    `ops` are all operations of the clients, on any key: they show how long each client lived. `lease` is in seconds; 0
+    means that a lock is held until it is released.
     """
-    found: dict[str, LockTaken] = defaultdict(lambda: LockTaken([], [], []))
+    found: dict[str, LockHistory] = defaultdict(lambda: LockHistory([], [], []))
     for own in by_client(ops):
         _of_client(own, found, lease)
     return dict(found)
 
 
-def _of_client(own: Sequence[Op], found: dict[str, LockTaken], lease: float) -> None:
-    having: dict[str, Op] = {}
-    doubtful: dict[str, Op] = {}
+def _of_client(own: Sequence[Op], found: dict[str, LockHistory], lease: float) -> None:
+    held: dict[str, Op] = {}
+    indeterminate: dict[str, Op] = {}
     last = own[0]
     """The last operation that the client answered. It may have died between its answer and the arrival of that."""
 
     def end(key: str, at: float, release: Op | None) -> None:
-        acquired = having.pop(key)
+        acquired = held.pop(key)
         at = max(at, acquired.end)
         until = min(at, acquired.start + lease) if lease else at
-        found[key].tenures.append(LockInterval(acquired, until, release))
+        found[key].holds.append(LockInterval(acquired, until, release))
 
     for op in own:
         if op.op == ACQUIRE:
             found[op.key]  # creates the entry: a lock without holds is judged too
-            if op.key in having:  # a second `acquire` ends the first hold
+            if op.key in held:  # a second `acquire` ends the first hold
                 end(op.key, op.start, None)
             if op.outcome == OK:
-                having[op.key] = op
+                held[op.key] = op
             elif op.outcome == UNKNOWN:
-                doubtful[op.key] = op
+                indeterminate[op.key] = op
         elif op.op == RELEASE:
-            if op.key in having:
+            if op.key in held:
                 end(op.key, {OK: op.start, FAIL: last.end}.get(op.outcome, last.start), op)
-            elif op.outcome == OK and op.key in doubtful:
-                found[op.key].doubtful.append((doubtful.pop(op.key), op))
+            elif op.outcome == OK and op.key in indeterminate:
+                found[op.key].indeterminate.append((indeterminate.pop(op.key), op))
             elif op.outcome == OK:
                 found[op.key].strays.append(op)
         if op.outcome in (OK, FAIL):
             last = op
-    for key in tuple(having):
+    for key in tuple(held):
         end(key, last.start, None)

@@ -20,13 +20,13 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import Any
 
-from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, plain, said
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, describe, hashable
 from laila.lab.checkers.verdict import LOST_WRITE, STALE_READ, Explanation, excused
 
 _NOTHING = object()
 """The value that an operation found or stored, if it did neither. None is the value of an empty register."""
-_SUSPECTS = 5
-"""The most old values that are examined for a later loss. Each takes a pass through all operations."""
+_MAX_CANDIDATES = 5
+"""The maximum number of old values that are examined for a later loss. Each costs a pass over all operations."""
 
 
 def lost_or_stale(why: Explanation, ops: Sequence[Op]) -> Explanation:
@@ -46,14 +46,16 @@ def lost_or_stale(why: Explanation, ops: Sequence[Op]) -> Explanation:
     if not (missed := missed - {old, None, _NOTHING}):
         return why
     if (proof := _found_later(offender, missed, changes, ops)) is not None:
-        return replace(why, anomaly=STALE_READ, evidence=f"the newer value was still there for {said(proof)}")
-    asked = {op.node for op in ops if op.end >= offender.end and _found(op) == old}
+        return replace(
+            why, anomaly=STALE_READ, evidence=f"the newer value was later seen by {describe(proof)}"
+        )
+    stale_nodes = {op.node for op in ops if op.end >= offender.end and _found(op) == old}
     nodes = {op.node for op in ops if op.outcome == OK and op.op != "write"}
     replaced = any(op.end > offender.start and op.outcome == OK for op, _ in changes)
     # histories of other tools do not name nodes; a swap from the old value itself destroys the newer one
-    if not replaced or offender.op == "cas" or (offender.node and asked == nodes):
+    if not replaced or offender.op == "cas" or (offender.node and stale_nodes == nodes):
         return replace(why, anomaly=LOST_WRITE, evidence="no later operation found the newer value")
-    evidence = "the newer value may also be lost: another write replaced it before the reads could tell"
+    evidence = "the newer value may also be lost: another write replaced it before a read could find it"
     return replace(why, anomaly=STALE_READ, evidence=evidence)
 
 
@@ -72,21 +74,21 @@ def later_loss(
     if first.anomaly == LOST_WRITE or not wrong:
         return None
     reads = sorted((op for op in ops if op.op == "read" and op.ok), key=lambda op: op.end)
-    last = {(op.node, plain(op.result)): op for op in reads}
+    last = {(op.node, hashable(op.result)): op for op in reads}
     nodes, tried = {node for node, _ in last}, set[Hashable]()
     written = max((op.end for op in ops if op.op == "write" and op.ok), default=-math.inf)
     for at, (read, newer) in enumerate(wrong):
-        old = plain(read.result)
+        old = hashable(read.result)
         if old in tried or (not read.node and read.start < written):
             continue
         if not all((op := last.get((node, old))) and op.end >= read.end for node in nodes):
             continue
-        if any((op := last.get((node, plain(newer)))) and op.start > read.end for node in nodes):
+        if any((op := last.get((node, hashable(newer)))) and op.start > read.end for node in nodes):
             continue
         if (why := lost_or_stale(explain(at), ops)).anomaly == LOST_WRITE:
             return why
         tried.add(old)
-        if len(tried) == _SUSPECTS:
+        if len(tried) == _MAX_CANDIDATES:
             break
     return None
 
@@ -97,10 +99,10 @@ def late_writes(ops: Sequence[Op]) -> tuple[str, str]:
     A read may find the value of an unanswered write after a later write was acknowledged. Either the first write took
     effect late, or the second was lost. The reason is empty if any other operation shows an acknowledged write.
     """
-    unanswered = {plain(op.value): op for op in ops if op.outcome == UNKNOWN and op.op == "write"}
+    unanswered = {hashable(op.value): op for op in ops if op.outcome == UNKNOWN and op.op == "write"}
     if not unanswered:
         return "", ""
-    reads = [op for op in ops if op.op == "read" and op.outcome == OK and plain(op.result) in unanswered]
+    reads = [op for op in ops if op.op == "read" and op.outcome == OK and hashable(op.result) in unanswered]
     if not reads:
         return "", ""
     changes = [op for op in ops if op.op != "read" and _stored(op) is not _NOTHING]
@@ -109,7 +111,7 @@ def late_writes(ops: Sequence[Op]) -> tuple[str, str]:
     late = {
         id(op)
         for op in reads
-        if sources[value := plain(op.result)] == 1 and unanswered[value].start < replaced.before(op.start)
+        if sources[value := hashable(op.result)] == 1 and unanswered[value].start < replaced.before(op.start)
     }
     tested = any(
         op.outcome == OK and op.op != "write" and id(op) not in late and replaced.before(op.start) > -math.inf
@@ -120,11 +122,11 @@ def late_writes(ops: Sequence[Op]) -> tuple[str, str]:
         if late and not tested
         else ""
     )
-    return reason, excused("reads that are right only if an unanswered write took effect late", len(late))
+    return reason, excused("reads that are correct only if an unanswered write took effect late", len(late))
 
 
 class Overwrites:
-    """The acknowledged changes of a register, by the times of their answers."""
+    """The acknowledged changes of a register, ordered by the time of their responses."""
 
     def __init__(self, changes: Iterable[Op]) -> None:
         ordered = sorted(changes, key=attrgetter("end"))
@@ -152,11 +154,11 @@ def _found(op: Op) -> Hashable:
     if op.outcome != OK or op.op == "write":
         return _NOTHING
     if op.op == "read":
-        return plain(op.result)
-    return plain(op.value[0]) if op.result is True else _NOTHING
+        return hashable(op.result)
+    return hashable(op.value[0]) if op.result is True else _NOTHING
 
 
 def _stored(op: Op) -> Hashable:
     if op.outcome == FAIL or op.op == "read" or op.result is False:
         return _NOTHING
-    return plain(op.value if op.op == "write" else op.value[1])
+    return hashable(op.value if op.op == "write" else op.value[1])

@@ -1,8 +1,8 @@
-"""One operation of a client, as it is saved in histories and read by checkers.
+"""A client operation, as histories store it and checkers read it.
 
-Times are seconds since the run began, by the controller's monotonic clock. `start` is taken before the request is sent,
-and `end` after the answer has arrived: an operation takes effect between them. A refused operation (`fail`) never takes
-effect. One with unknown outcome (`unknown`) has no end.
+Times are seconds since the start of the run, on the controller's monotonic clock. `start` is taken before the request
+is sent and `end` after the response has arrived, so an operation takes effect between the two. A refused operation
+(`fail`) never takes effect. An operation with an unknown outcome (`unknown`) has no end.
 """
 
 from __future__ import annotations
@@ -27,41 +27,55 @@ INVOKED = "invoke"
 """The `what` of an operation's line in a history."""
 _NUMBERS = frozenset((int, float))
 _AMBIGUOUS = re.compile(r"-?\d+(\.\d+)?|True|False|None|true|false|null|\s.*|.*\s|")
-"""Texts that look like another value unless they are in quotes."""
+"""Strings that look like another value unless they are quoted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Op:
-    """One operation: `value` is the argument, `result` the answer; both are plain JSON values, or None."""
+    """One operation of a client, with its argument, its result and its timing.
+
+    Example:
+        >>> Op("db/0", "db", "write", "x", 17, None, start=0.1, end=0.2).ok
+        True
+
+    Args:
+        client: The client's name. A client runs one operation at a time, and its name is retired after an `unknown`
+            outcome.
+        node: The node that the client runs on or sends its requests to.
+        op: The kind of operation, such as `read` or `write`.
+        key: The register, lock, set or queue that it applies to.
+        value: The argument: a JSON value or None.
+        result: The result: a JSON value or None.
+        start: When the request was sent, in seconds since the start of the run.
+        end: When the response arrived, in seconds; infinite if the outcome is unknown.
+        outcome: `ok`, `fail` (it had no effect) or `unknown`.
+        error: A human-readable reason for a failure.
+    """
 
     client: str
-    """The client's name. A client does one operation at a time; its name is not used again after an `unknown`."""
     node: str
-    """The node that the client runs beside or sends requests to."""
     op: str
     key: str
     value: Any
     result: Any
     start: float
     end: float
-    """Infinite when the outcome is unknown."""
     outcome: str = OK
     error: str = ""
-    """The reason of a failure, for people."""
 
     @property
     def ok(self) -> bool:
         return self.outcome == OK
 
     def __str__(self) -> str:
-        asked = self.op if self.value is None else f"{self.op} {short(self.value)}"
-        said = {
+        request = self.op if self.value is None else f"{self.op} {short(self.value)}"
+        responses = {
             OK: short(self.result) if self.result is not None else "done",
             FAIL: f"refused ({self.error})",
         }
-        answer = said.get(self.outcome, f"no answer ({self.error})")
+        response = responses.get(self.outcome, f"no response ({self.error})")
         when = f"{self.start:.4f} to {self.end:.4f} s" if self.end < math.inf else f"from {self.start:.4f} s"
-        return f"{asked} of {self.key} by {self.client}: {answer} ({when})"
+        return f"{request} of {self.key} by {self.client}: {response} ({when})"
 
     def to_record(self) -> dict[str, Any]:
         """Return a record for the history; an infinite end is null."""
@@ -81,10 +95,14 @@ class Op:
 
     @classmethod
     def from_record(cls, record: Mapping[str, Any]) -> Op:
-        """Read a record; raises KeyError when a field is missing, ValueError when a value is impossible.
+        """Build an operation from a history record.
 
-        It is fast, a million records in seconds: it sets fields without the `__init__` of the frozen class, and keeps
-        repeated texts only once.
+        This handles a million records in seconds: it bypasses the `__init__` of the frozen class and interns repeated
+        strings.
+
+        Raises:
+            KeyError: A field is missing.
+            ValueError: A field has an invalid value.
         """
         one, get = _new(cls), record.get
         start, end, outcome = record["start"], record["end"], record["outcome"]
@@ -97,18 +115,18 @@ class Op:
             _key(one, intern(record["key"]))
             _outcome(one, intern(outcome))
         except TypeError:
-            raise ValueError("client, node, op, key and outcome are text") from None
+            raise ValueError("client, node, op, key and outcome must be strings") from None
         _value(one, get("value"))
         _result(one, get("result"))
         _start(one, start)
         _end(one, end)
         _error(one, get("error", ""))
         if outcome not in OUTCOMES:
-            raise ValueError(f"an outcome is one of {', '.join(OUTCOMES)}, not {outcome}")
+            raise ValueError(f"the outcome must be one of {', '.join(OUTCOMES)}, not {outcome}")
         if type(start) not in _NUMBERS or type(end) not in _NUMBERS or (end == math.inf and outcome == OK):
-            raise ValueError("start and end are numbers, and a successful operation has an end")
+            raise ValueError("start and end must be numbers, and a successful operation must have an end")
         if not -math.inf < start < math.inf or not -math.inf < end:
-            raise ValueError("start and end are finite times")
+            raise ValueError("start and end must be finite")
         return one
 
 
@@ -119,57 +137,59 @@ _client, _node, _op, _key, _value, _result, _start, _end, _outcome, _error = (
 
 
 @contextmanager
-def without_collector() -> Iterator[None]:
-    """Stop the garbage collector in the block: it would scan all operations again and again, and none is garbage."""
-    collects = gc.isenabled()
+def gc_paused() -> Iterator[None]:
+    """Pause the garbage collector, which would otherwise scan all operations repeatedly without freeing any."""
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        if collects:
+        if was_enabled:
             gc.enable()
 
 
 def short(value: Any) -> str:
-    """Return a printable form of a value, of at most 40 characters, in which different values look different.
+    """Format a value in at most 40 printable characters, keeping different values distinguishable.
 
-    A longer one keeps its beginning and gets a hash of the whole: `node1/register/0.0.17:xxxxxxxxxx…#3fa2c1`.
+    A longer value is truncated and gets a hash of the whole: `node1/register/0.0.17:xxxxxxxxxx…#3fa2c1`.
     """
     bare = isinstance(value, str) and value.isprintable() and not _AMBIGUOUS.fullmatch(value)
     return shortened(value if bare else json.dumps(value) if isinstance(value, bool) else repr(value))
 
 
 def shortened(text: str) -> str:
-    """Return a text of up to 40 characters as it is, and of a longer one the first 32 and a hash."""
+    """Return a string of up to 40 characters unchanged; truncate a longer one to 32 and append a hash."""
     if len(text) <= 40:
         return text
     return f"{text[:32]}…#{zlib.crc32(text.encode('utf-8', 'surrogatepass')) >> 8:06x}"
 
 
-def said(op: Op) -> str:
+def describe(op: Op) -> str:
     """Describe an operation for an explanation."""
     when = times(op)
     if op.op in ("read", "dequeue"):
-        found = "found nothing" if op.result is None else f"gave {short(op.result)}"
+        found = "found nothing" if op.result is None else f"returned {short(op.result)}"
         return f"the {op.op} by {op.client} that {found} {when}"
     if op.op == "txn":
         return f"the {'aborted ' * (op.outcome == FAIL)}transaction by {op.client} {when}"
     if op.op == "balances":
-        return f"the read by {op.client} that gave {tail(op.result, 10)} {when}"
+        return f"the read by {op.client} that returned {tail(op.result, 10)} {when}"
     if op.op == "list":
-        return f"the list of {len(op.result)} by {op.client} {when}"
-    what, but = short(op.value), ", refused" if op.outcome == FAIL else ""
+        return f"the list of {len(op.result)} read by {op.client} {when}"
+    what, detail = short(op.value), ", refused" if op.outcome == FAIL else ""
     if op.op == "cas":
         what = " for ".join(map(short, op.value))
-        but = ", which found another value" if op.outcome == OK and op.result is not True else but
+        detail = ", which found another value" if op.outcome == OK and op.result is not True else detail
     noun = {"add": "addition", "remove": "removal", "cas": "swap"}.get(op.op, op.op)
-    return f"the {noun} of {what} by {op.client} {when}{but}"
+    return f"the {noun} of {what} by {op.client} {when}{detail}"
 
 
 def times(op: Op) -> str:
     """Return the start and the end of an operation, in parentheses."""
     return (
-        f"({op.start:.4f} to {op.end:.4f} s)" if op.end < math.inf else f"(from {op.start:.4f} s, no answer)"
+        f"({op.start:.4f} to {op.end:.4f} s)"
+        if op.end < math.inf
+        else f"(from {op.start:.4f} s, no response)"
     )
 
 
@@ -178,8 +198,8 @@ def tail(values: Sequence[Any], most: int = 3) -> str:
     return f"[{', '.join(['…'] * (len(values) > most) + [short(value) for value in values[-most:]])}]"
 
 
-def in_words(op: str, value: Any, result: Any) -> str:
-    """Describe a transaction, a transfer or a read of balances, which a short value cannot show. Else empty."""
+def describe_compound(op: str, value: Any, result: Any) -> str:
+    """Describe a transaction, a transfer or a read of balances. Returns an empty string for other operations."""
     if op == "transfer":
         moved = f"{short(value['amount'])} from account {short(value['from'])} to {short(value['to'])}"
         return f"{'cannot transfer' if result is False else 'transfers'} {moved}"
@@ -194,27 +214,27 @@ def in_words(op: str, value: Any, result: Any) -> str:
     )
 
 
-def plain(value: Any) -> Hashable:
+def hashable(value: Any) -> Hashable:
     """Return a hashable form of a JSON value in which 1, true and 1.0 differ."""
     if value is None or type(value) is str or type(value) is int:
         return value
     return (type(value).__name__, json.dumps(value, sort_keys=True))
 
 
-def backwards(ops: Iterable[Op]) -> str:
-    """Return why these operations cannot be judged if one of them ended before it began; else empty."""
+def invalid_times(ops: Iterable[Op]) -> str:
+    """Return an error message if an operation ended before it began, otherwise an empty string."""
     wrong = next((op for op in ops if not op.start <= op.end), None)
-    return "" if wrong is None else f"{wrong} ended before it began: its times are unusable"
+    return "" if wrong is None else f"{wrong} ended before it began, so its timestamps are unusable"
 
 
 def concurrent(ops: Iterable[Op]) -> bool:
-    """Return whether two of the answered operations ran at the same time."""
+    """Return whether any two operations with a known outcome overlapped in time."""
     spans = sorted((op.start, op.end) for op in ops if op.outcome != UNKNOWN)
     return any(second[0] < first[1] for first, second in pairwise(spans))
 
 
 def by_client(ops: Iterable[Op]) -> Iterable[list[Op]]:
-    """Return the operations of each client, in the order of time."""
+    """Return each client's operations in chronological order."""
     found: dict[str, list[Op]] = defaultdict(list)
     for op in ops:
         found[op.client].append(op)
@@ -222,13 +242,13 @@ def by_client(ops: Iterable[Op]) -> Iterable[list[Op]]:
 
 
 def by_value(ops: Iterable[Op]) -> dict[Hashable, Op] | None:
-    """Return the operations by their `plain` values; None if two of them may have stored the same value.
+    """Index the operations by their `hashable` values. Returns None if two of them may have stored the same value.
 
-    A refused operation may be repeated. Then the result has the attempt that was not refused.
+    A refused operation may be retried; the index then holds the attempt that was not refused.
     """
     found: dict[Hashable, Op] = {}
     for op in ops:
-        other = found.setdefault(value := plain(op.value), op)
+        other = found.setdefault(value := hashable(op.value), op)
         if other is not op and op.outcome != FAIL:
             if other.outcome != FAIL:
                 return None
@@ -236,10 +256,10 @@ def by_value(ops: Iterable[Op]) -> dict[Hashable, Op] | None:
     return found
 
 
-def by_key(ops: Iterable[Op], known: Sequence[str]) -> dict[str, list[Op]]:
-    """Group the operations of the `known` kinds by key, in their order."""
+def by_key(ops: Iterable[Op], kinds: Sequence[str]) -> dict[str, list[Op]]:
+    """Group the operations of the given kinds by key, preserving their order."""
     found: dict[str, list[Op]] = defaultdict(list)
     for op in ops:
-        if op.op in known:
+        if op.op in kinds:
             found[op.key].append(op)
     return dict(found)

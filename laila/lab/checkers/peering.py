@@ -1,8 +1,8 @@
-"""Both ends of a link agree: when A lists B, B lists A, except for a short time after a change.
+"""Symmetric peering: when A lists B, B lists A, except briefly after a change.
 
-`peers` has in `result` the names of the peers that the node sees as up. Every node is asked again and again. Two equal
-answers in a row count for the whole time between them, unless that time is long or a request failed in between. At the
-end (operations with the key `closing`) every node must list every other one.
+The `result` of `peers` holds the names of the peers that the node considers up. Every node is polled repeatedly. Two
+equal responses in a row cover the whole time between them, unless that time is long or a request failed in between. At
+the end (operations with the key `closing`), every node must list all others.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused
 CHECK = "symmetric peering"
 CHECK_END = "all links up"
 ONE_SIDED = "one node lists another that does not list it"
-DOWN = "a link that is not up in the end"
+DOWN = "a link that is down at the end"
 DURING, CLOSING = "during", "closing"
 """Keys of the operations."""
 
 
 @dataclass(frozen=True, slots=True)
-class TrueSpan:
-    """Successive equal answers of one node about another node: from the end of `first` to the start of `last`."""
+class StableSpan:
+    """Consecutive equal responses of one node about another, from the end of `first` to the start of `last`."""
 
     up: bool
     first: Op
@@ -32,35 +32,37 @@ class TrueSpan:
 
 
 def judge(ops: Iterable[Op], grace: float) -> list[Judgement]:
-    """Judge all links during the run, and at its end; `grace` is for how many seconds the two ends may differ."""
-    asked = sorted((op for op in ops if op.op == "peers"), key=lambda op: op.start)
-    nodes = sorted({op.node for op in asked})
-    return [_during(asked, nodes, grace), _in_the_end([op for op in asked if op.key == CLOSING], nodes)]
+    """Judge all links during the run, and at its end; the two ends may disagree for `grace` seconds."""
+    polls = sorted((op for op in ops if op.op == "peers"), key=lambda op: op.start)
+    nodes = sorted({op.node for op in polls})
+    return [_during(polls, nodes, grace), _at_end([op for op in polls if op.key == CLOSING], nodes)]
 
 
-def _during(asked: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgement:
-    count = sum(op.outcome == OK for op in asked)
+def _during(polls: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgement:
+    count = sum(op.outcome == OK for op in polls)
     if len(nodes) < 2:
         reason = f"{len(nodes)} nodes were asked for their peers, and a link has two ends"
         return conclude(CHECK, "links", count, reason=reason)
-    by_node = {node: [op for op in asked if op.node == node] for node in nodes}
-    answers = {node: [op for op in by_node[node] if op.outcome == OK] for node in nodes}
+    by_node = {node: [op for op in polls if op.node == node] for node in nodes}
+    responses = {node: [op for op in by_node[node] if op.outcome == OK] for node in nodes}
     found: list[Explanation] = []
     shared = dict.fromkeys(itertools.combinations(nodes, 2), 0.0)
     hidden, unproven = 0, []
     for one, other in shared:
-        ends = [*_runs(by_node[one], other, grace)], [*_runs(by_node[other], one, grace)]
-        for here, there, since, until in _together(*ends):
+        ends = [*_stable_spans(by_node[one], other, grace)], [*_stable_spans(by_node[other], one, grace)]
+        for here, there, since, until in _overlaps(*ends):
             shared[one, other] += until - since
             if here.up != there.up and until - since > grace:
                 found.append(_one_sided(here, there, since, until, grace))
-        spans = [*_together(*([*_runs(answers[a], b, grace)] for a, b in ((one, other), (other, one))))]
+        spans = [
+            *_overlaps(*([*_stable_spans(responses[a], b, grace)] for a, b in ((one, other), (other, one))))
+        ]
         if gaps := sum(here.up != there.up and until - since > grace for here, there, since, until in spans):
             hidden += gaps
             if sum(until - since for here, there, since, until in spans if here.up == there.up) <= grace:
                 unproven.append(f"{one} and {other} disagreed nearly whenever both answered")
     few = [
-        f"the two ends of {one} and {other} were seen together for {seconds:.1f} s, and may differ for {grace:g} s"
+        f"the two ends of {one} and {other} were observed for only {seconds:.1f} s, and may disagree for {grace:g} s"
         for (one, other), seconds in shared.items()
         if seconds <= grace
     ]
@@ -68,8 +70,8 @@ def _during(asked: Sequence[Op], nodes: Sequence[str], grace: float) -> Judgemen
     return conclude(CHECK, "links", count, found, next(iter(few + unproven), ""), excuses=excuses)
 
 
-def _in_the_end(asked: Sequence[Op], nodes: Sequence[str]) -> Judgement:
-    last = {op.node: op for op in asked if op.outcome == OK}
+def _at_end(polls: Sequence[Op], nodes: Sequence[str]) -> Judgement:
+    last = {op.node: op for op in polls if op.outcome == OK}
     silent = [node for node in nodes if node not in last]
     if len(nodes) < 2 or silent:
         few = f"{len(nodes)} nodes were asked for their peers, and a link has two ends"
@@ -84,22 +86,24 @@ def _in_the_end(asked: Sequence[Op], nodes: Sequence[str]) -> Judgement:
     return conclude(CHECK_END, "links", len(last), found)
 
 
-def _runs(asked: Sequence[Op], other: str, longest: float) -> Iterator[TrueSpan]:
+def _stable_spans(polls: Sequence[Op], other: str, longest: float) -> Iterator[StableSpan]:
     """Return the spans of equal answers about `other`. A failure, or a gap of over `longest` seconds, ends a span."""
-    span: TrueSpan | None = None
-    for op in asked:
+    span: StableSpan | None = None
+    for op in polls:
         up = op.outcome == OK and other in op.result
         same = span is not None and op.outcome == OK and up == span.up and op.end - span.last.start <= longest
         if span is not None and not same:
             yield span
-        span = None if op.outcome != OK else TrueSpan(up, span.first if span is not None and same else op, op)
+        span = (
+            None if op.outcome != OK else StableSpan(up, span.first if span is not None and same else op, op)
+        )
     if span is not None:
         yield span
 
 
-def _together(
-    one: list[TrueSpan], other: list[TrueSpan]
-) -> Iterator[tuple[TrueSpan, TrueSpan, float, float]]:
+def _overlaps(
+    one: list[StableSpan], other: list[StableSpan]
+) -> Iterator[tuple[StableSpan, StableSpan, float, float]]:
     """Return the pairs of spans of the two ends that overlap in time, and since and until when they do."""
     here = there = 0
     while here < len(one) and there < len(other):
@@ -113,11 +117,11 @@ def _together(
             there += 1
 
 
-def _one_sided(here: TrueSpan, there: TrueSpan, since: float, until: float, grace: float) -> Explanation:
+def _one_sided(here: StableSpan, there: StableSpan, since: float, until: float, grace: float) -> Explanation:
     up, down = (here, there) if here.up else (there, here)
     one, other = up.first.node, down.first.node
     text = (
         f"{one} listed {other} from {since:.2f} to {until:.2f} s, and {other} did not list {one}: "
-        f"{until - since:.1f} s, of {grace:g} s that are allowed"
+        f"{until - since:.1f} s, where {grace:g} s are allowed"
     )
     return Explanation.of(ONE_SIDED, text, (up.first, up.last, down.first, down.last), down.last)

@@ -1,6 +1,6 @@
 """Session guarantees: a client never reads an older value than before, and it reads its own writes.
 
-Each key has one writer, which writes increasing whole numbers. A write with unknown outcome may take effect at any
+Each key has one writer, which writes increasing integers. A write with unknown outcome may take effect at any
 later time and overwrite greater numbers. But it takes effect once, and before the first read of its number ends: all
 clients must see the writes in one order.
 """
@@ -15,13 +15,13 @@ from collections.abc import Iterable, Sequence
 from laila.lab.checkers import cycles
 from laila.lab.checkers.atomic import impossible
 from laila.lab.checkers.missed_writes import later_loss, lost_or_stale
-from laila.lab.checkers.operations import FAIL, OK, Op, backwards, by_client, said
+from laila.lab.checkers.operations import FAIL, OK, Op, by_client, describe, invalid_times
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, judge_each
 
 CHECK = "session guarantees"
 BACKWARDS = "a client read an older value than before"
 OWN = "a client did not read what it had written"
-NO_NUMBER = "a value that is no number of the writer"
+NOT_A_COUNTER = "a value that is not one of the writer's numbers"
 NO_ORDER = "reads that no order of the writes allows"
 NOTHING = 0
 """The number of a read that found nothing."""
@@ -42,20 +42,20 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     numbers = [op.value for op in written]
     count = len(numbers) + len(reads)
     if not all(map(_is_number, numbers)) or any(map(operator.ge, numbers, numbers[1:])):
-        reason = "the writer did not write greater and greater numbers, so their order is not known"
+        reason = "the writer did not write increasing numbers, so their order is unknown"
         return conclude(CHECK, key, count, reason=reason)
-    if reason := backwards([*written, *reads]):
+    if reason := invalid_times([*written, *reads]):
         return conclude(CHECK, key, count, reason=reason)
     writes: dict[object, Op] = {op.value: op for op in written}
     found: list[Explanation] = []
     steps: list[Step] = []
     for own in by_client(op for op in ops if op.outcome == OK):
-        faults, allowed = _of_client(own, writes)
-        found += faults
+        violations, allowed = _of_client(own, writes)
+        found += violations
         steps += allowed
     late = {id(read) for before, read in steps if _number(read) < _number(before)}
     if late:  # else the order of the numbers is a valid one
-        found += _WriteOrder(written, reads, steps).faults()
+        found += _WriteOrder(written, reads, steps).violations()
     if found:
         first, *rest = sorted(found, key=lambda why: why.offender.end)
         first = lost_or_stale(first, ops) if first.kind in (BACKWARDS, OWN) else first
@@ -69,19 +69,19 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
         reason = "every read that could be compared went back to an unanswered write"
     elif any(op.outcome != FAIL for op in written) and all(op.result is None for op in reads):
         reason = "no read found a value, so the store may keep nothing"
-    excuses = excused("reads that are right only if an unanswered write took effect late", len(late))
+    excuses = excused("reads that are correct only if an unanswered write took effect late", len(late))
     return conclude(CHECK, key, count, reason=reason, excuses=excuses)
 
 
 def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explanation], list[Step]]:
-    """Return the faults in the reads of one client, and the steps that are no fault by themselves."""
+    """Return the violations in one client's reads, and the steps that are not violations by themselves."""
     found: list[Explanation] = []
     before: dict[str, Op] = {}
     """The last read and the last write."""
     steps: list[Step] = []
     for op in own:
         if op.op == "read":
-            if (why := _nobodys(op, writes)) is not None:
+            if (why := _without_write(op, writes)) is not None:
                 found.append(why)
                 continue
             value = _number(op)
@@ -90,7 +90,7 @@ def _of_client(own: Sequence[Op], writes: dict[object, Op]) -> tuple[list[Explan
                 if value < _number(last) and not unanswered:
                     mine = (OWN, ", by the same client, was acknowledged")
                     kind, how = mine if last.op == "write" else (BACKWARDS, " by the same client")
-                    text = f"{said(op)} began after {said(last)}{how}"
+                    text = f"{describe(op)} began after {describe(last)}{how}"
                     found.append(Explanation(kind, text, (last, op), op))
                 else:
                     steps.append((last, op))
@@ -110,7 +110,7 @@ class _WriteOrder:
         self.reads = [op for op in reads if _is_number(op.result) and op.result in self.nodes]
         self.steps = [(a, b) for a, b in steps if NOTHING != _number(a) != _number(b)]
 
-    def faults(self) -> list[Explanation]:
+    def violations(self) -> list[Explanation]:
         """Explain the first read with which no order fits any more."""
         if not self._cycle(math.inf):
             return []
@@ -119,11 +119,11 @@ class _WriteOrder:
         cycle = self._cycle(until)
         edges = set(zip(cycle, [*cycle[1:], cycle[0]], strict=True))
         steps = {self._edge(step): step for step in self.steps if step[1].end <= until}
-        told = sorted((steps[edge] for edge in edges & steps.keys()), key=lambda step: step[1].end)[-2:]
-        offender = told[-1][1]
-        text = "; ".join(f"{said(read)} followed {said(before)}" for before, read in told)
-        text += ". A write without an answer takes effect only once, before it is first read"
-        return [Explanation.of(NO_ORDER, text, (op for step in told for op in step), offender)]
+        listed = sorted((steps[edge] for edge in edges & steps.keys()), key=lambda step: step[1].end)[-2:]
+        offender = listed[-1][1]
+        text = "; ".join(f"{describe(read)} followed {describe(before)}" for before, read in listed)
+        text += ". An unanswered write takes effect only once, before it is first read"
+        return [Explanation.of(NO_ORDER, text, (op for step in listed for op in step), offender)]
 
     def _edge(self, step: Step) -> tuple[int, int]:
         return self.nodes[_number(step[0])], self.nodes[_number(step[1])]
@@ -145,12 +145,12 @@ class _WriteOrder:
         return [] if component is None else cycles.short_cycle(graph, component)
 
 
-def _nobodys(read: Op, writes: dict[object, Op]) -> Explanation | None:
-    """Return a fault when no write can have caused this value at that time."""
+def _without_write(read: Op, writes: dict[object, Op]) -> Explanation | None:
+    """Return a violation if no write can have caused this value at that time."""
     if read.result is None:
         return None
     if not _is_number(read.result):
-        return Explanation(NO_NUMBER, said(read), (read,), read)
+        return Explanation(NOT_A_COUNTER, describe(read), (read,), read)
     return impossible(read, writes.get(read.result))
 
 

@@ -17,7 +17,7 @@ from collections.abc import Collection, Hashable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from laila.lab.checkers.operations import FAIL, OK, Op, backwards, by_value, plain, said, short
+from laila.lab.checkers.operations import FAIL, OK, Op, by_value, describe, hashable, invalid_times, short
 from laila.lab.checkers.verdict import (
     LOST_WRITE,
     STALE_READ,
@@ -29,14 +29,14 @@ from laila.lab.checkers.verdict import (
 )
 
 CHECK = "set"
-LOST = "an acknowledged element is not there"
-GONE = "an element that was there is gone"
+LOST = "an acknowledged element is missing"
+GONE = "an element that was listed has disappeared"
 PHANTOM = "an element that no client added"
-EARLY = "an element before its addition was begun"
+EARLY = "an element listed before its addition began"
 REFUSED = "an element whose addition was refused"
 DOUBLE = "an element that is listed twice"
-RISEN = "an element whose removal was acknowledged"
-RETURNED = "an element that was gone is back"
+RESURRECTED = "an element whose removal was acknowledged"
+RETURNED = "a removed element has reappeared"
 
 
 def judge_all(ops: Iterable[Op], noun: str = "element") -> list[Judgement]:
@@ -50,20 +50,22 @@ def judge(ops: Sequence[Op], key: str, noun: str = "element") -> Judgement:
     lists = sorted((op for op in ops if op.op == "list" and op.outcome == OK), key=lambda op: op.start)
     count = len(adds) + len(lists)
     removals = [op for op in ops if op.op == "remove" and op.outcome != FAIL]
-    if reason := backwards([*adds, *removals, *lists]):
+    if reason := invalid_times([*adds, *removals, *lists]):
         return conclude(CHECK, key, count, reason=reason)
     if (added := by_value(adds)) is None:
-        twice = Counter(plain(op.value) for op in adds if op.outcome != FAIL).most_common(1)[0][0]
-        reason = f"{twice} was added more than once, so it cannot be known which addition is seen"
+        twice = Counter(hashable(op.value) for op in adds if op.outcome != FAIL).most_common(1)[0][0]
+        reason = f"{twice} was added more than once, so a list cannot be matched to an addition"
         return conclude(CHECK, key, count, reason=reason)
     listings = _Listings(added, removals, lists, noun)
-    faults = listings.faults()
-    loss = next((why for why in faults if why.anomaly == LOST_WRITE), None)
-    reason = _vacuous(adds, lists, noun)
-    if (absent := listings.excused()) and not reason and not listings.shown[-1]:
+    violations = listings.violations()
+    loss = next((why for why in violations if why.anomaly == LOST_WRITE), None)
+    reason = _why_vacuous(adds, lists, noun)
+    if (absent := listings.excused()) and not reason and not listings.contents[-1]:
         reason = f"the last list is empty, so the set may have lost every {noun}"
     excuses = excused(f"missing {noun}s that unanswered removals may have taken", absent)
-    return conclude(CHECK, key, count, faults, reason, count=len(listings.wrong), loss=loss, excuses=excuses)
+    return conclude(
+        CHECK, key, count, violations, reason, count=len(listings.wrong), loss=loss, excuses=excuses
+    )
 
 
 class _Listings:
@@ -73,66 +75,68 @@ class _Listings:
         self, added: dict[Hashable, Op], removals: Sequence[Op], lists: Sequence[Op], noun: str
     ) -> None:
         self.added, self.lists, self.noun = added, lists, noun
-        self.shown = [dict.fromkeys(plain(one) for one in op.result) for op in lists]
+        self.contents = [dict.fromkeys(hashable(one) for one in op.result) for op in lists]
         self.wrong: set[Hashable] = set()
         """The elements that a list has or lacks wrongly."""
         self.first: dict[Hashable, Op] = {}
         """For each element, the list with it that ended first."""
-        for op, shown in sorted(zip(lists, self.shown, strict=True), key=lambda pair: pair[0].end):
-            self.first |= dict.fromkeys(shown.keys() - self.first.keys(), op)
+        for op, contents in sorted(zip(lists, self.contents, strict=True), key=lambda pair: pair[0].end):
+            self.first |= dict.fromkeys(contents.keys() - self.first.keys(), op)
         self.removed: dict[Hashable, list[Op]] = defaultdict(list)
         """For each element, the removals that may have come after its addition, in the order of their starts."""
         self.gone: dict[Hashable, Op] = {}
         """Of the removals and lists which show that an element was there and is gone, the one that ended first."""
         for op in sorted(removals, key=lambda op: op.start):
-            if (add := added.get(element := plain(op.value))) and add.start <= op.end:
+            if (add := added.get(element := hashable(op.value))) and add.start <= op.end:
                 self.removed[element].append(op)
                 if op.ok and min(add.end, self.first.get(element, add).end) < op.start:
                     _keep_first(self.gone, element, op)
         self.last_seen: dict[Hashable, float] = {}
         """For each element with a removal, the latest start of a list with it."""
-        for op, shown in zip(lists, self.shown, strict=True):
-            self.last_seen |= dict.fromkeys(shown.keys() & self.removed.keys(), op.start)
+        for op, contents in zip(lists, self.contents, strict=True):
+            self.last_seen |= dict.fromkeys(contents.keys() & self.removed.keys(), op.start)
 
     def excused(self) -> int:
         """Return the number of elements that are gone, although none of their removals was acknowledged."""
         return sum(not any(op.ok for op in self.removed[element]) for element in self.gone)
 
-    def faults(self) -> list[Explanation]:
-        """Return the first fault of each list with an element too many, and of the first lists that lack one."""
+    def violations(self) -> list[Explanation]:
+        """Return the first violation of each list with an unexpected element, and of the first lists that lack one."""
         missing = self._missing()  # first, because it completes `gone`
-        strange = [self._strange(op, shown) for op, shown in zip(self.lists, self.shown, strict=True)]
-        return [why for why in (*strange, *missing) if why is not None]
+        unexpected = [
+            self._unexpected(op, contents) for op, contents in zip(self.lists, self.contents, strict=True)
+        ]
+        return [why for why in (*unexpected, *missing) if why is not None]
 
-    def _strange(self, op: Op, shown: dict[Hashable, None]) -> Explanation | None:
+    def _unexpected(self, op: Op, contents: dict[Hashable, None]) -> Explanation | None:
         """Explain the first element that the list must not have."""
-        told: list[Explanation] = []
+        listed: list[Explanation] = []
 
-        def tell(kind: str, element: Hashable, but: str, *others: Op) -> None:
+        def report(kind: str, element: Hashable, detail: str, *others: Op) -> None:
             self.wrong.add(element)
-            if not told:
-                text = f"{said(op)} has {self.noun} {short(element)}, {but}"
-                told.append(Explanation.of(kind, text, (op, *others), op))
+            if not listed:
+                text = f"{describe(op)} has {self.noun} {short(element)}, {detail}"
+                listed.append(Explanation.of(kind, text, (op, *others), op))
 
-        for element in shown:
+        for element in contents:
             add = self.added.get(element)
             if add is None:
-                tell(PHANTOM, element, "which no client added")
+                report(PHANTOM, element, "which no client added")
             elif add.outcome == FAIL:
-                tell(REFUSED, element, f"though {said(add)}", add)
+                report(REFUSED, element, f"despite {describe(add)}", add)
             elif add.start > op.end:
-                tell(EARLY, element, f"and was over before {said(add)} was begun", add)
+                report(EARLY, element, f"and ended before {describe(add)} began", add)
             elif (gone := self.gone.get(element)) and gone.end < op.start:
                 if gone.op == "remove":
-                    tell(RISEN, element, f"and began after {said(gone)} was acknowledged", gone)
+                    report(RESURRECTED, element, f"and began after {describe(gone)} was acknowledged", gone)
                 else:
-                    but = f"and began after {said(gone)} had shown the effect of its removal"
-                    tell(RETURNED, element, but, gone, self.removed[element][0])
-        if len(shown) < len(op.result):
-            for element, times in Counter(plain(one) for one in op.result).items():
+                    detail = f"and began after {describe(gone)} had shown the effect of its removal"
+                    report(RETURNED, element, detail, gone, self.removed[element][0])
+        if len(contents) < len(op.result):
+            for element, times in Counter(hashable(one) for one in op.result).items():
                 if times > 1:
-                    tell(DOUBLE, element, f"{times} times")
-        return told[0] if told else None
+                    report(DOUBLE, element, f"{times} times")
+        return listed[0] if listed else None
 
     def _missing(self) -> list[Explanation]:
         """Explain the first list that lacks an element which was acknowledged, or listed, before the list began.
@@ -142,14 +146,14 @@ class _Listings:
         due = [(op.end, one) for one, op in self.first.items() if one in self.added]
         due += [(add.end, one) for one, add in self.added.items() if add.outcome == OK]
         due.sort(key=lambda pair: pair[0])
-        there: set[Hashable] = set()
+        required: set[Hashable] = set()
         missed: dict[Hashable, Op] = {}  # the list without the element that ended first
-        turn = 0
-        for op, shown in zip(self.lists, self.shown, strict=True):
-            while turn < len(due) and due[turn][0] < op.start:
-                there.add(due[turn][1])
-                turn += 1
-            for one in there - shown.keys():
+        index = 0
+        for op, contents in zip(self.lists, self.contents, strict=True):
+            while index < len(due) and due[index][0] < op.start:
+                required.add(due[index][1])
+                index += 1
+            for one in required - contents.keys():
                 if one not in self.removed or self.removed[one][0].start > op.end:
                     _keep_first(missed, one, op)
                 elif one not in self.gone or op.end < self.gone[one].end:
@@ -177,17 +181,25 @@ class _Listings:
         acknowledged = [one for one in lacking if self.added[one].ok and self.added[one].end < op.start]
         element = (acknowledged or lacking)[0]
         add, known = self.added[element], bool(acknowledged)
-        before, was = (add, "was acknowledged") if known else (self.first[element], "had ended, which has it")
-        text = f"{said(op)} lacks {self.noun} {short(element)}, and it began after {said(before)} {was}"
+        before, was = (
+            (add, "was acknowledged") if known else (self.first[element], "had ended, which contains it")
+        )
+        text = (
+            f"{describe(op)} lacks {self.noun} {short(element)}, and it began after {describe(before)} {was}"
+        )
         why = Explanation.of(LOST if known else GONE, text, (op, before), op)
-        last = {op.node: (op, shown) for op, shown in zip(self.lists, self.shown, strict=True)}
+        last = {op.node: (op, contents) for op, contents in zip(self.lists, self.contents, strict=True)}
         # a node that listed nothing after the offender began, perhaps because it is down, shows nothing
-        final = [shown for op, shown in last.values() if op.start >= why.offender.start]
-        lost = [one for one in missed if one not in self.removed and not any(one in shown for shown in final)]
+        final = [contents for op, contents in last.values() if op.start >= why.offender.start]
+        lost = [
+            one
+            for one in missed
+            if one not in self.removed and not any(one in contents for contents in final)
+        ]
         if element in lost:
-            anomaly, evidence = LOST_WRITE, "no node has it in the end"
-        elif any(element in shown for shown in final):
-            anomaly, evidence = STALE_READ, "a node has it in the end"
+            anomaly, evidence = LOST_WRITE, "no node has it at the end"
+        elif any(element in contents for contents in final):
+            anomaly, evidence = STALE_READ, "a node has it at the end"
         else:
             anomaly, evidence = STALE_READ, "it may also be lost: a client removed it later"
         if len(missed) > 1:
@@ -201,11 +213,11 @@ def _keep_first(ops: dict[Hashable, Op], element: Hashable, op: Op) -> None:
         ops[element] = op
 
 
-def _vacuous(adds: Sequence[Op], lists: Sequence[Op], noun: str) -> str:
-    """Return why a correct history proves nothing; empty when it proves something."""
+def _why_vacuous(adds: Sequence[Op], lists: Sequence[Op], noun: str) -> str:
+    """Return why a correct history proves nothing, or an empty string if it does prove something."""
     done = [op.end for op in adds if op.outcome == OK]
     if not done:
         return f"no {noun} was acknowledged, so none could have been lost"
     if not any(op.start > max(done) for op in lists):
-        return f"no client listed after the last {noun} was acknowledged, so it is not known whether all are there"
+        return f"no client listed the set after the last {noun} was acknowledged, so some may be missing"
     return ""

@@ -17,11 +17,11 @@ from typing import Any, Final
 
 from laila.lab.checkers.atomic import impossible
 from laila.lab.checkers.missed_writes import Overwrites, late_writes, lost_or_stale
-from laila.lab.checkers.operations import FAIL, OK, Op, backwards, plain, said, short
+from laila.lab.checkers.operations import FAIL, OK, Op, describe, hashable, invalid_times, short
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, judge_each
 from laila.lab.checkers.wing_gong import (
+    DEFAULT_BOUNDS,
     IMPOSSIBLE,
-    USUAL,
     Bounds,
     ModelCall,
     SearchResult,
@@ -35,34 +35,36 @@ OPS = ("read", "write", "cas")
 TWICE = "one value was swapped twice"
 READ_WRONG = "a read that no order of the operations allows"
 SWAP_WRONG = "a swap that no order of the operations allows"
-KEPT_WRONG = "a swap that was refused though its value was there"
+KEPT_WRONG = "a swap that failed although the expected value was present"
 UNTESTED = "no operation followed an acknowledged change, so there is nothing to judge"
 
-MOST = 12
-"""The most operations that an explanation lists."""
+MAX_LISTED = 12
+"""The maximum number of operations in an explanation."""
 READ, WRITE, SWAP, KEPT = range(4)
 """Kinds of calls: (READ, found), (WRITE, new), (SWAP, old, new); (KEPT, old) is a swap that found another value."""
 OTHER: Final = ("any other value",)
 """Stands for all values that no call reads or compares with: they need not be distinguished."""
 
 
-def judge_all(ops: Iterable[Op], bounds: Bounds = USUAL) -> list[Judgement]:
+def judge_all(ops: Iterable[Op], bounds: Bounds = DEFAULT_BOUNDS) -> list[Judgement]:
     """Judge each key, sorted by key; the bounds apply to each."""
     return judge_each(CHECK, ops, OPS, partial(judge, bounds=bounds))
 
 
-def judge(ops: Sequence[Op], key: str, bounds: Bounds = USUAL, *, needs_swap: bool = True) -> Judgement:
+def judge(
+    ops: Sequence[Op], key: str, bounds: Bounds = DEFAULT_BOUNDS, *, needs_swap: bool = True
+) -> Judgement:
     """Judge one register, which holds None at the beginning.
 
     `needs_swap`: a correct history is unknown unless a swap succeeded.
     """
     calls = [call for op in ops if (call := call_of(op)) is not None]
     count = sum(call.end < math.inf for call in calls)
-    if reason := backwards(call.op for call in calls):
+    if reason := invalid_times(call.op for call in calls):
         return conclude(CHECK, key, count, reason=reason)
     found = decide(calls, bounds)
     if found.blocked is not None:
-        return conclude(CHECK, key, count, [lost_or_stale(explained(calls, found.blocked, ops), ops)])
+        return conclude(CHECK, key, count, [lost_or_stale(explain(calls, found.blocked, ops), ops)])
     if found.reason:
         return conclude(CHECK, key, count, _without_source(calls, ops), found.reason)
     if needs_swap and not any(op.op == "cas" and op.ok and op.result is True for op in ops):
@@ -76,7 +78,7 @@ def _without_source(calls: Sequence[ModelCall], ops: Sequence[Op]) -> list[Expla
 
     This needs no search, so it also works where many open calls make the search give up.
     """
-    changes = sorted((call for call in calls if not call.looks), key=lambda call: call.start)
+    changes = sorted((call for call in calls if not call.read_only), key=lambda call: call.start)
     starts: dict[Hashable, list[float]] = defaultdict(list, {None: [-math.inf]})
     ends: dict[Hashable, list[float]] = defaultdict(list, {None: [-math.inf]})
     for call in changes:
@@ -88,17 +90,17 @@ def _without_source(calls: Sequence[ModelCall], ops: Sequence[Op]) -> list[Expla
     finders = (call for call in calls if call.what[0] in (READ, SWAP) and not call.open)
     for call in sorted(finders, key=lambda call: call.end):
         if not (begun := bisect.bisect_right(starts.get(value := call.what[1], ()), call.end)):
-            return [_alone(call, calls, ops)]
+            return [_explain_alone(call, calls, ops)]
         if (written := latest[value][begun - 1]) < replaced.before(call.start):
             newer = next(one.op for one in changes if written < one.start and one.end < call.start)
-            text = f"{said(call.op)} began after {said(newer)} had replaced that value"
+            text = f"{describe(call.op)} began after {describe(newer)} had replaced that value"
             kind = READ_WRONG if call.what[0] == READ else SWAP_WRONG
             return [lost_or_stale(Explanation.of(kind, text, (newer, call.op), call.op), ops)]
     return []
 
 
 def tested(ops: Sequence[Op]) -> bool:
-    """Whether a read or a swap followed an acknowledged change. Else a correct history proves nothing."""
+    """Whether a read or a swap followed an acknowledged change. Otherwise a correct history proves nothing."""
     done = [op for op in ops if op.outcome == OK]
     changes = (op.end for op in done if op.op == "write" or (op.op == "cas" and op.result is True))
     first = min(changes, default=math.inf)
@@ -114,19 +116,19 @@ def call_of(op: Op) -> ModelCall | None:
         return None
     end = op.end if op.outcome == OK else math.inf
     if op.op == "read":
-        return ModelCall((READ, plain(op.result)), op.start, end, op, looks=True)
+        return ModelCall((READ, hashable(op.result)), op.start, end, op, read_only=True)
     if op.op == "write":
-        return ModelCall((WRITE, plain(op.value)), op.start, end, op)
-    old, new = (plain(value) for value in op.value)
+        return ModelCall((WRITE, hashable(op.value)), op.start, end, op)
+    old, new = (hashable(value) for value in op.value)
     swapped = op.outcome != OK or op.result is True
     if swapped:
         return ModelCall((SWAP, old, new), op.start, end, op)
-    return ModelCall((KEPT, old), op.start, end, op, looks=True)
+    return ModelCall((KEPT, old), op.start, end, op, read_only=True)
 
 
-def decide(calls: Sequence[ModelCall], bounds: Bounds = USUAL) -> SearchResult:
+def decide(calls: Sequence[ModelCall], bounds: Bounds = DEFAULT_BOUNDS) -> SearchResult:
     """Search for an order of the calls."""
-    return search(None, step, told_apart(calls), bounds)
+    return search(None, step, simplified(calls), bounds)
 
 
 def step(state: Any, what: tuple[Any, ...]) -> Any:
@@ -141,7 +143,7 @@ def step(state: Any, what: tuple[Any, ...]) -> Any:
     return IMPOSSIBLE if state == value else state
 
 
-def told_apart(calls: Sequence[ModelCall]) -> list[ModelCall]:
+def simplified(calls: Sequence[ModelCall]) -> list[ModelCall]:
     """Return the calls in a simpler form for the search.
 
     Values that no call reads or compares with become one value. Open swaps whose old value never exists are left out.
@@ -163,7 +165,7 @@ def told_apart(calls: Sequence[ModelCall]) -> list[ModelCall]:
 # -- explanations: the few operations that contradict each other, in words
 
 
-def explained(calls: Sequence[ModelCall], blocked: ModelCall, ops: Sequence[Op]) -> Explanation:
+def explain(calls: Sequence[ModelCall], blocked: ModelCall, ops: Sequence[Op]) -> Explanation:
     """Explain why the calls have no order; `ops` are all operations, with the refused ones."""
     own = next(call for call in calls if call.op is blocked.op)
     value = own.what[1]
@@ -175,7 +177,7 @@ def explained(calls: Sequence[ModelCall], blocked: ModelCall, ops: Sequence[Op])
     units: list[Unit] = [(call,) for call in calls if call.end <= own.end]
     kept = [call for unit in smallest(units, own, _Parts(calls).judge, related) for call in unit]
     kept.sort(key=lambda call: (call.start, call.end))
-    return _worded(kept, own, calls, ops)
+    return _describe_conflict(kept, own, calls, ops)
 
 
 class _Parts:
@@ -189,7 +191,7 @@ class _Parts:
         self.writes: list[ModelCall] = []
         """Weakened writes, sorted by start."""
         for call in sorted(calls, key=lambda call: call.start):
-            if not call.looks:
+            if not call.read_only:
                 weak = ModelCall(call.what, call.start, math.inf, call.op)
                 self.to[weak.what[-1]].append(weak)
                 if weak.what[0] == SWAP:
@@ -199,9 +201,9 @@ class _Parts:
 
     def judge(self, kept: Sequence[Unit], bounds: Bounds) -> SearchResult:
         chosen = [call for unit in kept for call in unit]
-        return decide([*chosen, *self._helpful(chosen)], bounds)
+        return decide([*chosen, *self._relevant(chosen)], bounds)
 
-    def _helpful(self, chosen: Sequence[ModelCall]) -> list[ModelCall]:
+    def _relevant(self, chosen: Sequence[ModelCall]) -> list[ModelCall]:
         """Return the other calls that can matter: those that write a value that a chosen call needs, or replace one."""
         mine = {id(call.op) for call in chosen}
         refusing = {call.what[1] for call in chosen if call.what[0] == KEPT}
@@ -222,7 +224,7 @@ class _Parts:
         return [call for call in found.values() if id(call.op) not in mine]
 
 
-def _worded(
+def _describe_conflict(
     kept: Sequence[ModelCall], blocked: ModelCall, calls: Sequence[ModelCall], ops: Sequence[Op]
 ) -> Explanation:
     offender = blocked if blocked in kept else max(kept, key=lambda call: call.end)
@@ -230,35 +232,42 @@ def _worded(
     kinds = {call.what[0] for call in kept}
     value = offender.what[1]
     if len(kept) == 1 and kinds != {KEPT}:
-        return _alone(offender, calls, ops)
+        return _explain_alone(offender, calls, ops)
     if kinds == {SWAP} and len({call.what[1] for call in kept}) == 1:
         there = "nothing" if value is None else short(value)
-        return Explanation(TWICE, f"{_listed(chosen)}: {there} was there once", chosen, offender.op)
+        return Explanation(
+            TWICE, f"{_describe_all(chosen)}: {there} was present only once", chosen, offender.op
+        )
     kind = {READ: READ_WRONG, KEPT: KEPT_WRONG}.get(offender.what[0], SWAP_WRONG)
-    if len(chosen) <= MOST:
-        return Explanation(kind, f"no order fits all of: {_listed(chosen)}", chosen, offender.op)
-    told = (*(op for op in chosen[-MOST:] if op is not offender.op), offender.op)
-    text = f"{said(offender.op)} fits no order of {len(chosen)} operations; the last others: {_listed(told[-4:-1])}"
-    return Explanation(kind, text, told, offender.op)
+    if len(chosen) <= MAX_LISTED:
+        return Explanation(kind, f"no order fits all of: {_describe_all(chosen)}", chosen, offender.op)
+    listed = (*(op for op in chosen[-MAX_LISTED:] if op is not offender.op), offender.op)
+    text = (
+        f"{describe(offender.op)} fits no order of {len(chosen)} operations; the last others: "
+        f"{_describe_all(listed[-4:-1])}"
+    )
+    return Explanation(kind, text, listed, offender.op)
 
 
-def _alone(call: ModelCall, calls: Sequence[ModelCall], ops: Sequence[Op]) -> Explanation:
+def _explain_alone(call: ModelCall, calls: Sequence[ModelCall], ops: Sequence[Op]) -> Explanation:
     """Explain a call that found a value which cannot have existed at that time."""
     op, value = call.op, call.what[1]
     if any(one.what[0] in (WRITE, SWAP) and one.what[-1] == value for one in calls):
         kind = READ_WRONG if op.op == "read" else SWAP_WRONG
-        return Explanation(kind, f"{said(op)}, and no operation begun by then explains it", (op,), op)
+        return Explanation(
+            kind, f"{describe(op)}, and no operation that had started by then explains it", (op,), op
+        )
     refused = next((one for one in ops if one.outcome == FAIL and _wrote(one) == value), None)
     why = impossible(op, refused)
     assert why is not None
     return why
 
 
-def _listed(ops: Sequence[Op]) -> str:
-    return "; ".join(map(said, ops))
+def _describe_all(ops: Sequence[Op]) -> str:
+    return "; ".join(map(describe, ops))
 
 
 def _wrote(op: Op) -> Hashable:
     if op.op == "write":
-        return plain(op.value)
-    return plain(op.value[1]) if op.op == "cas" else None
+        return hashable(op.value)
+    return hashable(op.value[1]) if op.op == "cas" else None

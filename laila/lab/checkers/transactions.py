@@ -2,8 +2,8 @@
 
 `txn` has its steps in `value`: `["append", key, element]` and `["r", key, null]`. `result` has the same steps with the
 lists that were read; null is an empty list. Each element is appended to its list once. So a read shows the order of all
-appends in it, and an append that no read has comes after the longest read. A transaction with unknown outcome has
-committed if a read has one of its elements; else it does not count.
+appends in it, and an append that was never read comes after the longest read. A transaction with unknown outcome has
+committed if a read has one of its elements; otherwise it is ignored.
 
 Most levels allow stale reads, so a store that keeps nothing violates none of them. Only the lab's final reads prove a
 loss. Without them, appends that later reads lack are excused and counted.
@@ -25,13 +25,13 @@ from laila.lab.checkers.operations import (
     FAIL,
     UNKNOWN,
     Op,
-    backwards,
     concurrent,
-    plain,
-    said,
+    describe,
+    gc_paused,
+    hashable,
+    invalid_times,
     short,
     tail,
-    without_collector,
 )
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, nothing
 
@@ -43,13 +43,13 @@ LOST_UPDATE = "lost update (two appends to the version that both had read)"
 DIVERGED = "incompatible order (two reads disagree on a list)"
 INTERNAL = "internal (a transaction contradicts its own appends)"
 PHANTOM = "garbage read (an element that no client appended)"
-DOUBLE = "duplicate (an element that is in a list twice)"
-LOST = "lost append (acknowledged, and in no final read)"
+DOUBLE = "duplicate (an element appears twice in a list)"
+LOST = "lost append (acknowledged, but missing from all final reads)"
 UNREAD = 64
-"""The most transactions whose appends to one list no read has. Each needs an edge from every last reader."""
+"""The maximum number of transactions with unread appends to one list. Each needs an edge from every last reader."""
 
 
-@without_collector()
+@gc_paused()
 def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
     """Judge transactions against one of `dependencies.LEVELS`. Their steps must pass `protocol.validation_error`.
 
@@ -60,26 +60,28 @@ def judge(ops: Iterable[Op], isolation: str) -> list[Judgement]:
     if not txns:
         return [nothing(check)]
     lists = _lists(txns)
-    if reason := backwards(txns) or next((one.ambiguous for one in lists if one.ambiguous), ""):
+    if reason := invalid_times(txns) or next((one.ambiguous for one in lists if one.ambiguous), ""):
         return [conclude(check, DURING, len(txns), reason=reason)]
-    wrong_reads = [one.first_fault() for one in lists]
+    wrong_reads = [one.first_violation() for one in lists]
     commits = _commits(txns, lists)
-    faults = [
+    violations = [
         [why for why in (wrong, one.lost(commits)) if why is not None]
         for one, wrong in zip(lists, wrong_reads, strict=True)
     ]
-    found = [why for whys in faults for why in whys]
+    found = [why for explanations in violations for why in explanations]
     committed = {number for number, op in enumerate(txns) if op.ok}
     committed.update(one.writers[element] for one in lists for element in one.places)
     graph = Dependencies(txns, isolation)
-    for one, whys in zip(lists, faults, strict=True):
-        if not whys:  # a list with a fault has no order, and would give cycles that never happened
+    for one, explanations in zip(lists, violations, strict=True):
+        if (
+            not explanations
+        ):  # a list with a violation has no order, and would give cycles that never happened
             found += one.connect(graph, committed)
     found += graph.anomalies(committed)
     found = found or list(graph.conflicts((one.key, one.unread(committed)[:UNREAD]) for one in lists))
     if found:
         return _by_kind(check, found, len(txns))
-    reason = _vacuous(txns, lists) or graph.undecided
+    reason = _why_vacuous(txns, lists) or graph.undecided
     seen, missed = map(sum, zip(*(one.visibility() for one in lists), (0, 0), strict=True))
     if missed > seen and not reason:
         reason = (
@@ -112,24 +114,24 @@ def _by_kind(check: str, found: Iterable[Explanation], operations: int) -> list[
     kinds: dict[str, list[Explanation]] = defaultdict(list)
     for why in sorted(found, key=lambda why: why.offender.end):
         kinds[why.kind].append(why)
-    counts = [len(whys[0].operations) for whys in kinds.values()]
+    counts = [len(explanations[0].operations) for explanations in kinds.values()]
     counts[:1] = [max(operations - sum(counts[1:]), own) for own in counts[:1]]
     return [
-        conclude(check, kind.partition(" (")[0], count, whys)
-        for (kind, whys), count in zip(kinds.items(), counts, strict=True)
+        conclude(check, kind.partition(" (")[0], count, explanations)
+        for (kind, explanations), count in zip(kinds.items(), counts, strict=True)
     ]
 
 
 @dataclass(slots=True)
 class _List:
-    """The appends and reads of one key. Transactions are indexes into `ops`, elements are in their `plain` form."""
+    """The appends and reads of one key. Transactions are indexes into `ops`, elements are in their `hashable` form."""
 
     key: Any
     ops: Sequence[Op]
     writers: dict[Hashable, int] = field(default_factory=dict)
     appends: dict[int, list[Hashable]] = field(default_factory=dict)
     """The elements of each transaction, in their order."""
-    turns: dict[Hashable, int] = field(default_factory=dict)
+    positions: dict[Hashable, int] = field(default_factory=dict)
     """The index of each element among those of its transaction."""
     reads: list[tuple[int, list[Hashable], int]] = field(default_factory=list)
     """The reader, the elements, and how many elements the reader had appended before; in the order of time."""
@@ -140,7 +142,7 @@ class _List:
     incomplete: str = ""
     """Why some of its dependencies are not in the graph."""
 
-    def first_fault(self) -> Explanation | None:
+    def first_violation(self) -> Explanation | None:
         """Find the order of the elements. Returns the first read that is impossible at every level."""
         longest: list[Hashable] = []
         witness = 0
@@ -148,12 +150,12 @@ class _List:
             common = min(len(seen), len(longest))
             if seen[:common] != longest[:common]:
                 at = next(at for at in range(common) if seen[at] != longest[at])
-                but = f"but {said(self.ops[witness])} found {_shown(longest[at])} in that place"
-                return self._strange(reader, seen, at) or self._fault(
-                    DIVERGED, reader, seen, but, witness, at
+                detail = f"but {describe(self.ops[witness])} found {_format(longest[at])} in that place"
+                return self._invalid_element(reader, seen, at) or self._violation(
+                    DIVERGED, reader, seen, detail, witness, at
                 )
             for at in range(common, len(seen)):
-                if why := self._strange(reader, seen, at):
+                if why := self._invalid_element(reader, seen, at):
                     return why
                 self.places[seen[at]] = at
                 longest, witness = seen, reader
@@ -161,31 +163,37 @@ class _List:
                 before = len(seen) - own
                 if seen[before:] != mine[:own] or self.places.get(mine[0], before) < before:
                     had = _tail(mine[:own]) if own else f"nothing yet, and appended {_tail(mine)} later"
-                    return self._fault(INTERNAL, reader, seen, f"though it had appended {had}")
+                    return self._violation(INTERNAL, reader, seen, f"though it had appended {had}")
         return None
 
-    def _strange(self, reader: int, seen: list[Hashable], at: int) -> Explanation | None:
+    def _invalid_element(self, reader: int, seen: list[Hashable], at: int) -> Explanation | None:
         """Return why a read cannot have its element at this place; None if it can."""
         writer = self.writers.get(element := seen[at])
         if writer is None:
-            return self._fault(PHANTOM, reader, seen, "which no client appended", at=at)
-        op, earlier = self.ops[writer], self.appends[writer][self.turns[element] - 1]
+            return self._violation(PHANTOM, reader, seen, "which no client appended", at=at)
+        op, earlier = self.ops[writer], self.appends[writer][self.positions[element] - 1]
         if op.outcome == FAIL:
-            return self._fault(G1A, reader, seen, f"which {said(op)} appended", writer, at)
+            return self._violation(G1A, reader, seen, f"which {describe(op)} appended", writer, at)
         if self.places.get(element, at) < at:
-            return self._fault(DOUBLE, reader, seen, "for the second time", writer, at)
-        if self.turns[element] and self.places.get(earlier, at) >= at:
-            but = f"though {said(op)} appended {_shown(earlier)} before it"
-            return self._fault(INTERNAL, reader, seen, but, writer, at)
+            return self._violation(DOUBLE, reader, seen, "for the second time", writer, at)
+        if self.positions[element] and self.places.get(earlier, at) >= at:
+            detail = f"though {describe(op)} appended {_format(earlier)} before it"
+            return self._violation(INTERNAL, reader, seen, detail, writer, at)
         return None
 
-    def _fault(
-        self, kind: str, reader: int, seen: list[Hashable], but: str, other: int | None = None, at: int = -1
+    def _violation(
+        self,
+        kind: str,
+        reader: int,
+        seen: list[Hashable],
+        detail: str,
+        other: int | None = None,
+        at: int = -1,
     ) -> Explanation:
         """Explain a wrong read, or its element at the place `at`."""
         op = self.ops[reader]
-        what = _tail(seen) if at < 0 else f"{_shown(seen[at])} as element number {at + 1}"
-        text = f"{said(op)} found {what} in {self.key}, {but}"
+        what = _tail(seen) if at < 0 else f"{_format(seen[at])} as element number {at + 1}"
+        text = f"{describe(op)} found {what} in {self.key}, {detail}"
         return Explanation.of(kind, text, (op, None if other is None else self.ops[other]), op)
 
     def lost(self, commits: Mapping[int, float]) -> Explanation | None:
@@ -197,10 +205,10 @@ class _List:
         for element, writer in self.writers.items():
             op = self.ops[writer]
             if element not in there and commits.get(writer, math.inf) < self.ops[reader].start:
-                but = f"without the {_shown(element)} of {said(op)}" + (
+                detail = f"without the {_format(element)} of {describe(op)}" + (
                     "" if op.ok else ", whose commit was seen"
                 )
-                return self._fault(LOST, reader, seen, but, writer)
+                return self._violation(LOST, reader, seen, detail, writer)
         return None
 
     def unread(self, committed: Collection[int]) -> list[int]:
@@ -230,7 +238,8 @@ class _List:
             graph.add(order[-1][0], second, WW, self.key, element)
         if len(unread) > UNREAD and graph.snapshots:
             self.incomplete = (
-                f"no read has the appends of {len(unread)} transactions to {self.key}: their order is open"
+                f"the appends of {len(unread)} transactions to {self.key} were never read, "
+                "so their order is unknown"
             )
         updaters: dict[int, int] = {}
         for reader, seen, own in self.reads:
@@ -239,16 +248,18 @@ class _List:
             if seen:
                 writer, element = order[len(seen) - 1]
                 if (last := self.appends[writer][-1]) != seen[-1]:
-                    but = f"in the middle of {said(self.ops[writer])}, which went on to append {_shown(last)}"
-                    yield self._fault(G1B, reader, seen, but, writer)
+                    detail = f"in the middle of {describe(self.ops[writer])}, which went on to append {_format(last)}"
+                    yield self._violation(G1B, reader, seen, detail, writer)
                     continue
                 graph.add(writer, reader, WR, self.key, element)
             if graph.snapshots:
                 for writer, element in order[len(seen) : len(seen) + 1] or unread[:UNREAD]:
                     graph.add(reader, writer, RW, self.key, element)
                 if reader in self.appends and (other := updaters.setdefault(len(seen), reader)) != reader:
-                    but = f"as did {said(self.ops[other])}; then both appended to it, and both committed"
-                    yield self._fault(LOST_UPDATE, reader, seen, but, other)
+                    detail = (
+                        f"as did {describe(self.ops[other])}; then both appended to it, and both committed"
+                    )
+                    yield self._violation(LOST_UPDATE, reader, seen, detail, other)
 
 
 def _lists(ops: Sequence[Op]) -> list[_List]:
@@ -256,23 +267,21 @@ def _lists(ops: Sequence[Op]) -> list[_List]:
     lists: dict[Hashable, _List] = {}
     for number, op in enumerate(ops):
         for what, key, value in op.result if op.ok else op.value:
-            if (one := lists.get(name := plain(key))) is None:
+            if (one := lists.get(name := hashable(key))) is None:
                 one = lists[name] = _List(key, ops)
             if what == "append":
-                if (element := plain(value)) in one.writers:
-                    one.ambiguous = (
-                        f"{short(value)} was appended to {key} twice, so a read does not show by whom"
-                    )
+                if (element := hashable(value)) in one.writers:
+                    one.ambiguous = f"{short(value)} was appended to {key} twice, so its reads are ambiguous"
                 mine = one.appends.setdefault(number, [])
-                one.writers[element], one.turns[element] = number, len(mine)
+                one.writers[element], one.positions[element] = number, len(mine)
                 mine.append(element)
             elif op.ok:
-                one.reads.append((number, list(map(plain, value or ())), len(one.appends.get(number, ()))))
+                one.reads.append((number, list(map(hashable, value or ())), len(one.appends.get(number, ()))))
     return list(lists.values())
 
 
-def _vacuous(ops: Sequence[Op], lists: Sequence[_List]) -> str:
-    """Return why a history without an anomaly proves nothing; empty when it proves something."""
+def _why_vacuous(ops: Sequence[Op], lists: Sequence[_List]) -> str:
+    """Return why a correct history proves nothing, or an empty string if it does prove something."""
     if not any(one.reads and (one.places or any(ops[writer].ok for writer in one.appends)) for one in lists):
         return "no list had both an acknowledged append and a read"
     during = [op for op in ops if op.key != CLOSING]
@@ -282,11 +291,11 @@ def _vacuous(ops: Sequence[Op], lists: Sequence[_List]) -> str:
 
 
 def _raw(element: Hashable) -> Any:
-    """Return an element as explanations show it. The `plain` form of a float or a boolean has its JSON text last."""
+    """Return an element as explanations show it. The `hashable` form of a float or a boolean has its JSON text last."""
     return json.loads(element[-1]) if isinstance(element, tuple) else element
 
 
-def _shown(element: Hashable) -> str:
+def _format(element: Hashable) -> str:
     return short(_raw(element))
 
 

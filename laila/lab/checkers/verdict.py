@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, fields
 from typing import Any
 
-from laila.lab.checkers.operations import Op, by_key, without_collector
+from laila.lab.checkers.operations import Op, by_key, gc_paused
 
 LOST_WRITE, STALE_READ = "lost write", "stale read"
 
 
 class Verdict(enum.Enum):
-    """The verdict of a checker; `unknown` means that nothing could be decided, and is not a pass. Worst first."""
+    """The verdict of a checker, worst first. `UNKNOWN` means that nothing could be decided, and is not a pass."""
 
     ILLEGAL = "illegal"
     UNKNOWN = "unknown"
@@ -22,18 +22,18 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """The reason why a history is impossible: a few operations that contradict each other, in the order of time."""
+    """Why a history is impossible: a few operations that contradict each other, in chronological order."""
 
     kind: str
-    """The kind of fault, in fixed words: `a value older than an acknowledged one`."""
+    """The kind of violation, as a fixed phrase: `a value older than an acknowledged one`."""
     text: str
     operations: tuple[Op, ...]
     offender: Op
-    """The operation with the wrong answer; the report puts the mark at its end."""
+    """The operation with the wrong result. The report marks its end."""
     anomaly: str = ""
-    """`LOST_WRITE` or `STALE_READ`, if the offender missed a write; else empty."""
+    """`LOST_WRITE` or `STALE_READ` if the offender missed a write, otherwise empty."""
     evidence: str = ""
-    """The evidence of later operations about the missed write."""
+    """What later operations reveal about the missed write."""
 
     @property
     def title(self) -> str:
@@ -45,12 +45,12 @@ class Explanation:
 
     @classmethod
     def of(cls, kind: str, text: str, operations: Iterable[Op | None], offender: Op) -> Explanation:
-        """Make an explanation from operations in any order; each counts once, and None is skipped."""
+        """Build an explanation from operations in any order, dropping duplicates and None."""
         distinct = {id(op): op for op in operations if op is not None}.values()
         return cls(kind, text, tuple(sorted(distinct, key=lambda op: (op.start, op.end))), offender)
 
     def to_dict(self) -> dict[str, Any]:
-        """For the report and for `result.json`."""
+        """Convert to JSON for the report and `result.json`."""
         rows = [{**one.to_record(), "offender": one is self.offender} for one in self.operations]
         texts = {name: getattr(self, name) for name in ("kind", "anomaly", "title", "text", "evidence")}
         return {**texts, "rows": rows}
@@ -58,33 +58,43 @@ class Explanation:
 
 @dataclass(frozen=True, slots=True)
 class Judgement:
-    """The result of one check for one name; `check` is its title: linearizable register, mutual exclusion, …"""
+    """The result of one check on one key. A trial returns a list of these.
+
+    Example:
+        >>> print(Judgement("linearizable register", "x", Verdict.OK, operations=120))
+        linearizable register x: ok
+
+    Args:
+        check: The title of the check, such as `linearizable register` or `mutual exclusion`.
+        name: The key that was judged.
+        verdict: Whether the history is ok, illegal or undecided.
+        operations: The number of operations that were judged.
+        why: For an illegal history, the explanation of the wrong response that arrived first.
+        violations: The number of violations found.
+        reason: Why the verdict is unknown.
+        workload: The workload that issued the operations.
+        loss: A lost write after `why`, if `why` is a different kind of violation.
+        excuses: What an ok verdict had to excuse, and how often; empty if nothing.
+    """
 
     check: str
     name: str
     verdict: Verdict
     operations: int
-    """The number of operations that were judged."""
     why: Explanation | None = None
-    """The explanation of the first wrong answer of an illegal history, by the times of the answers."""
     violations: int = 0
-    """The number of contradictions that were found."""
     reason: str = ""
-    """The reason of an unknown verdict."""
     workload: str = ""
-    """The workload that did the operations."""
     loss: Explanation | None = None
-    """A lost write after `why`, if that is a contradiction of another kind."""
     excuses: str = ""
-    """What an ok verdict had to excuse, with the number of cases; empty if it needed no excuse."""
 
     def __str__(self) -> str:
-        said = (
+        describe = (
             self.reason or self.excuses
             if self.why is None
             else "; later, ".join(map(str, filter(None, (self.why, self.loss))))
         )
-        return f"{self.check} {self.name}: {self.verdict.value}" + (f", {said}" if said else "")
+        return f"{self.check} {self.name}: {self.verdict.value}" + (f", {describe}" if describe else "")
 
     def to_dict(self) -> dict[str, Any]:
         values = {field.name: getattr(self, field.name) for field in fields(self)}
@@ -99,23 +109,23 @@ def conclude(
     check: str,
     name: str,
     operations: int,
-    faults: Sequence[Explanation] = (),
+    violations: Sequence[Explanation] = (),
     reason: str = "",
     *,
     count: int = 0,
     loss: Explanation | None = None,
     excuses: str = "",
 ) -> Judgement:
-    """Judge by the faults, else by the reason why nothing could be decided; without both it is ok.
+    """Build a judgement: illegal if there are violations, unknown if there is a `reason`, otherwise ok.
 
-    The explanation is the fault whose offender ended first; of several, the one that is given first. `count`: how many
-    faults there are, if not all are given. `loss`: the first lost write, which an earlier fault must not hide.
-    `excuses`: see `Judgement`; an unknown verdict has them in its reason.
+    The explanation is the violation whose offender ended first; ties go to the one listed first. `count` is the total
+    number of violations, if not all are listed. `loss` is the first lost write, which an earlier violation must not
+    hide. An unknown verdict includes the `excuses` in its reason.
     """
-    if faults:
-        first = min(faults, key=lambda why: why.offender.end)
+    if violations:
+        first = min(violations, key=lambda why: why.offender.end)
         loss = None if loss is first else loss
-        return Judgement(check, name, Verdict.ILLEGAL, operations, first, count or len(faults), loss=loss)
+        return Judgement(check, name, Verdict.ILLEGAL, operations, first, count or len(violations), loss=loss)
     if reason:
         reason += f" ({excuses})" if excuses else ""
         return Judgement(check, name, Verdict.UNKNOWN, operations, reason=reason)
@@ -128,7 +138,7 @@ def excused(what: str, count: int) -> str:
 
 
 def all_excuses(judgements: Iterable[Judgement]) -> str:
-    """Return the excuses of these judgements as the end of a summary; empty if there are none."""
+    """Format the excuses of these judgements as a suffix for a summary; empty if there are none."""
     return "".join(f"; {one.name}: {one.excuses}" for one in judgements if one.excuses)
 
 
@@ -136,12 +146,12 @@ def judge_each(
     check: str, ops: Iterable[Op], kinds: Sequence[str], judge: Callable[[Sequence[Op], str], Judgement]
 ) -> list[Judgement]:
     """Judge the operations of these kinds on each key, sorted by key."""
-    with without_collector():
+    with gc_paused():
         return [judge(of_key, key) for key, of_key in sorted(by_key(ops, kinds).items())] or [nothing(check)]
 
 
 def nothing(check: str) -> Judgement:
-    """Return the judgement of a history without operations for this check."""
+    """Return the judgement for a history that has no operations for this check."""
     return conclude(check, "", 0, reason="there are no operations to judge")
 
 

@@ -1,8 +1,8 @@
 """The search of Wing and Gong for a valid order of calls, with Lowe's memo, for any sequential model, with bounds.
 
-It looks for an order of all calls that have ended, and of some open ones. Each call stands between its start and its
-end, and the model must allow it. A point of the search is the set of ordered calls and the state after them; no point
-is visited twice. Four rules keep the search small without changing its answer:
+It looks for an order of all calls that have ended, and of some open ones. Each call takes effect between its start and
+its end, and the model must allow it. A point of the search is the set of ordered calls and the state after them; no
+point is visited twice. Four rules keep the search small without changing its answer:
 
 - A call that is possible now and changes nothing is ordered at once: it cannot prevent another call.
 - An open call is tried only where it makes another call possible, and after all closed calls. Of identical open calls
@@ -28,10 +28,10 @@ from laila.lab.checkers.verdict import Verdict
 
 IMPOSSIBLE: Final = object()
 """The result of a model's step for a call that the state does not allow."""
-LOOK = 256
-"""The clock is read once in this many points."""
-BITS = 2000
-"""Each such number of bits in a point counts as one more point."""
+CLOCK_INTERVAL = 256
+"""The number of points between two readings of the clock."""
+BITS_PER_POINT = 2000
+"""A large point counts as one extra point for each multiple of this number of bits."""
 
 Step = Callable[[Any, tuple[Any, ...]], Any]
 """Maps (state, what) to the next state, or to IMPOSSIBLE.
@@ -45,14 +45,16 @@ same state.
 class Bounds:
     """The limits of one search.
 
-    `seconds` are of computing, so that a busy machine does not change the verdict. `points` take some 300 bytes each.
+    Args:
+        seconds: CPU time, so that a busy machine does not change the verdict.
+        points: The number of search states to keep; each takes about 300 bytes.
     """
 
     seconds: float = 20.0
     points: int = 1_000_000
 
 
-USUAL: Final = Bounds()
+DEFAULT_BOUNDS: Final = Bounds()
 
 
 @dataclass(slots=True, eq=False)  # not frozen: that makes a million of them take a second longer
@@ -64,7 +66,7 @@ class ModelCall:
     end: float
     op: Op
     """The operation that the call was made from."""
-    looks: bool = False
+    read_only: bool = False
     """The call never changes the state."""
 
     @property
@@ -80,10 +82,12 @@ class SearchResult:
     points: int
     blocked: ModelCall | None = None
     reason: str = ""
-    """The reason of an unknown verdict, and how far the search came."""
+    """Why the verdict is unknown, and how far the search got."""
 
 
-def search(initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds = USUAL) -> SearchResult:
+def search(
+    initial: Hashable, step: Step, calls: Iterable[ModelCall], bounds: Bounds = DEFAULT_BOUNDS
+) -> SearchResult:
     """Search for an order of the calls. No call may end before it starts."""
     return _Search(initial, step, calls, bounds).run()
 
@@ -118,8 +122,8 @@ class _Search:
         self.starts = [call.start for call in self.closed]
         self.ends = [call.end for call in self.closed]
         self.whats = [call.what for call in self.closed]
-        self.looks = [call.looks for call in self.closed]
-        self.alike = _alike(self.opened)
+        self.read_only = [call.read_only for call in self.closed]
+        self.previous_twin = _previous_twins(self.opened)
         self.farthest, self.blocked, self.ordered = -math.inf, -1, 0
 
     def run(self) -> SearchResult:
@@ -132,28 +136,28 @@ class _Search:
             if not self._settle(point):
                 return SearchResult(Verdict.OK, points)
             used = point.used << point.first | (1 << point.first) - 1
-            if _was_here(seen.setdefault((point.base, point.mask, point.state), []), used):
-                point = self._back(stack)
+            if _already_visited(seen.setdefault((point.base, point.mask, point.state), []), used):
+                point = self._backtrack(stack)
                 continue
             points += 1
-            kept += 1 + (used.bit_length() + point.mask.bit_length()) // BITS
-            if points % LOOK == 0 and time.thread_time() - began > self.bounds.seconds:
-                return self._given_up(f"after {self.bounds.seconds:g} s of computing", points)
+            kept += 1 + (used.bit_length() + point.mask.bit_length()) // BITS_PER_POINT
+            if points % CLOCK_INTERVAL == 0 and time.thread_time() - began > self.bounds.seconds:
+                return self._give_up(f"after {self.bounds.seconds:g} s of CPU time", points)
             if kept > self.bounds.points:
-                return self._given_up(f"after {points:,} points", points)
+                return self._give_up(f"after {points:,} points", points)
             if len(point.branches) > 1 or self._has_open(point):
                 stack.append(point)
-                point = self._back(stack)
+                point = self._backtrack(stack)
                 continue
             if not stack:
                 seen.clear()  # no other path leads to this point, and none goes back
                 kept = 0
-            point = self._next(point) if point.branches else self._back(stack)
+            point = self._next(point) if point.branches else self._backtrack(stack)
         return SearchResult(Verdict.ILLEGAL, points, None if self.blocked < 0 else self.closed[self.blocked])
 
     def _settle(self, point: _Point) -> bool:
         """Order the calls that change nothing, and find the branches; False when all closed calls are ordered."""
-        starts, ends, whats, looks, step = self.starts, self.ends, self.whats, self.looks, self.step
+        starts, ends, whats, read_only, step = self.starts, self.ends, self.whats, self.read_only, self.step
         base, mask, state, count = point.base, point.mask, point.state, len(starts)
         again = True
         while again:
@@ -172,7 +176,7 @@ class _Search:
                         first_end, first = ends[number], number
                     after = step(state, whats[number])
                     if after is not IMPOSSIBLE:
-                        if looks[number]:
+                        if read_only[number]:
                             mask |= 1 << (number - base)
                             again = True
                         else:
@@ -206,7 +210,7 @@ class _Search:
                 after = step(state, opened[number].what)
                 if after is IMPOSSIBLE:
                     stuck.append(opened[number].what)
-                elif after != state and not self._one_before(point, number):
+                elif after != state and not self._has_unused_twin(point, number):
                     able.append((-1 - number, after))
         number = point.base
         while number < len(self.starts) and self.starts[number] <= point.until:
@@ -217,9 +221,9 @@ class _Search:
         helpful.reverse()
         return helpful
 
-    def _one_before(self, point: _Point, number: int) -> bool:
+    def _has_unused_twin(self, point: _Point, number: int) -> bool:
         """Whether an identical earlier open call is unused."""
-        before = self.alike[number] - point.first
+        before = self.previous_twin[number] - point.first
         return before >= 0 and not point.used >> before & 1
 
     def _next(self, point: _Point) -> _Point:
@@ -231,7 +235,7 @@ class _Search:
             mask |= 1 << (number - point.base)
         return _Point(point.base, mask, point.first, used, after)
 
-    def _back(self, stack: list[_Point]) -> _Point | None:
+    def _backtrack(self, stack: list[_Point]) -> _Point | None:
         """Return the next untried branch of the last point that has one."""
         while stack:
             point = stack[-1]
@@ -246,14 +250,12 @@ class _Search:
             stack.pop()
         return None
 
-    def _given_up(self, why: str, points: int) -> SearchResult:
+    def _give_up(self, why: str, points: int) -> SearchResult:
         far = f"{self.ordered} of {len(self.closed)} operations, until {self.farthest:.4f} s"
-        return SearchResult(
-            Verdict.UNKNOWN, points, reason=f"the search was given up {why}: it has an order of {far}"
-        )
+        return SearchResult(Verdict.UNKNOWN, points, reason=f"the search gave up {why}: it had ordered {far}")
 
 
-def _was_here(known: list[int], used: int) -> bool:
+def _already_visited(known: list[int], used: int) -> bool:
     """Whether this point, or one with the same ordered calls and fewer used open calls, was visited.
 
     Such a point reaches everything that this one reaches. Otherwise this point is remembered.
@@ -266,7 +268,7 @@ def _was_here(known: list[int], used: int) -> bool:
     return False
 
 
-def _alike(opened: Sequence[ModelCall]) -> list[int]:
+def _previous_twins(opened: Sequence[ModelCall]) -> list[int]:
     """Return for each open call the previous identical one, or -1."""
     last: dict[tuple[Hashable, ...], int] = {}
     found = []
@@ -285,13 +287,13 @@ def _alike(opened: Sequence[ModelCall]) -> list[int]:
 Unit = tuple[ModelCall, ...]
 """Calls that are kept or left out together."""
 Judge = Callable[[Sequence[Unit], Bounds], SearchResult]
-"""Searches for an order of these units beside all other calls, weakened."""
+"""Searches for an order of these units together with all other calls, which are weakened."""
 
-SECONDS = 3.0
-"""Seconds of computing for the whole reduction. After that, the result is a contradiction, but not the smallest."""
-STEP = Bounds(seconds=1.0, points=100_000)
+SHRINK_SECONDS = 3.0
+"""CPU seconds for shrinking. If they run out, the result is still a contradiction, but may not be minimal."""
+SHRINK_BOUNDS = Bounds(seconds=1.0, points=100_000)
 """The bounds of one search. Units are left out only if the search decides within them."""
-FIRST = 4
+INITIAL_UNITS = 4
 """The number of last units that are tried first."""
 
 
@@ -302,11 +304,11 @@ def smallest(
 
     `related` marks the units that the blocked call most likely contradicts: they are tried first, wherever they are.
     """
-    end = time.thread_time() + SECONDS
+    end = time.thread_time() + SHRINK_SECONDS
 
     def illegal(kept: Sequence[Unit]) -> bool:
-        left = min(STEP.seconds, end - time.thread_time())
-        return left > 0 and judge(kept, Bounds(left, STEP.points)).verdict is Verdict.ILLEGAL
+        left = min(SHRINK_BOUNDS.seconds, end - time.thread_time())
+        return left > 0 and judge(kept, Bounds(left, SHRINK_BOUNDS.points)).verdict is Verdict.ILLEGAL
 
     beginning = [unit for unit in units if min(call.start for call in unit) <= blocked.end]
     beginning.sort(key=lambda unit: (blocked in unit, related(unit), max(call.start for call in unit)))
@@ -321,8 +323,10 @@ def smallest(
 
 
 def _last(order: list[Unit], illegal: Callable[[Sequence[Unit]], bool]) -> list[Unit]:
-    """Return the last units that are illegal together; their number starts at `FIRST` and grows by a factor of 4."""
-    count = FIRST
+    """Return the last units that are illegal together; their number starts at `INITIAL_UNITS` and grows by a factor of
+    4.
+    """
+    count = INITIAL_UNITS
     while count < len(order):
         if illegal(order[-count:]):
             return order[-count:]

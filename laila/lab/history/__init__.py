@@ -1,1 +1,1 @@
-"""Single history files, also of other tools: `laila lab judge`. docs/lab/histories.md describes the formats."""
+"""Histories: recording the operations of a run, reading them back, and judging files from other tools."""

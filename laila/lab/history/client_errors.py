@@ -1,4 +1,4 @@
-"""The errors of clients: counts for verdict and report, and the errors that show a defect of the client itself."""
+"""Client errors: counts for the verdict and the report, and the errors that point to a bug in the client itself."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Any
 
 from laila.lab.checkers.operations import Op
 
-GROUPS = 1000
-"""The most different errors that are counted. Of later ones only errors in the client's code are added."""
-LISTED = 8
-"""The errors that a result keeps, and its report shows."""
-TOLD = 3
-"""The errors that a verdict names."""
-_LONG = 240
+MAX_GROUPS = 1000
+"""The maximum number of distinct errors that are counted. Beyond it, only bugs in the client get a new group."""
+MAX_KEPT = 8
+"""The number of errors that a result keeps and its report shows."""
+MAX_IN_VERDICT = 3
+"""The number of errors that a verdict lists."""
+_MAX_LENGTH = 240
 _IN_CODE = re.compile(
     r"(Attribute|Import|ModuleNotFound|Name|NotImplemented|Syntax|Type|UnboundLocal)Error\b"
 )
@@ -24,7 +24,7 @@ _VARYING = re.compile(r"\b(0x)?[0-9a-f-]*[0-9][0-9a-f-]*")
 
 
 def in_code(error: str) -> bool:
-    """Whether the text begins with an exception that Python raises for a mistake in a program."""
+    """Return whether the message starts with an exception that Python raises for a programming error."""
     return _IN_CODE.match(error) is not None
 
 
@@ -45,10 +45,10 @@ class ErrorCounts:
     def add(self, op: Op) -> None:
         """Count an operation that was refused, or whose outcome is unknown."""
         text = " ".join(str(op.error).split()) or "no reason was given"
-        if len(text) > _LONG:  # the end has the place in the client's code
-            text = f"{text[: _LONG - 61]}…{text[-60:]}"
+        if len(text) > _MAX_LENGTH:  # the end has the place in the client's code
+            text = f"{text[: _MAX_LENGTH - 61]}…{text[-60:]}"
         key = _VARYING.sub("0", text)
-        if key not in self._groups and len(self._groups) >= GROUPS and not in_code(text):
+        if key not in self._groups and len(self._groups) >= MAX_GROUPS and not in_code(text):
             key = text = "other errors"
         group = self._groups.get(key) or self._groups.setdefault(key, _Group(text))
         group.count += 1
@@ -56,26 +56,26 @@ class ErrorCounts:
         group.nodes.add(op.node)
 
     def commonest(self) -> list[dict[str, Any]]:
-        """The commonest errors as JSON: the `text` of the first one, `count`, `ops` and `nodes`.
+        """The most common errors as JSON: the `text` of the first one, `count`, `ops` and `nodes`.
 
-        The commonest error in the client's code comes first: thousands of refusals during a fault must not hide it.
+        The most common error in the client's code comes first: thousands of refusals during a fault must not hide it.
         """
         groups = sorted(self._groups.values(), key=lambda one: -one.count)
         first = next((one for one in groups if in_code(one.text)), None)
         groups.sort(key=lambda one: one is not first)
         return [
             {"text": one.text, "count": one.count, "ops": sorted(one.ops), "nodes": sorted(one.nodes)}
-            for one in groups[:LISTED]
+            for one in groups[:MAX_KEPT]
         ]
 
 
 def line(error: Mapping[str, Any]) -> str:
-    """One of the commonest errors for people: `12 times (read, write at db): connection refused`."""
+    """Format one error: `12 times (read, write at db): connection refused`."""
     times = "once" if error["count"] == 1 else f"{error['count']:,} times"
     return f"{times} ({', '.join(error['ops'])} at {', '.join(error['nodes'])}): {error['text']}"
 
 
 def told(facts: Mapping[str, Any]) -> str:
-    """The commonest errors in the facts of a run, as lines for the end of a verdict; empty when there were none."""
-    lines = "".join(f"\n  {line(one)}" for one in facts.get("client_errors", ())[:TOLD])
-    return lines and f"\ncommonest errors of clients:{lines}"
+    """The most common errors in the facts of a run, as lines for the end of a verdict; empty when there were none."""
+    lines = "".join(f"\n  {line(one)}" for one in facts.get("client_errors", ())[:MAX_IN_VERDICT])
+    return lines and f"\nmost common client errors:{lines}"

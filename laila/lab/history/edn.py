@@ -1,7 +1,7 @@
 """A reader of EDN (https://github.com/edn-format/edn), the notation in which Jepsen saves histories.
 
-The values become JSON values: keywords and symbols are texts without the colon; lists, vectors and sets are lists; the
-keys of maps are texts. Tags such as `#jepsen.history.Op` are dropped. Nothing is evaluated.
+The values become JSON values: keywords and symbols are strings without the colon; lists, vectors and sets are lists;
+the keys of maps are strings. Tags such as `#jepsen.history.Op` are dropped. Nothing is evaluated.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-DEEPEST = 100
-"""The most collections inside each other: checkers compare values by recursion."""
+MAX_DEPTH = 100
+"""The maximum nesting depth of collections, because checkers compare values recursively."""
 _TOKEN = re.compile(
     r"""[\s,]*+(?:
         ([^\s,;"\#\\()\[\]{}][^\s,;"()\[\]{}]*+ | \#\#\w++ | \\.\w*+   # an atom
@@ -25,15 +25,15 @@ _TOKEN = re.compile(
     )""",
     re.VERBOSE | re.DOTALL,
 )
-_ATOM, _OPEN, _CLOSE, _TEXT, _DISCARD, _WRONG = range(1, 7)
+_ATOM, _OPEN, _CLOSE, _STRING, _DISCARD, _INVALID = range(1, 7)
 _CLOSES = {"(": ")", "[": "]", "{": "}", "#{": "}"}
-_WORDS = {"nil": None, "true": True, "false": False}
-_WHOLE = re.compile(r"[+-]?\d+N?")
+_LITERALS = {"nil": None, "true": True, "false": False}
+_INTEGER = re.compile(r"[+-]?\d+N?")
 _DECIMAL = re.compile(r"[+-]?\d+(\.\d*)?([eE][+-]?\d+)?M?")
 
 
 class EdnError(ValueError):
-    """A text is no EDN. `position` is the number of characters before the error."""
+    """The input is not valid EDN. `position` is the number of characters before the error."""
 
     def __init__(self, message: str, position: int) -> None:
         super().__init__(message)
@@ -60,8 +60,8 @@ def values(text: str, *, unwrap: bool = False) -> Iterator[tuple[int, Any]]:
             if kind == _ATOM:
                 value = token[1:] if token[0] == ":" else _atom(token)
             elif kind == _OPEN:
-                if len(outer) == DEEPEST:
-                    raise ValueError(f"more than {DEEPEST} collections are inside each other")
+                if len(outer) == MAX_DEPTH:
+                    raise ValueError(f"collections are nested more than {MAX_DEPTH} deep")
                 outer.append((opened, items, discards))
                 opened, items, discards = token, [], 0
                 continue
@@ -73,13 +73,13 @@ def values(text: str, *, unwrap: bool = False) -> Iterator[tuple[int, Any]]:
                 opened, items, discards = outer.pop()
                 if unwrap and wrapper and not outer and not discards:
                     continue
-            elif kind == _TEXT:
+            elif kind == _STRING:
                 value = json.loads(token, strict=False)
             elif kind == _DISCARD:
                 discards += 1
                 continue
             else:
-                raise ValueError("a string has no end" if token == '"' else f"{token} is unexpected")  # noqa: S105  no secret
+                raise ValueError("a string is not terminated" if token == '"' else f"{token} is unexpected")  # noqa: S105  not a secret
         except ValueError as error:
             raise EdnError(str(error), match.end()) from None
         if discards:
@@ -89,14 +89,14 @@ def values(text: str, *, unwrap: bool = False) -> Iterator[tuple[int, Any]]:
         else:
             items.append(value)
     if outer:
-        raise EdnError(f"the text ends before the {_CLOSES[opened]} of a {opened}", len(text.rstrip()))
+        raise EdnError(f"the input ends before the {_CLOSES[opened]} of a {opened}", len(text.rstrip()))
 
 
 def _atom(token: str) -> Any:
-    if token.isdecimal() or _WHOLE.fullmatch(token):
+    if token.isdecimal() or _INTEGER.fullmatch(token):
         return int(token.removesuffix("N"))
-    if token in _WORDS:
-        return _WORDS[token]
+    if token in _LITERALS:
+        return _LITERALS[token]
     return float(token.removesuffix("M")) if _DECIMAL.fullmatch(token) else token
 
 
@@ -107,7 +107,7 @@ def _map(items: list[Any]) -> dict[str, Any]:
     keys = [key if type(key) is str else f"<{_flat(key)}>" for key in items[::2]]
     found = dict(zip(keys, items[1::2], strict=True))
     if len(found) < len(keys):
-        raise ValueError("a map has a key twice")
+        raise ValueError("a map has a duplicate key")
     return found
 
 

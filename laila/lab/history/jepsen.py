@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, plain, short, shortened
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op, hashable, short, shortened
 from laila.lab.history import edn
 from laila.lab.workloads.protocol import validation_error
 
@@ -54,7 +54,7 @@ def is_edn(text: str) -> bool:
 def read(text: str, functions: Mapping[str, str]) -> JepsenHistory:
     """Read a history in EDN or in log lines. `functions` maps each `:f` that it may have to the name of the operation.
 
-    Raises EdnError, with the position, for text that is no such history.
+    Raises EdnError, with the position, if the text is not such a history.
     """
     history = JepsenHistory()
     pairs = list(_pairs(edn.values(text, unwrap=True) if is_edn(text) else _logged(text), history))
@@ -68,7 +68,7 @@ def read(text: str, functions: Mapping[str, str]) -> JepsenHistory:
 
 
 def _logged(text: str) -> Iterator[Event]:
-    """Yield the events of a log. Its other lines are messages for people."""
+    """Yield the events of a log. Its other lines are ordinary log messages."""
     for match in _LOGGED.finditer(text):
         process, kind, function, rest = match.groups()
         try:
@@ -82,7 +82,7 @@ def _logged_value(kind: str, text: str) -> Any:
     if kind not in ("invoke", "ok"):  # an error may follow the value, and need not be EDN
         return next(edn.values(text), (0, None))[1]
     if len(values := list(edn.values(text))) != 1:
-        raise edn.EdnError(f"an event of type :{shortened(kind)} has one value, not {len(values)}", 0)
+        raise edn.EdnError(f"an event of type :{shortened(kind)} must have one value, not {len(values)}", 0)
     return values[0][1]
 
 
@@ -107,7 +107,7 @@ def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
     index = -1
     for position, event in events:
         if not isinstance(event, dict) or "type" not in event or "process" not in event:
-            raise BadEvent(f"an event is a map with :type and :process, not {short(event)}", position)
+            raise BadEvent(f"an event must be a map with :type and :process, not {short(event)}", position)
         given = event.get("index")
         if type(given) is int and 0 <= given <= index:
             raise BadEvent(f":index {given} follows {index}; sort the events by their :index", position)
@@ -126,7 +126,7 @@ def _pairs(events: Iterable[Event], history: JepsenHistory) -> Iterator[_Pair]:
             running[process] = _Pair(position, process, function, event.get("value"), index)
             yield running[process]
         elif kind not in _OUTCOMES:
-            raise BadEvent(f"a :type is :invoke, :ok, :fail or :info, not {short(kind)}", position)
+            raise BadEvent(f":type must be :invoke, :ok, :fail or :info, not {short(kind)}", position)
         elif (pair := running.pop(process, None)) is None or (kind == "ok" and function != pair.function):
             raise BadEvent(
                 f"process {shortened(process)} completes an operation that it did not invoke", position
@@ -159,7 +159,9 @@ def _operation(pair: _Pair, functions: Mapping[str, str], keys: dict[str, Any] |
     """Convert a pair of events. `keys` collects the keys by their names, if values have keys. Raises ValueError."""
     if (name := functions.get(pair.function)) is None:
         known = ", ".join(f":{one}" for one in functions)
-        raise ValueError(f"this model has {known}, and no :{short(pair.function)}; choose another with --as")
+        raise ValueError(
+            f"this model supports {known}, but not :{short(pair.function)}; choose another with --as"
+        )
     key, value, result = "", pair.value, pair.result if pair.outcome == OK else None
     if keys is not None:
         key, value, result = _key(pair, keys), value[1], result and result[1]
@@ -194,11 +196,11 @@ def _key(pair: _Pair, keys: dict[str, Any]) -> str:
     if not all(map(_is_pair, values)):
         raise ValueError("the reads or swaps have keys, so every value must be [key value]")
     key = pair.value[0]
-    if plain(values[-1][0]) != plain(key):
+    if hashable(values[-1][0]) != hashable(key):
         raise ValueError(
             f"an operation on the key {short(key)} completes with the key {short(values[-1][0])}"
         )
-    if plain(other := keys.setdefault(str(key), key)) != plain(key):
+    if hashable(other := keys.setdefault(str(key), key)) != hashable(key):
         raise ValueError(f"the keys {short(other)} and {short(key)} have the same name; rename one")
     return str(key)
 
@@ -208,10 +210,10 @@ def _check_completion(function: str, value: Any, result: Any) -> None:
     if function == "txn":
         steps = result if isinstance(result, list) else ()
         if any(isinstance(step, list) and step and isinstance(step[-1], edn.EdnSet) for step in steps):
-            raise ValueError("a transaction reads lists, whose order counts, and not sets")
+            raise ValueError("a transaction must read lists, not sets, because the order matters")
     elif function == "read":
         if value is not None and value != result:  # Knossos copies the result into the invocation
-            raise ValueError(f"a :read is invoked with nil or [key nil], not with {short(value)}")
+            raise ValueError(f"a :read must be invoked with nil or [key nil], not with {short(value)}")
     elif value != result:
         raise ValueError(
             f"a :{function} of {short(value)} completes with {short(result)}; :ok must repeat the value"

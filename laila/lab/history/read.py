@@ -1,10 +1,10 @@
-"""Judge a saved history again: from the lines of `history.jsonl` to judgements, without a cluster.
+"""Judge a saved history: from the lines of `history.jsonl` to judgements, without a cluster.
 
-Lines with `what` = `invoke` are operations, each with its `workload`; `what` = `workload` has the options of a
-workload. All other lines are skipped. Unreadable lines are
-reported by number. Then a violation becomes unknown, because an unreadable line could explain it.
+Lines whose `what` is `invoke` are operations, each with its `workload`. Lines whose `what` is `workload` hold the
+options of a workload. All other lines are skipped. Unreadable lines are reported by number, and turn a violation into
+an unknown verdict, because such a line could explain it.
 
-The same holds for the history of a killed run, which lacks its last line and the operations that were under way.
+The same applies to the history of a killed run, which lacks its last line and the operations that were in flight.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from itertools import islice
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.lab.checkers.operations import INVOKED, Op, without_collector
+from laila.lab.checkers.operations import INVOKED, Op, gc_paused
 from laila.lab.checkers.verdict import Judgement, Verdict, conclude
 from laila.lab.history.record import END, WORKLOAD
 from laila.lab.workloads import make
 from laila.lab.workloads.protocol import validation_error
 
 CHECK = "readable history"
-AT_ONCE = 200
-"""Lines that are parsed together: this takes half the time of one by one."""
-TOLD = 8
-"""The most damaged lines that are reported one by one."""
-INCOMPLETE = "operations under way when the run ended are missing"
+BATCH_SIZE = 200
+"""The number of lines parsed together, which is twice as fast as parsing them one by one."""
+MAX_LISTED = 8
+"""The maximum number of damaged lines that are reported individually."""
+INCOMPLETE = "operations in flight when the run ended are missing"
 _FIELDS = frozenset({"what", "workload", *(one.name for one in fields(Op))})
 _QUERIES = frozenset({"read", "list", "dequeue", "balances"})
 """Operations without an argument."""
@@ -43,10 +43,11 @@ class SavedHistory:
     damaged: list[tuple[int, str]] = field(default_factory=list)
     """Line number (the first is 1) and reason."""
     incomplete: bool = False
-    """Whether the last line, which a workload has announced, is missing: the run was killed, or the file was cut."""
+    """Whether the last line, which a workload has announced, is missing: the run was killed, or the file was truncated.
+    """
 
 
-@without_collector()
+@gc_paused()
 def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     """Judge every workload, in the order in which they first appear; damaged lines come last."""
     saved = read(lines)
@@ -54,15 +55,15 @@ def judge_history(lines: Iterable[str | bytes]) -> list[Judgement]:
     found = [replace(one, workload=name) for name, judgements in judged for one in judgements]
     if saved.damaged:
         why = f"line {saved.damaged[0][0]} cannot be read and may hold the missing operation; without it"
-        found = [*(doubted(one, why) for one in found), *_damage(saved.damaged)]
+        found = [*(doubted(one, why) for one in found), *_damaged_lines(saved.damaged)]
     if saved.incomplete:
         return as_incomplete(found)
-    return found or [conclude(CHECK, "", 0, reason="there is no operation of a workload in it")]
+    return found or [conclude(CHECK, "", 0, reason="it contains no workload operations")]
 
 
 def as_incomplete(found: Iterable[Judgement]) -> list[Judgement]:
     """Return the judgements of an incomplete history: one that says so, and the others without a certain violation."""
-    reason = f"the history is incomplete, because its run was killed or the file was cut: {INCOMPLETE}"
+    reason = f"the history is incomplete, because its run was killed or the file was truncated: {INCOMPLETE}"
     doubtful = (doubted(one, f"{INCOMPLETE}; without them") for one in found)
     return [conclude(CHECK, "last line", 0, reason=reason), *doubtful]
 
@@ -70,26 +71,26 @@ def as_incomplete(found: Iterable[Judgement]) -> list[Judgement]:
 def read(lines: Iterable[str | bytes]) -> SavedHistory:
     """Read all lines. A bad line never raises; it goes to `damaged`."""
     saved = SavedHistory()
-    with without_collector():
-        for number, record, wrong in parsed(lines):
+    with gc_paused():
+        for number, record, problem in parsed(lines):
             try:
-                if not wrong:
-                    _keep(record, saved)
+                if not problem:
+                    _add_record(record, saved)
             except (KeyError, ValueError, TypeError, AttributeError) as error:
-                what = f"no {error}" if isinstance(error, KeyError) else str(error)
-                wrong = f"it is no record of an operation: {what}"
-            if wrong:
-                saved.damaged.append((number, wrong))
+                what = f"{error} is missing" if isinstance(error, KeyError) else str(error)
+                problem = f"it is not an operation record: {what}"
+            if problem:
+                saved.damaged.append((number, problem))
     return saved
 
 
 def parsed(lines: Iterable[str | bytes]) -> Iterator[tuple[int, Any, str]]:
-    """Each line's number (the first is 1) and value, and why it is no JSON; empty lines are skipped.
+    """Yield each line's number (from 1), its value, and its parse error if any. Empty lines are skipped.
 
-    Parses many lines together, and one by one if that fails.
+    Lines are parsed in batches, and one by one if a batch fails.
     """
     numbered = enumerate(lines, 1)
-    while batch := list(islice(numbered, AT_ONCE)):
+    while batch := list(islice(numbered, BATCH_SIZE)):
         try:
             texts = [line if isinstance(line, str) else line.decode("utf-8") for _, line in batch]
             records = json.loads(f"[{','.join(texts)}]")
@@ -103,10 +104,10 @@ def parsed(lines: Iterable[str | bytes]) -> Iterator[tuple[int, Any, str]]:
                 if text := (line if isinstance(line, str) else line.decode("utf-8")).strip():
                     yield number, json.loads(text), ""
             except (ValueError, RecursionError) as error:
-                yield number, None, f"it is no JSON: {error}"
+                yield number, None, f"it is not valid JSON: {error}"
 
 
-def _keep(record: Any, saved: SavedHistory) -> None:
+def _add_record(record: Any, saved: SavedHistory) -> None:
     what = record.get("what")
     if what == INVOKED:
         workload = record["workload"]
@@ -114,16 +115,16 @@ def _keep(record: Any, saved: SavedHistory) -> None:
         if not _FIELDS.issuperset(record):
             raise ValueError(f"the field {min(record.keys() - _FIELDS)!r} is unknown")
         if op.value is not None and op.op in _QUERIES:
-            raise ValueError(f"a {op.op} has no value; its answer belongs in result")
-        # reads and writes may have any value; not asking saves a second in a million operations
-        if op.op not in ("read", "write") and (wrong := validation_error(op)):
-            raise ValueError(wrong)
+            raise ValueError(f"a {op.op} takes no value; its response belongs in result")
+        # reads and writes may have any value; skipping the check saves a second in a million operations
+        if op.op not in ("read", "write") and (problem := validation_error(op)):
+            raise ValueError(problem)
         saved.options.setdefault(workload, {})
         saved.ops[workload].append(op)
     elif what == WORKLOAD:
         options = record.get("options") or {}
         if not isinstance(record["workload"], str) or not isinstance(options, dict):
-            raise ValueError("a workload has a name, and options by name")
+            raise ValueError("a workload must have a name, and its options must be an object")
         saved.options[record["workload"]] = options
         saved.incomplete |= record.get("until") == END
     elif what == END:
@@ -144,16 +145,16 @@ def _judge(workload: str, saved: SavedHistory) -> list[Judgement]:
 
 
 def doubted(one: Judgement, because: str) -> Judgement:
-    """Change a violation to unknown, because the history is incomplete."""
+    """Turn an illegal verdict into an unknown one, because the history is incomplete."""
     if one.why is None:
         return one
     reason = f"{because}: {one.why.kind}: {one.why.text}"
     return replace(one, verdict=Verdict.UNKNOWN, why=None, loss=None, violations=0, reason=reason)
 
 
-def _damage(damaged: list[tuple[int, str]]) -> list[Judgement]:
-    found = [conclude(CHECK, f"line {number}", 0, reason=reason) for number, reason in damaged[:TOLD]]
-    if (more := len(damaged) - TOLD) > 0:
+def _damaged_lines(damaged: list[tuple[int, str]]) -> list[Judgement]:
+    found = [conclude(CHECK, f"line {number}", 0, reason=reason) for number, reason in damaged[:MAX_LISTED]]
+    if (more := len(damaged) - MAX_LISTED) > 0:
         reason = f"{more} more lines cannot be read, the last of them is line {damaged[-1][0]}"
         found.append(conclude(CHECK, "more lines", 0, reason=reason))
     return found

@@ -1,17 +1,16 @@
-"""The history of a run: one JSON object per line, in order. Part of it stays in memory for the report.
+"""The history of a run: one JSON object per line, in order. Part of it is kept in memory for the report.
 
-`t` (and for operations `end`) are seconds since the run began, by the controller's monotonic clock. A node's clock is
-used only where it is shown to be the same clock. `what` is
+`t` (and `end`, for operations) are seconds since the start of the run, on the controller's monotonic clock. A node's
+clock is used only where it is known to be the same clock. `what` is one of:
 
-- `invoke` for an operation of a workload's client (`laila.lab.checkers.operations`), `workload` for the options of a
-  workload;
-- `end` for the last line of a history with workloads. Their lines announce it, so a file without it is incomplete;
-- `op` for an operation of a check's own client;
-- else the kind of event: step, up, link, lost, kill, refused, note.
+- `invoke`: an operation of a workload's client (`laila.lab.checkers.operations`).
+- `workload`: the options of a workload.
+- `end`: the last line of a history with workloads. Their lines announce it, so a file without it is incomplete.
+- `op`: an operation issued by a step.
+- The kind of an event: step, up, link, lost, kill, refused, note.
 
-Lines of operations reach the system at most FLUSHED seconds after they were written, events at once: a system call for
-each of thousands of operations a second would slow the clients down. So a controller that is killed loses at most that
-much.
+Events are flushed immediately, and operations within FLUSH_INTERVAL seconds, because thousands of system calls per
+second would slow the clients down. A killed controller therefore loses at most that interval.
 """
 
 from __future__ import annotations
@@ -36,9 +35,9 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Sample(Generic[T]):
-    """An even sample of the added items, with at most `most` of them."""
+    """An evenly spaced sample of at most `capacity` of the added items."""
 
-    most: int
+    capacity: int
     every: int = 1
     """The number of added items for each kept one."""
     seen: int = 0
@@ -46,7 +45,7 @@ class Sample(Generic[T]):
 
     def add(self, item: T) -> None:
         if self.seen % self.every == 0:
-            if len(self.kept) == self.most:
+            if len(self.kept) == self.capacity:
                 self.kept = self.kept[::2]
                 self.every *= 2
             if self.seen % self.every == 0:
@@ -54,20 +53,20 @@ class Sample(Generic[T]):
         self.seen += 1
 
 
-DRAWN = 200_000
-"""The most successful operations that stay in memory for the report, and half as many others. Of more, an even sample
-is kept. The file has all of them.
+MAX_SAMPLED = 200_000
+"""The maximum number of successful operations kept in memory for the report; half as many others are kept. Beyond that
+they are sampled. The file has all of them.
 """
-FLUSHED = 0.05
+FLUSH_INTERVAL = 0.05
 """Seconds that a line may stay in the buffer."""
 WORKLOAD = "workload"
 END = "end"
 STEP = "op"
 READS = frozenset({"remember", "exists", "load", "read"})
 """Operations of steps that change nothing: a failed one certainly had no effect."""
-WORK = READS | {"memorize", "forget", "create", "write"}
+PLOTTED = READS | {"memorize", "forget", "create", "write"}
 """Operations of steps that are drawn: on a node's memory, on a shared volume, on a replicated store."""
-REFUSES = frozenset({"damage", "full", "read-only"})
+EXPECT_REFUSALS = frozenset({"damage", "full", "read-only"})
 """Steps that expect refusals and judge them themselves."""
 
 _encode = json.JSONEncoder(separators=(",", ":"), default=str).encode
@@ -79,14 +78,14 @@ Invoked = tuple[str, Op]
 def _of_step(record: Mapping[str, Any]) -> Invoked:
     """The operation of a step's client. A refusal that the step expects counts as ok."""
     phase, error, outcome, result = record["phase"], record["outcome"], OK, None
-    if phase in REFUSES or (phase == "memory" and error == "EntryNotFound"):
-        result = None if error == OK else f"refused, as it must: {error}"
+    if phase in EXPECT_REFUSALS or (phase == "memory" and error == "EntryNotFound"):
+        result = None if error == OK else f"refused as expected: {error}"
     elif error != OK:
         outcome = FAIL if record.get("executed") == "no" or record["op"] in READS else UNKNOWN
     key = str(record.get("name") or record.get("pool") or "")
     what = (record["client"], record["at"], record["op"], key, None, result)
-    said = f"{error}: {record.get('message', '')}" if outcome != OK else ""
-    return phase, Op(*what, record["t"], record["end"], outcome, said)
+    message = f"{error}: {record.get('message', '')}" if outcome != OK else ""
+    return phase, Op(*what, record["t"], record["end"], outcome, message)
 
 
 class HistorySummary:
@@ -95,25 +94,25 @@ class HistorySummary:
     def __init__(self) -> None:
         self.events: list[dict[str, Any]] = []
         self.counts: Counter[str] = Counter()
-        self.succeeded: Sample[Invoked] = Sample(DRAWN)
+        self.succeeded: Sample[Invoked] = Sample(MAX_SAMPLED)
         """Successful operations."""
-        self.unsuccessful: Sample[Invoked] = Sample(DRAWN // 2)
+        self.unsuccessful: Sample[Invoked] = Sample(MAX_SAMPLED // 2)
         """Operations that failed, or whose outcome is unknown."""
         self.errors = ErrorCounts()
 
     def add_record(self, record: dict[str, Any]) -> None:
-        """Add one line of a history. Raises KeyError when it lacks a field of its kind."""
+        """Add one line of a history. Raises KeyError if a required field is missing."""
         what = record["what"]
         if what == STEP:
             self.counts[f"{record['phase']} {record['op']} {record['outcome']}"] += 1
-            if record["op"] in WORK:
+            if record["op"] in PLOTTED:
                 self._add(_of_step(record))
         elif what == INVOKED:
             self._invoked(record["workload"], Op.from_record(record))
         elif record.keys() >= {"t", "text"}:
             self.events.append(record)
         elif what not in (WORKLOAD, END):
-            raise KeyError(f"{what} without a time and a text")
+            raise KeyError(f"a {what} record needs t and text")
 
     def _invoked(self, workload: str, op: Op) -> None:
         self.counts[f"{workload} {op.op} {op.outcome}"] += 1
@@ -126,7 +125,7 @@ class HistorySummary:
 
 
 class History(HistorySummary, Closable):
-    """The history of a running run, written to a file. Append-only, thread-safe, a context manager."""
+    """The history of a run in progress, written to a file. Append-only, thread-safe, and a context manager."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -138,7 +137,7 @@ class History(HistorySummary, Closable):
         self._failure: OSError | None = None
         self._has_workloads = False
         self._closing = threading.Event()
-        self._flusher = threading.Thread(target=self._flush_often, name="history", daemon=True)
+        self._flusher = threading.Thread(target=self._flush_periodically, name="history", daemon=True)
         self._flusher.start()
 
     def now(self) -> float:
@@ -149,10 +148,10 @@ class History(HistorySummary, Closable):
         """Add an event of a node, of its view of a peer, or of the run. `at` is a monotonic time."""
         record = {"t": round((at or time.monotonic()) - self.began, 6), "what": what, "text": text}
         record |= {key: value for key, value in (("node", node), ("peer", peer)) if value}
-        self._told(record, flush=True)
+        self._append(record, flush=True)
 
-    def op(self, op: str, outcome: Outcome, *, client: str, at: str, phase: str, **words: Any) -> None:
-        """Add one operation: the client beside node `client` worked on the memory of node `at`."""
+    def op(self, op: str, outcome: Outcome, *, client: str, at: str, phase: str, **fields: Any) -> None:
+        """Add an operation of a step, sent by the client on node `client` to node `at`."""
         record: dict[str, Any] = {
             "t": round(outcome.started - self.began, 6),
             "end": round(outcome.ended - self.began, 6),
@@ -162,16 +161,16 @@ class History(HistorySummary, Closable):
             "at": at,
             "phase": phase,
             "outcome": outcome.error or "ok",
-            **words,
+            **fields,
         }
         if not outcome.ok:
             record |= {"message": outcome.message, "executed": outcome.executed}
-        self._told(record)
+        self._append(record)
 
     def workload(self, name: str, options: Mapping[str, Any]) -> None:
         """Add the options of a workload that is about to begin."""
         self._has_workloads = True
-        self._told({"what": WORKLOAD, "workload": name, "options": dict(options), "until": END}, flush=True)
+        self._append({"what": WORKLOAD, "workload": name, "options": dict(options), "until": END}, flush=True)
 
     def invoke(self, workload: str, op: Op) -> None:
         """Add one operation of a workload that has ended, or that its client no longer waits for."""
@@ -180,7 +179,7 @@ class History(HistorySummary, Closable):
             if self._write(line):
                 self._invoked(workload, op)
 
-    def _told(self, record: dict[str, Any], flush: bool = False) -> None:
+    def _append(self, record: dict[str, Any], flush: bool = False) -> None:
         line = _line(record)
         with self._lock:
             if self._write(line):
@@ -189,7 +188,7 @@ class History(HistorySummary, Closable):
                     self._file.flush()
 
     def _write(self, line: bytes) -> bool:
-        """Write a line. False when the history is closed: results of clients that end later are dropped."""
+        """Write a line. Returns False if the history is closed, in which case late results are dropped."""
         if self._failure is not None:
             raise self._failure
         if self._file.closed:
@@ -197,8 +196,8 @@ class History(HistorySummary, Closable):
         self._file.write(line)
         return True
 
-    def _flush_often(self) -> None:
-        while not self._closing.wait(FLUSHED):
+    def _flush_periodically(self) -> None:
+        while not self._closing.wait(FLUSH_INTERVAL):
             with self._lock:
                 if not self._file.closed:
                     try:

@@ -1,8 +1,8 @@
-"""The causes of an illegal verdict, each with its first bad operation and the circumstances of that operation.
+"""The causes of an illegal verdict, each with its first invalid operation and the context of that operation.
 
-Contradictions of one kind in one check are one cause, on however many names they occur. The circumstances are the node
-that answered, the faults at that time, and the last lines of the node's log. All of it comes from the files of a run,
-so `laila lab recheck` finds the same.
+Violations of one kind in one check form one cause, however many keys they affect. The context is the node that
+responded, the faults at the time, and the last lines of the node's log. All of it comes from the files of a run, so
+`laila lab recheck` finds the same causes.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from typing import Any
 from laila.lab.checkers.verdict import LOST_WRITE
 
 Record = Mapping[str, Any]
-LINES = 5
-"""The lines of a log that are shown."""
-WIDTH = 300
-"""The most characters of such a line."""
-RECENT = 3
-"""The most faults that are named although they were over."""
-_STAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:?\d\d)")
+LOG_LINES = 5
+"""The number of log lines that are shown."""
+MAX_LINE_LENGTH = 300
+"""The maximum length of a log line, in characters."""
+MAX_RECENT_FAULTS = 3
+"""The maximum number of already healed faults that are mentioned."""
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:?\d\d)")
 """A time with its zone (RFC 3339), as container engines and laila's nodes write it."""
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
-    """Group illegal judgements (`Judgement.to_dict`) by cause. Causes and their judgements are in the order of time.
+    """Group illegal judgements (`Judgement.to_dict`) by cause. Causes and their judgements are in chronological order.
 
     A judgement with a later loss is also in the group of that loss, where it counts once.
     """
@@ -42,11 +42,11 @@ def grouped(judgements: Iterable[Record]) -> list[list[Record]]:
 
 
 def headline(group: Sequence[Record]) -> str:
-    """Return a cause in one line: its kind, the time and the node of its first bad operation, and its count."""
+    """Return a cause in one line: its kind, the time and the node of its first invalid operation, and its count."""
     why, count = group[0]["why"], sum(one["violations"] for one in group)
     text = f"{why.get('title', why['kind'])} at {_times(why)[2]:.2f} s through {_offender(why)['node']}"
-    names = f" on {len(group)} names" if len(group) > 1 else ""
-    return text + (f", the first of {count:,} contradictions{names}" if count > 1 else "")
+    names = f" on {len(group)} keys" if len(group) > 1 else ""
+    return text + (f", the first of {count:,} violations{names}" if count > 1 else "")
 
 
 def summary(groups: Sequence[Sequence[Record]]) -> str:
@@ -62,17 +62,17 @@ def summary(groups: Sequence[Sequence[Record]]) -> str:
 def find(
     judgements: Iterable[Record], faults: Sequence[Record], started: float, logs: Path
 ) -> list[dict[str, Any]]:
-    """Return the causes as JSON objects, in the order of time; none if no judgement is illegal.
+    """Return the causes as JSON objects, in chronological order; none if no judgement is illegal.
 
     `faults` are as `FaultRecord.to_dict` gives them. `started` is the beginning of the run in seconds since the epoch,
-    and `logs` the folder with a `<node>.log` for each node.
+    and `logs` the directory with a `<node>.log` for each node.
     """
     files = {file.stem: file for file in logs.glob("*.log")}
     found = []
     for group in grouped(judgements):
         first, why = group[0], group[0]["why"]
         node, at = _offender(why)["node"], _times(why)[2]
-        about, lines = _log(files.get(node), started, at)
+        title, lines = _log(files.get(node), started, at)
         found.append(
             {
                 "headline": headline(group),
@@ -84,7 +84,7 @@ def find(
                 "node": node,
                 "client": _offender(why)["client"],
                 "fault": _faults(faults, *_times(why)),
-                "log_title": about,
+                "log_title": title,
                 "log": lines,
             }
         )
@@ -125,10 +125,10 @@ def _offender(why: Record) -> Record:
 
 
 def _times(why: Record) -> tuple[float, float, float]:
-    """The start of the first operation of an explanation, and the start and the end of the bad one."""
-    bad = _offender(why)
-    end = bad["start"] if bad["end"] is None else bad["end"]
-    return min(row["start"] for row in why["rows"]), bad["start"], end
+    """The start of the first operation of an explanation, and the start and the end of the offender."""
+    offender = _offender(why)
+    end = offender["start"] if offender["end"] is None else offender["end"]
+    return min(row["start"] for row in why["rows"]), offender["start"], end
 
 
 def _faults(faults: Sequence[Record], since: float, start: float, end: float) -> str:
@@ -140,15 +140,17 @@ def _faults(faults: Sequence[Record], since: float, start: float, end: float) ->
     if not begun:
         return "no fault had begun yet" if faults else "the run had no faults"
     active = [one for one in begun if one["healed"] >= start]
-    over = [one for one in begun if since <= one["healed"] < start][-RECENT:]
-    texts = [f"{_named(one)} was {'active' if start <= one['to'] else 'being healed'}" for one in active]
+    over = [one for one in begun if since <= one["healed"] < start][-MAX_RECENT_FAULTS:]
+    texts = [
+        f"{_describe_fault(one)} was {'active' if start <= one['to'] else 'being healed'}" for one in active
+    ]
     for one in reversed(over if over or active else begun[-1:]):
         ended = "ran" if one["spec"].startswith("hook:") else "was healed"
-        texts.append(f"{_named(one)} {ended} {start - one['healed']:.2f} s before")
+        texts.append(f"{_describe_fault(one)} {ended} {start - one['healed']:.2f} s before")
     return "; ".join(texts if active else ["none was active", *texts])
 
 
-def _named(fault: Record) -> str:
+def _describe_fault(fault: Record) -> str:
     written = re.split("[./:]", fault["spec"].partition("@")[2])
     where = "" if set(fault["nodes"]) <= set(written) else f" on {', '.join(fault['nodes'])}"
     return f"{fault['spec']}{where} ({fault['from']:.2f} to {fault['to']:.2f} s)"
@@ -161,26 +163,28 @@ def _log(file: Path | None, started: float, until: float) -> tuple[str, list[str
     """
     if file is None or not file.is_file():
         return "the run has no log of this node", []
-    last: deque[tuple[float | None, str]] = deque(maxlen=LINES)
+    last: deque[tuple[float | None, str]] = deque(maxlen=LOG_LINES)
     at = None
     with file.open(encoding="utf-8", errors="replace") as lines:
         for line in lines:
-            if stamp := _STAMP.search(line, 0, 100):
+            if timestamp := _TIMESTAMP.search(line, 0, 100):
                 try:
-                    at = datetime.fromisoformat(stamp[0]).timestamp() - started
+                    at = datetime.fromisoformat(timestamp[0]).timestamp() - started
                 except ValueError:  # such as month 13
-                    stamp = None
-            text = line[stamp.end() :] if stamp and not stamp.start() else line
+                    timestamp = None
+            text = line[timestamp.end() :] if timestamp and not timestamp.start() else line
             if text.strip() and (at is None or at <= until):
                 last.append((at, text))
     shown = [("" if when is None else f"{when:.2f} s  ") + _printable(text) for when, text in last]
     if not shown:
-        return f"{file.stem} had written nothing until then", []
+        return f"{file.stem} had not logged anything yet", []
     if at is None:
-        return f"the log of {file.stem} has no times; its last lines in the whole run", shown
-    return f"the last lines of {file.stem} until then", shown
+        return f"the log of {file.stem} has no timestamps; these are its last lines of the whole run", shown
+    return f"the last lines of {file.stem} up to that point", shown
 
 
 def _printable(line: str) -> str:
-    text = "".join(one if one.isprintable() else " " for one in _COLOUR.sub("", line[: 2 * WIDTH])).strip()
-    return text if len(text) <= WIDTH else f"{text[:WIDTH]}…"
+    text = "".join(
+        one if one.isprintable() else " " for one in _COLOUR.sub("", line[: 2 * MAX_LINE_LENGTH])
+    ).strip()
+    return text if len(text) <= MAX_LINE_LENGTH else f"{text[:MAX_LINE_LENGTH]}…"

@@ -16,8 +16,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from laila.lab import idle_links
-from laila.lab.checkers.locks import ACQUIRE, tenures
-from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, in_words, short, shortened
+from laila.lab.checkers.locks import ACQUIRE, holds_by_lock
+from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, describe_compound, short, shortened
 from laila.lab.history import client_errors
 from laila.lab.history.record import HistorySummary, Invoked
 from laila.lab.report import causes
@@ -26,16 +26,16 @@ from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, Sav
 
 T = TypeVar("T")
 MAX_KEYS = 24
-"""Names that are listed for one check."""
+"""The maximum number of keys listed for one check."""
 MAX_CAUSES = 12
-"""Causes that are drawn."""
+"""The maximum number of causes drawn."""
 VERBS: Mapping[str, str] = {"get": "reads", "put": "writes", "cas": "swaps", "list": "lists"}
 """Verbs for operations, as the page shows them; other operations get an s."""
 MAX_ERROR_LENGTH = 128
-"""The most characters of an error that the page shows."""
+"""The maximum length of an error message on the page, in characters."""
 TABLES = ("client", "node", "workload", "op", "key")
 MAX_EVENTS = 2000
-"""The most events that are listed, the last ones."""
+"""The maximum number of events listed; the latest are kept."""
 _ENDINGS: Mapping[str, str] = {"kill": "killed", "exit": "exited by itself", "down": "stopped"}
 """Events that end a node, with the page's words for them."""
 _LIFE = ("up", *_ENDINGS)
@@ -119,7 +119,7 @@ def not_checked(result: RunResult, environment: Mapping[str, Any]) -> list[dict[
     found += [
         {
             "what": idle_links.describe(kind, links),
-            "why": "not covered: the system sent nothing that met the fault",
+            "why": "not covered: the system sent no traffic over it during the fault",
         }
         for kind, links in result.facts.get(idle_links.FACT, {}).items()
     ]
@@ -139,7 +139,7 @@ def not_checked(result: RunResult, environment: Mapping[str, Any]) -> list[dict[
 
 
 def faults(facts: Facts, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
-    """The faults in the order of time. A fault that was still open at the end of the run has no proof."""
+    """The faults in chronological order. A fault that was still open at the end of the run has no proof."""
     found = list(facts.get("faults", ()))
     open_ones: dict[tuple[str, str], dict[str, Any]] = {}
     for event in events:
@@ -197,12 +197,12 @@ def describe_operation(row: Mapping[str, Any]) -> str:
     op, value, result = row["op"], row.get("value"), row.get("result")
     verb = VERBS.get(op, f"{op}es" if op.endswith(("s", "sh", "ch", "x")) else f"{op}s")
     parts = [row["client"], verb, *([format_value(value)] if value is not None else [])]
-    if steps := in_words(op, value, result):
+    if steps := describe_compound(op, value, result):
         parts, result = [row["client"], steps], None
     if row["outcome"] == FAIL:
         parts.append("(refused)")
     elif row["outcome"] == UNKNOWN:
-        parts.append("(no answer)")
+        parts.append("(no response)")
     elif result is not None or op in ("read", "get", "dequeue"):
         found = "nothing" if result is None else format_value(result)
         parts.append(found if value is None else f"→ {found}")
@@ -218,14 +218,14 @@ def tiles(result: RunResult) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = []
     if judged := facts.get("judgements", ()):
         counts = Counter(one["verdict"] for one in judged)
-        number, text = f"{counts[OK]} / {len(judged)}", "histories judged, all of them ok"
+        number, text = f"{counts[OK]} / {len(judged)}", "histories ok"
         if counts["illegal"]:
-            text = f"histories ok; {counts['illegal']} are illegal"
+            text = f"histories ok, {counts['illegal']} illegal"
         elif counts[UNKNOWN]:
-            text = f"histories ok; {counts[UNKNOWN]} are undecided"
+            text = f"histories ok, {counts[UNKNOWN]} undecided"
         found.append(tile(number, text, bool(counts["illegal"])))
     operations = sum(facts.get("operations", {}).values())
-    found.append(tile(f"{operations:,}", "operations of clients"))
+    found.append(tile(f"{operations:,}", "client operations"))
     found += [tile(one.number, one.text, one.bad) for one in result.summary.tiles]
     return found
 
@@ -332,7 +332,11 @@ def columns(found: Iterable[Invoked]) -> dict[str, Any]:
 
 def _argument(op: Op) -> str:
     """The value of an operation. The steps of a transaction have its answer too."""
-    return in_words(op.op, op.value, op.result) if op.op in ("txn", "transfer") else format_value(op.value)
+    return (
+        describe_compound(op.op, op.value, op.result)
+        if op.op in ("txn", "transfer")
+        else format_value(op.value)
+    )
 
 
 def _result(op: Op) -> str:
@@ -346,8 +350,8 @@ def _holds(history: HistorySummary) -> list[Invoked]:
     return [
         (workload, Op(one.client, one.acquired.node, "hold", key, None, one.token, one.got, one.until))
         for workload in locked
-        for key, taken in tenures(op for name, op in kept if name == workload).items()
-        for one in taken.tenures
+        for key, taken in holds_by_lock(op for name, op in kept if name == workload).items()
+        for one in taken.holds
         if one.lasted
     ]
 

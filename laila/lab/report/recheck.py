@@ -1,4 +1,4 @@
-"""Judge a run again from its folder alone: `laila lab recheck`.
+"""Judge a run again from its directory alone: `laila lab recheck`.
 
 The checkers of the run judge its history again, without a cluster, and the result is compared with the run's own. Facts
 that are not in the history, such as whether links healed, stay as the run recorded them. The verdict of an interrupted
@@ -23,8 +23,8 @@ from laila.lab.report.result import RunResult, RunVerdict, StepResult
 
 STATES: Mapping[Verdict, str] = {Verdict.OK: "ok", Verdict.ILLEGAL: "failed", Verdict.UNKNOWN: "error"}
 """The state of a step for each verdict of its judgements."""
-LISTED = 40
-"""The most judgements that are listed, the worst first."""
+MAX_LISTED = 40
+"""The maximum number of judgements that are listed, worst first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +42,14 @@ class Rechecked:
 
 
 def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
-    """Judge the run in this folder again.
+    """Judge a saved run again.
 
-    `write` puts the new judgements into the folder's report and junit.xml; result.json does not change. Raises
-    BadConfig for a folder that is not the folder of a run.
+    Args:
+        folder: The run directory.
+        write: Whether to update the report and junit.xml with the new judgements. result.json never changes.
+
+    Raises:
+        BadConfig: The directory does not hold a run.
     """
     with run_folder.trusting(folder):
         run = run_folder.read(folder, history=write)
@@ -60,7 +64,7 @@ def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
                 f"the run said {run.result.verdict.value}: {run.result.sentence}"
             )
             return Rechecked(RunVerdict.UNKNOWN, (), False, text)
-        result = _again(run, found)
+        result = _with_judgements(run, found)
         differing = _differences(run.result, found)
         if write:
             report.publish(replace(run, result=result))
@@ -73,15 +77,15 @@ def recheck(folder: str | Path, *, write: bool = False) -> Rechecked:
 # -- comparison with the run --------------------------------------------------------------------------------
 
 
-def _again(run: run_folder.SavedRun, found: Sequence[Judgement]) -> RunResult:
+def _with_judgements(run: run_folder.SavedRun, found: Sequence[Judgement]) -> RunResult:
     """The run's result with these judgements, and with the states of steps that follow from them."""
     by_step: dict[str, list[Judgement]] = {}
     for one in found:
         by_step.setdefault(_step_of(one, run.result), []).append(one)
-    steps = [_restated(step, by_step.pop(step.key, ())) for step in run.result.steps]
+    steps = [_updated_step(step, by_step.pop(step.key, ())) for step in run.result.steps]
     if left := [one for judged in by_step.values() for one in judged]:
         state = STATES[worst(left)]
-        detail = str(worst_first(left)[0]) if state != "ok" else f"{len(left)} histories are right"
+        detail = str(worst_first(left)[0]) if state != "ok" else f"{len(left)} histories are correct"
         steps.append(StepResult("recheck", "judge the history again", state, detail))
     facts = {**run.result.facts, "judgements": [one.to_dict() for one in found]}
     return replace(run.result, steps=tuple(steps), facts=facts)
@@ -94,7 +98,7 @@ def _step_of(one: Judgement, result: RunResult) -> str:
     return next((key for key in (f"{judge}-{one.check}-{one.name}", judge) if key in keys), "")
 
 
-def _restated(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
+def _updated_step(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
     state = STATES[worst(judged)] if judged else step.state
     if step.state in (state, "skipped"):
         return step
@@ -109,8 +113,8 @@ def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
     for key, one in now.items():
         was = before.get(key)
         if was != one.verdict.value:
-            told = f"the run said {was}" if was else "the run had no verdict on it"
-            differing.append(f"{told}, now it is {one}")
+            previous = f"the run said {was}" if was else "the run had no verdict on it"
+            differing.append(f"{previous}, now it is {one}")
     gone = [f"{' '.join(key[1:])}: the run said {was}" for key, was in before.items() if key not in now]
     return differing + [f"{one}, and it is not in the history" for one in gone]
 
@@ -132,22 +136,20 @@ def _text(
     operations = sum(one.operations for one in found)
     lines = [f"{result.verdict.value}: {len(found)} histories of {operations:,} operations judged again"]
     if run.interrupted:
-        lines.append(
-            "the run was interrupted, so operations under way at its end are not in the history: no verdict"
-        )
+        lines.append("the run was interrupted, so in-flight operations are missing and there is no verdict")
     elif differing:
         lines += [f"differs: {line}" for line in differing]
     else:
-        lines[0] += ", each as the run judged it"
+        lines[0] += ", with the same verdicts as the run"
     if not run.interrupted and result.verdict is not RunVerdict.OK:
         lines.append(result.sentence + result.errors)
     if result.verdict is RunVerdict.OK and (idle := idle_links.caveat(result.facts)):
         lines.append(f"{idle}.")
     lines += [why] if why else []
     shown = worst_first(found)
-    lines += [f"  {replace(one, why=None)} ({one.operations:,} operations)" for one in shown[:LISTED]]
-    if len(shown) > LISTED:
+    lines += [f"  {replace(one, why=None)} ({one.operations:,} operations)" for one in shown[:MAX_LISTED]]
+    if len(shown) > MAX_LISTED:
         counts = Counter(one.verdict.value for one in found)
-        told = ", ".join(f"{count} {verdict}" for verdict, count in counts.items())
-        lines.append(f"  and {len(shown) - LISTED} more; in all {told}")
+        previous = ", ".join(f"{count} {verdict}" for verdict, count in counts.items())
+        lines.append(f"  and {len(shown) - MAX_LISTED} more; in all {previous}")
     return "\n".join(lines)

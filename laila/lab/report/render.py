@@ -1,8 +1,7 @@
 """The reports of a run: report.html for people, and junit.xml for CI systems.
 
-report.html is one file that opens without a network and is understood in ten seconds. Its template (`report.html`
-beside this module, and the sections in `page/`) draws the data of `evidence_page`. Both reports can be made again from
-the folder of a run.
+report.html is a single self-contained file that works offline. Its template, style sheet and scripts are in `page/`,
+and draw the data from `evidence_page`. Both reports can be regenerated from the run directory.
 """
 
 from __future__ import annotations
@@ -31,13 +30,13 @@ _STATES: Mapping[str, str] = {"failed": "failure", "illegal": "failure", "error"
 
 
 def publish(run: SavedRun) -> None:
-    """Write junit.xml and the page into the run's folder."""
+    """Write junit.xml and the page into the run directory."""
     (run.path / JUNIT).write_bytes(junit(run.result))
     (run.path / REPORT).write_text(render(run), encoding="utf-8")
 
 
 def render(run: SavedRun) -> str:
-    """The page as text."""
+    """Return the page as a string."""
     result, data = run.result, page_data(run)
     page = _page()
     fills = {
@@ -50,13 +49,12 @@ def render(run: SavedRun) -> str:
         "DATA": json.dumps(data, separators=(",", ":"), default=str).replace("<", "\\u003c"),
     }
     page = re.sub(r"@@([A-Z]+)@@", lambda mark: fills[mark[1]], page)
-    return page.encode("utf-8", "backslashreplace").decode(
-        "utf-8"
-    )  # a client's texts may have lone surrogates
+    # A client's strings may contain lone surrogates.
+    return page.encode("utf-8", "backslashreplace").decode("utf-8")
 
 
 def from_folder(folder: str | Path) -> str:
-    """The page of a run, made again from its folder alone. Raises BadConfig when it is not the folder of a run."""
+    """Regenerate the page from a run directory. Raises BadConfig if the directory does not hold a run."""
     with run_folder.trusting(folder):
         return render(run_folder.read(folder))
 
@@ -81,8 +79,8 @@ def _hashes(page: str) -> list[str]:
 
 def _plain(data: Mapping[str, Any]) -> str:
     """Results and skipped parts as a plain list, for browsers without scripts."""
-    words = {"ok": "ok", "illegal": "FAILED", "unknown": "unknown"}
-    lines = [f"{words[one['verdict']]}: {one['check']}" for one in data["checked"]]
+    labels = {"ok": "ok", "illegal": "FAILED", "unknown": "unknown"}
+    lines = [f"{labels[one['verdict']]}: {one['check']}" for one in data["checked"]]
     lines += [
         f"{one['title']}: {one['kind']}: {one['text']}; fault: {one['fault']}" for one in data["causes"]
     ]
@@ -97,10 +95,10 @@ def _plain(data: Mapping[str, Any]) -> str:
 
 
 def junit(result: RunResult) -> bytes:
-    """The file's bytes, in UTF-8. Names are the same in every run of the same steps.
+    """Return the contents of junit.xml, in UTF-8. Test names are stable across runs of the same steps.
 
-    It has one case for each step, one for each judgement, and one for the verdict. The verdict needs its own case: a
-    skipped step is not a failure in these files, but a run that skipped all its steps has shown nothing.
+    There is one test case per step, one per judgement, and one for the verdict. The verdict needs its own case because
+    JUnit does not count a skipped step as a failure, but a run that skipped every step has proved nothing.
     """
     root = xml.Element("testsuites", {"name": "laila lab"})
     suite = xml.SubElement(root, "testsuite", {"name": f"laila lab, {result.topology}"})
@@ -150,7 +148,7 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
         )
         name = " ".join(filter(None, (one["check"], str(one["name"]))))
         group = ".".join(filter(None, (prefix, "judgements", one.get("workload"))))
-        more: tuple[str, ...] = (f"{judged}, {one['violations']} contradictions",) if why else ()
+        more: tuple[str, ...] = (f"{judged}, {one['violations']} violations",) if why else ()
         yield _case(group, name, one["verdict"], text, more, 0.0)
     verdict = result.verdict.value
     more = (*result.errors.splitlines()[1:], result.command)

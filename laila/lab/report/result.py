@@ -106,7 +106,7 @@ class RunResult:
 
     @property
     def errors(self) -> str:
-        """The commonest errors of clients, as lines that follow the sentence; empty when the verdict is ok."""
+        """The most common client errors, as lines that follow the sentence; empty when the verdict is ok."""
         return "" if self.verdict is RunVerdict.OK else client_errors.told(self.facts)
 
     @property

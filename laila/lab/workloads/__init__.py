@@ -1,4 +1,4 @@
-"""Workloads by name. docs/lab/workloads.md says what each of them shows."""
+"""Workloads by name. docs/lab/workloads.md describes what each of them checks."""
 
 from __future__ import annotations
 
@@ -48,31 +48,40 @@ EXPLANATIONS: Mapping[str, str] = {
 
 
 def make(name: str, /, **options: Any) -> Workload:
-    """Make the workload with this name. An option given as text is converted to the type of its default.
+    """Create a workload by name.
 
-    Raises BadConfig, which lists the known workloads or options.
+    Example:
+        >>> make("register", keys=2).keys
+        2
+
+    Args:
+        name: The name of the workload, a key of `WORKLOADS`.
+        **options: Its options. A string is converted to the type of the option's default.
+
+    Raises:
+        BadConfig: The workload or an option is unknown, or a value is invalid.
     """
     if name not in WORKLOADS:
-        raise BadConfig(f"unknown workload {name!r}; there are {', '.join(WORKLOADS)}")
+        raise BadConfig(f"unknown workload {name!r}; choose from {', '.join(WORKLOADS)}")
     kind, known = WORKLOADS[name], defaults(name)
     if unknown := sorted(set(options) - set(known)):
-        raise BadConfig(f"{name} has no option {', '.join(unknown)}; it has {', '.join(known)}")
-    return kind(**{option: _typed(name, option, value, known[option]) for option, value in options.items()})
+        raise BadConfig(f"{name} has no option {', '.join(unknown)}; its options are {', '.join(known)}")
+    return kind(**{option: _convert(name, option, value, known[option]) for option, value in options.items()})
 
 
-def parse(words: Iterable[str]) -> dict[str, tuple[str, dict[str, str]]]:
-    """Parse words of the form `NAME[=SUBJECT][:OPTION=VALUE]…` to the subject and the options of each name.
+def parse(arguments: Iterable[str]) -> dict[str, tuple[str, dict[str, str]]]:
+    """Parse arguments of the form `NAME[=CLIENT][:OPTION=VALUE]…` into the client kind and options of each workload.
 
-    Raises BadConfig for an option without a value, and for a workload that is named twice in different ways.
+    Raises BadConfig for an option without a value, and for a workload that is given twice with different settings.
     """
     found: dict[str, tuple[str, dict[str, str]]] = {}
-    for word in words:
-        head, *parts = word.split(":")
+    for argument in arguments:
+        head, *parts = argument.split(":")
         name, _, client_kind = head.partition("=")
         if wrong := [part for part in parts if "=" not in part]:
-            raise BadConfig(f"write an option of a workload as {name}:OPTION=VALUE, not {wrong[0]!r}")
-        asked = client_kind, dict(part.split("=", 1) for part in parts)
-        if found.setdefault(name, asked) != asked:
+            raise BadConfig(f"write a workload option as {name}:OPTION=VALUE, not {wrong[0]!r}")
+        settings = client_kind, dict(part.split("=", 1) for part in parts)
+        if found.setdefault(name, settings) != settings:
             raise BadConfig(
                 f"the workload {name} is named twice; a trial runs it once, with one set of options"
             )
@@ -80,14 +89,14 @@ def parse(words: Iterable[str]) -> dict[str, tuple[str, dict[str, str]]]:
 
 
 def defaults(name: str) -> dict[str, Any]:
-    """The options of a workload with their defaults."""
+    """Return the options of a workload with their default values."""
     fields = dataclasses.fields(WORKLOADS[name])  # type: ignore[arg-type]  # every workload is a dataclass
     return {field.name: field.default for field in fields if field.init}
 
 
-def _typed(name: str, option: str, value: Any, default: Any) -> Any:
+def _convert(name: str, option: str, value: Any, default: Any) -> Any:
     wanted = type(default)
-    wrong = BadConfig(f"{name}: {option}={value!r} is no {wanted.__name__}")
+    wrong = BadConfig(f"{name}: {option}={value!r} is not a valid {wanted.__name__}")
     if isinstance(value, str) and wanted is bool:
         value = {"true": True, "false": False}.get(value, value)
     elif isinstance(value, str) or (wanted is float and type(value) is int):

@@ -1,9 +1,9 @@
-"""Workloads: the operations that clients do, as data, and the checkers that judge them.
+"""Workloads: the operations that clients issue, as data, and the checkers that judge them.
 
-A workload is a seeded generator for each client. It yields an `Invocation` and is sent the resulting `Op`, so that it
-can react to the answer (release a lock that it acquired, swap a value that it read). It does not depend on how the
-system is reached: a client program beside a node, one on this machine, or a Python object runs the invocation and
-returns ok, fail or unknown.
+A workload provides a seeded generator for each client. The generator yields an `Invocation` and is sent the resulting
+`Op`, so it can react to the response: release a lock that it acquired, or swap a value that it read. A workload does
+not know how the system is reached. A client program on a node or on this machine, or a Python object, executes the
+invocation and returns ok, fail or unknown.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from laila.lab.checkers.verdict import Judgement
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
-    """A request for one operation. `fields` are further fields of the request, beside `op`, `key` and `value`."""
+    """A request for one operation. `fields` holds any fields besides `op`, `key` and `value`."""
 
     op: str
     key: str
@@ -30,12 +30,12 @@ class Invocation:
     """Seconds; 0 means the run's default."""
     fields: Mapping[str, Any] = field(default_factory=dict)
     pause: float = 0.0
-    """Seconds to wait before the request, to set the pace. The wait is no part of the operation."""
+    """Seconds to wait before the request, to set the pace. The wait is not part of the operation."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientId:
-    """One logical client: the `number`th beside `node`. `clients` says how many there are of them in all."""
+    """Identifies a logical client: number `number` on `node`, out of `clients` in total."""
 
     name: str
     node: str
@@ -43,62 +43,69 @@ class ClientId:
     clients: int
     nodes: tuple[str, ...]
     incarnation: int = 0
-    """How many earlier clients in this place ended with an unknown outcome."""
+    """How many earlier clients in this slot ended with an unknown outcome."""
 
 
 Script = Generator[Invocation, Op, None]
-"""Yields requests and is sent their outcomes. It runs for ever, or ends when it has finished."""
+"""A generator that yields requests and is sent their outcomes. It may run forever."""
 
 
 class Workload(abc.ABC):
-    """The base class of workloads. `name` is for `--workloads`, `ops` are the operations that a client must offer.
+    """The base class of workloads: what clients do, and how their history is judged.
 
-    A workload is a dataclass: its fields are its options, plain JSON values. They are kept with the history, so that it
-    can be judged again with the same options.
+    A workload is a dataclass whose fields are its options, all JSON values. They are saved with the history, so that it
+    can be judged again with the same options. A subclass sets `name` (used in `--workloads`), `summary` and `ops` (the
+    operations that a client must implement), and implements `script` and `judge`.
+
+    Example:
+        >>> from laila.lab.workloads import make
+        >>> make("queue", redelivery=True).ops
+        ('enqueue', 'dequeue')
     """
 
     name: ClassVar[str]
     summary: ClassVar[str]
     ops: ClassVar[tuple[str, ...]]
     optional_ops: ClassVar[tuple[str, ...]] = ()
-    """Optional operations, used if the client offers them."""
+    """Operations that are used only if the client implements them."""
     offered: Collection[str] | None = None
-    """The operations that the client offers; None: not known yet, so all are assumed."""
+    """The operations that the client implements. None while they are not known yet; all are assumed then."""
     full_speed = False
-    """A node is about to die. Clients skip brief pauses, and a script may prefer changes: only those can be lost."""
+    """A node is about to die. Clients skip short pauses, and a script may prefer writes, since only those can be lost.
+    """
 
     def setup(self, client_id: ClientId) -> Script:
-        """Run once, by one client, before the others begin: create initial data. Empty by default."""
+        """Create the initial data. One client runs this before the others start. Does nothing by default."""
         yield from ()
 
     @abc.abstractmethod
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
-        """The operations of this client during the run, with and without faults."""
+        """Generate this client's operations for the main part of the run, with and without faults."""
 
     def finish(self, client_id: ClientId) -> Script:
-        """Run once by every client, after all faults are healed: final reads. Empty by default."""
+        """Do the final reads. Every client runs this once after all faults are healed. Does nothing by default."""
         yield from ()
 
     def needs_more(self, ops: Sequence[Op]) -> bool:
-        """Whether these operations are too few for a verdict, and more of them would help. The trial then goes on."""
+        """Return whether a verdict needs more operations than these, in which case the trial continues."""
         return False
 
     @abc.abstractmethod
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
-        """Judge the operations of this workload, given in any order. One judgement for each name. No side effects."""
+        """Judge this workload's operations, given in any order. Returns one judgement per key; has no side effects."""
 
     def settings(self) -> dict[str, Any]:
-        """The options with their values, for the history."""
+        """Return the options and their values, for the history."""
         return dataclasses.asdict(self)  # type: ignore[call-overload,no-any-return]  # every workload is a dataclass
 
     def offers(self, *ops: str) -> bool:
-        """Whether the client offers all these operations."""
+        """Return whether the client implements all of these operations."""
         return self.offered is None or set(ops) <= set(self.offered)
 
 
 @dataclass
 class Keyed(Workload):
-    """A workload that uses its own names."""
+    """A workload that uses its own keys."""
 
     prefix: str = ""
-    """The prefix of every name, so that several runs on one system use different names."""
+    """A prefix for every key, so that several runs against one system do not share keys."""

@@ -1,4 +1,4 @@
-"""The workloads that laila ships. docs/lab/workloads.md says what each of them shows."""
+"""The built-in workloads. docs/lab/workloads.md describes what each of them checks."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.workloads.base import ClientId, Invocation, Keyed, Script, Workload
 
 
-def unique(client_id: ClientId, turn: int) -> str:
-    """A unique text for this client and turn."""
-    return f"{client_id.name}.{client_id.incarnation}.{turn}"
+def unique(client_id: ClientId, sequence: int) -> str:
+    """Return a string that is unique to this client and sequence number."""
+    return f"{client_id.name}.{client_id.incarnation}.{sequence}"
 
 
 _LIMITS: Mapping[str, tuple[float, float]] = {
@@ -40,92 +40,98 @@ _LIMITS: Mapping[str, tuple[float, float]] = {
     **dict.fromkeys(("removals", "shared"), (0, 0.999)),
     "ratio": (0.001, 0.999),
 }
-"""The least and the greatest value of options; that of all others is 0 or more."""
+"""The minimum and maximum of each option. All other options must be non-negative."""
 
 
 class Limited(Workload):
     """A workload whose options have limits."""
 
     def __post_init__(self) -> None:
-        """Raises BadConfig for an option that is out of its limits."""
+        """Raise BadConfig if an option is out of range."""
         for name, value in self.settings().items():
-            least, most = _LIMITS.get(name, (0, math.inf))
-            if isinstance(value, int | float) and not least <= value <= most:
-                raise BadConfig(f"{self.name} takes {name} of {least:g} to {most:g}, not {value:g}")
+            minimum, maximum = _LIMITS.get(name, (0, math.inf))
+            if isinstance(value, int | float) and not minimum <= value <= maximum:
+                raise BadConfig(
+                    f"{self.name}: {name} must be between {minimum:g} and {maximum:g}, not {value:g}"
+                )
 
 
-_QUICK = 0.05
-"""Seconds that a write may take without further reads after it."""
+_FAST_WRITE = 0.05
+"""A write that takes at most this many seconds is not followed by extra reads."""
 
 
 @dataclass
-class Names(Limited, Keyed):
-    """A workload on a few names, which have values from the beginning: else a short run may never write some."""
+class RegisterWorkload(Limited, Keyed):
+    """A workload on a few registers. They are written during setup, because a short run might never write some."""
 
     keys: int = 4
-    """The number of names; few, so that clients compete for them."""
+    """The number of keys; small, so that clients compete for them."""
     pause: float = 0.02
-    """The longest pause between a client's operations, in seconds."""
+    """The maximum pause between a client's operations, in seconds."""
 
     @property
-    def names(self) -> list[str]:
+    def key_names(self) -> list[str]:
         return [f"{self.prefix}{self.name}-{number}" for number in range(self.keys)]
 
     def setup(self, client_id: ClientId) -> Script:
-        for key in self.names:
+        for key in self.key_names:
             yield Invocation("write", key, self.value(f"{unique(client_id, 0)}-opening-{key}"))
 
     def finish(self, client_id: ClientId) -> Script:
-        for key in self.names:
+        for key in self.key_names:
             yield Invocation("read", key)
 
     def value(self, text: str) -> str:
-        """The value with this text."""
+        """Return the value to store for this string."""
         return text
 
 
 @dataclass
-class Register(Names):
-    """Many clients write and read a few names: could a single copy have given every answer?
+class Register(RegisterWorkload):
+    """Clients read and write a few keys. Could a single copy have returned every result?
 
-    Every value is unique and has its own checksum. Each client draws every operation and pause by itself, so writes
-    come steadily. After an error, it reads all names as soon as it is served again: new writes would hide lost ones.
+    Every value is unique and carries a checksum. Each client picks its operations and pauses independently, so writes
+    arrive steadily. After an error, a client reads all keys as soon as it succeeds again, because new writes would hide
+    lost ones.
     """
 
     ratio: float = 0.25
-    """The share of writes; the rest are reads."""
+    """The fraction of writes; the rest are reads."""
     size: int = 64
-    """The most characters of a value, in addition to its writer's name and its checksum."""
+    """The maximum length of a value, in addition to its writer's name and its checksum."""
     watch: int = 40
-    """The most reads after a slow write, to catch values that appear and vanish while other clients write."""
+    """The maximum number of reads after a slow write, to catch values that appear and vanish while other clients write.
+    """
 
     name: ClassVar[str] = "register"
-    summary: ClassVar[str] = "reads and writes of a few names are linearizable, and no damaged value is read"
+    summary: ClassVar[str] = "reads and writes are linearizable, and no corrupt value is read"
     ops: ClassVar[tuple[str, ...]] = ("read", "write")
 
     def value(self, text: str) -> str:
-        return integrity.sealed(f"{text}:")
+        return integrity.with_checksum(f"{text}:")
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
-        names, turn, served = self.names, 0, False
+        key_names, sequence, succeeded = self.key_names, 0, False
         while True:
-            key, pause = rng.choice(names), rng.uniform(0, self.pause)
-            if rng.random() < self.ratio or (self.full_speed and served):
-                turn += 1
-                value = integrity.sealed(unique(client_id, turn) + ":" + "x" * rng.randint(0, self.size))
+            key, pause = rng.choice(key_names), rng.uniform(0, self.pause)
+            if rng.random() < self.ratio or (self.full_speed and succeeded):
+                sequence += 1
+                value = integrity.with_checksum(
+                    unique(client_id, sequence) + ":" + "x" * rng.randint(0, self.size)
+                )
                 done = yield Invocation("write", key, value, pause=pause)
             else:
                 done = yield Invocation("read", key, pause=pause)
-            if done.ok and not served:
-                yield from self.finish(client_id)  # reads all names
+            if done.ok and not succeeded:
+                yield from self.finish(client_id)  # reads all keys
             elif done.ok and done.op == "write":
                 yield from self._watch(done)
-            served = done.ok
+            succeeded = done.ok
 
     def _watch(self, write: Op) -> Script:
-        """Read for as long as a slow write took: else all clients would soon wait for writes, and none would read."""
-        last, until = write, write.end + (write.end - write.start) - _QUICK
-        for key in itertools.islice(itertools.cycle(self.names), self.watch):
+        """Read for as long as a slow write took. Otherwise all clients would soon be waiting on writes."""
+        last, until = write, write.end + (write.end - write.start) - _FAST_WRITE
+        for key in itertools.islice(itertools.cycle(self.key_names), self.watch):
             if last.end >= until or self.full_speed:
                 return
             last = yield Invocation("read", key, pause=self.pause / 2)
@@ -135,43 +141,43 @@ class Register(Names):
 
 
 @dataclass
-class Swap(Names):
-    """Many clients compare and set a few names: every swap replaces the present value, and replaces it once.
+class Swap(RegisterWorkload):
+    """Many clients compare-and-set a few keys. Each swap must replace the current value, and only one may do so.
 
     A client reads a value and swaps it for a new one; sometimes it writes without reading.
     """
 
     writes: float = 0.1
-    """The share of plain writes."""
+    """The fraction of plain writes."""
     swaps: float = 0.5
-    """The share of swaps; the rest are reads."""
+    """The fraction of swaps; the rest are reads."""
     seconds: float = 20.0
     """Seconds that the checker may search for a valid order of one key's operations."""
     points: int = 1_000_000
-    """The most search states that the checker may visit; each takes some 300 bytes."""
+    """The maximum number of search states that the checker may visit; each takes about 300 bytes."""
 
     name: ClassVar[str] = "cas"
-    summary: ClassVar[str] = "compare-and-set of a few names is linearizable"
+    summary: ClassVar[str] = "compare-and-set is linearizable"
     ops: ClassVar[tuple[str, ...]] = ("read", "write", "cas")
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.writes + self.swaps >= 1:
-            raise BadConfig("cas needs shares of writes and swaps that leave something for reads")
+            raise BadConfig("cas: writes and swaps must add up to less than 1, to leave room for reads")
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
         known: dict[str, Any] = {}
-        names, turn = self.names, 0
+        key_names, sequence = self.key_names, 0
         while True:
-            key, dice = rng.choice(names), rng.random()
+            key, roll = rng.choice(key_names), rng.random()
             pause = rng.uniform(0, self.pause)
-            turn += 1
-            if dice < self.writes:
-                done = yield Invocation("write", key, unique(client_id, turn), pause=pause)
+            sequence += 1
+            if roll < self.writes:
+                done = yield Invocation("write", key, unique(client_id, sequence), pause=pause)
                 if done.ok:
                     known[key] = done.value
-            elif dice < self.writes + self.swaps and known.get(key) is not None:
-                done = yield Invocation("cas", key, [known[key], unique(client_id, turn)], pause=pause)
+            elif roll < self.writes + self.swaps and known.get(key) is not None:
+                done = yield Invocation("cas", key, [known[key], unique(client_id, sequence)], pause=pause)
                 if done.ok and done.result is True:
                     known[key] = done.value[1]
                 else:
@@ -187,7 +193,7 @@ class Swap(Names):
 
 @dataclass
 class LockWorkload(Limited, Keyed):
-    """Many clients compete for a few locks: one holder at a time, rising tokens, and no lost update under a lock.
+    """Many clients compete for a few locks: one holder at a time, increasing tokens, and no lost update under a lock.
 
     A client acquires a lock, reads a counter, writes the next number, and releases the lock. With a shared hold it
     only reads.
@@ -197,15 +203,15 @@ class LockWorkload(Limited, Keyed):
     wait: float = 5.0
     """Seconds that a client waits for a lock. If it does not get the lock in time, that is a refusal."""
     hold: float = 0.04
-    """The longest hold in seconds, in addition to the time for reading and writing."""
+    """The maximum hold time in seconds, in addition to the time for reading and writing."""
     pause: float = 0.07
-    """The longest pause between a release and the next request, in seconds."""
+    """The maximum pause between a release and the next request, in seconds."""
     shared: float = 0.0
-    """The share of shared holds, if the lock has them: several readers, or one holder."""
+    """The fraction of shared holds, if the lock has them: several readers, or one holder."""
     waits: int = 1
-    """The least number of times that clients must have waited for another one, for a verdict."""
+    """How often clients must have waited for each other before there is a verdict."""
     lease: float = 0.0
-    """Seconds after which a holder loses the lock; 0: never."""
+    """Seconds after which a holder loses the lock; 0 means never."""
     counter: bool = True
     """Whether to increment a counter under the lock, if the client can read and write."""
     fenced: bool = False
@@ -213,29 +219,31 @@ class LockWorkload(Limited, Keyed):
     seconds: float = 20.0
     """Seconds that the checker may search for a valid order."""
     points: int = 1_000_000
-    """The most search states that the checker may visit; each takes some 300 bytes."""
+    """The maximum number of search states that the checker may visit; each takes about 300 bytes."""
 
     name: ClassVar[str] = "lock"
-    summary: ClassVar[str] = "locks exclude each other, fencing tokens rise, and nothing is lost under them"
+    summary: ClassVar[str] = (
+        "locks are exclusive, fencing tokens increase, and no update under a lock is lost"
+    )
     ops: ClassVar[tuple[str, ...]] = ("acquire", "release")
     optional_ops: ClassVar[tuple[str, ...]] = ("read", "write")
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
         counting = self.counter and self.offers(*self.optional_ops)
-        turn = 0
+        sequence = 0
         while True:
-            turn += 1
+            sequence += 1
             key = f"{self.prefix}lock-{rng.randrange(self.keys)}"
             kind = SHARED if rng.random() < self.shared else None
             fields = {"wait": self.wait, **({SHARED: True} if kind else {})}
             pause, hold = rng.uniform(0, self.pause), rng.uniform(0, self.hold)
-            # 5 s more than the wait, so that the answer arrives in time
+            # 5 s more than the wait, so that the response arrives in time
             got = yield Invocation("acquire", key, kind, self.wait + 5.0, fields, pause)
             if got.ok:
                 if counting and kind:
                     yield Invocation("read", f"{key}-counter")
                 elif counting:
-                    yield from _count(f"{key}-counter", unique(client_id, turn), got.result, hold / 2)
+                    yield from _count(f"{key}-counter", unique(client_id, sequence), got.result, hold / 2)
                 yield Invocation("release", key, pause=hold / 2 if counting else hold)
 
     def finish(self, client_id: ClientId) -> Script:
@@ -244,7 +252,9 @@ class LockWorkload(Limited, Keyed):
             yield Invocation("read", f"{self.prefix}lock-{number}-counter")
 
     def needs_more(self, ops: Sequence[Op]) -> bool:
-        return any(0 < locks.count_waits(one) < self.waits for one in locks.tenures(ops, self.lease).values())
+        return any(
+            0 < locks.count_waits(one) < self.waits for one in locks.holds_by_lock(ops, self.lease).values()
+        )
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         held = locks.judge_all(ops, self.lease, Bounds(self.seconds, self.points), self.waits)
@@ -267,23 +277,23 @@ def _number(value: Any) -> int:
 
 @dataclass
 class GrowSet(Limited, Keyed):
-    """Many clients change one set: acknowledged elements stay, removed ones stay away.
+    """Many clients change one set: acknowledged elements stay, removed ones never return.
 
     Each client adds unique elements, lists all elements, and removes some of its own where that is offered. The
-    history keeps every list, so pauses grow with the square of the size of a large set, and changes go on for hours.
+    history keeps every list, so pauses grow with the square of the set's size, which lets a run last for hours.
     """
 
     ratio: float = 0.8
-    """The share of additions among the operations."""
+    """The fraction of additions among the operations."""
     most: int = 10_000
-    """The most elements that one client adds; then it only lists."""
+    """The maximum number of elements that one client adds; after that it only lists."""
     removals: float = 0.1
-    """The share of removals among the changes."""
+    """The fraction of removals among the changes."""
     pause: float = 0.03
-    """The longest pause between a client's operations, in seconds."""
+    """The maximum pause between a client's operations, in seconds."""
 
     name: ClassVar[str] = "set"
-    summary: ClassVar[str] = "every client lists each acknowledged addition, and no removed element"
+    summary: ClassVar[str] = "lists contain every acknowledged addition and no removed element"
     ops: ClassVar[tuple[str, ...]] = ("add", "list")
     optional_ops: ClassVar[tuple[str, ...]] = ("remove",)
     what: ClassVar[str] = "elements"
@@ -295,15 +305,17 @@ class GrowSet(Limited, Keyed):
         while True:
             pause = rng.uniform(0, max(self.pause, (size / 6000) ** 2))  # up to 1 s with 6,000 elements
             if added >= self.most or rng.random() >= self.ratio:
-                told = yield Invocation("list", key, pause=pause)
-                size = len(told.result) if told.ok else size
+                response = yield Invocation("list", key, pause=pause)
+                size = len(response.result) if response.ok else size
             elif mine and self.offers(*self.optional_ops) and rng.random() < self.removals:
                 yield Invocation("remove", key, mine.pop(rng.randrange(len(mine))), pause=pause)
             else:
                 added += 1
-                told = yield Invocation("add", key, f"{self.noun}-{unique(client_id, added)}", pause=pause)
-                if told.ok:
-                    mine.append(told.value)
+                response = yield Invocation(
+                    "add", key, f"{self.noun}-{unique(client_id, added)}", pause=pause
+                )
+                if response.ok:
+                    mine.append(response.value)
 
     def finish(self, client_id: ClientId) -> Script:
         yield Invocation("list", self.prefix + self.what)
@@ -314,37 +326,37 @@ class GrowSet(Limited, Keyed):
 
 @dataclass
 class Registrations(GrowSet):
-    """A set of agents: `add` registers one, `list` gives the names of all registered agents."""
+    """A set of agents: `add` registers one, `list` returns the names of all registered agents."""
 
     name: ClassVar[str] = "registrations"
-    summary: ClassVar[str] = "no registration that was acknowledged is lost"
+    summary: ClassVar[str] = "no acknowledged registration is lost"
     what: ClassVar[str] = "agents"
     noun: ClassVar[str] = "agent"
 
 
-STEP = 1_000_000
+INCARNATION_STRIDE = 1_000_000
 """A writer that replaces another one starts at the next multiple of this number."""
 
 
 @dataclass
 class Sessions(Limited, Keyed):
-    """Each name has one writer, which counts up: no client reads backwards, and each reads its own writes.
+    """Each key has one writer, which counts up. No client's reads go backwards, and each reads its own writes.
 
-    The first client beside each node writes its own key; all clients read all keys.
+    The first client on each node writes its own key; all clients read all keys.
     """
 
     ratio: float = 0.4
-    """The share of writes among the operations of a writer."""
+    """The fraction of writes among the operations of a writer."""
     pause: float = 0.02
-    """The longest pause between a client's operations, in seconds."""
+    """The maximum pause between a client's operations, in seconds."""
 
     name: ClassVar[str] = "sessions"
-    summary: ClassVar[str] = "no client reads backwards (monotonic reads), and each reads its own writes"
+    summary: ClassVar[str] = "reads are monotonic, and each client reads its own writes"
     ops: ClassVar[tuple[str, ...]] = ("read", "write")
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
         own = f"{self.prefix}session-{client_id.node}"
-        number = client_id.incarnation * STEP
+        number = client_id.incarnation * INCARNATION_STRIDE
         while True:
             pause = rng.uniform(0, self.pause)
             if client_id.number == 0 and rng.random() < self.ratio:
@@ -361,18 +373,18 @@ class Sessions(Limited, Keyed):
         return sessions.judge_all(ops)
 
 
-def _ask_until(asked: Invocation, done: Callable[[Op], bool], every: float, within: float) -> Script:
-    """Ask again and again until `done`, or for `within` seconds."""
-    told = first = yield asked
-    while not done(told) and told.start - first.start < within:
-        told = yield replace(asked, pause=every)
+def _poll_until(request: Invocation, done: Callable[[Op], bool], every: float, within: float) -> Script:
+    """Repeat the request every `every` seconds until `done`, for at most `within` seconds."""
+    response = first = yield request
+    while not done(response) and response.start - first.start < within:
+        response = yield replace(request, pause=every)
 
 
 @dataclass
 class Peering(Limited):
-    """Every node is asked for its peers repeatedly: both ends of a link must agree, and in the end all links are up.
+    """Every node is polled for its peers. Both ends of a link must agree, and all links must be up at the end.
 
-    One client beside each node is enough; more of them ask more often.
+    One client per node is enough; more clients just poll more often.
     """
 
     every: float = 0.2
@@ -380,16 +392,16 @@ class Peering(Limited):
     grace: float = 10.0
     """Seconds for which only one end of a link may list the other."""
     within: float = 30.0
-    """Seconds at the end in which every node must come to list all others."""
+    """Seconds at the end in which every node must list all others."""
 
     name: ClassVar[str] = "peering"
-    summary: ClassVar[str] = "both ends of every link say the same, and in the end every link is up"
+    summary: ClassVar[str] = "both ends of every link agree, and every link is up at the end"
     ops: ClassVar[tuple[str, ...]] = ("peers",)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.grace < 2 * self.every:
-            raise BadConfig("peering needs a grace of twice every or more")
+            raise BadConfig("peering: grace must be at least twice as long as every")
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
         while True:
@@ -397,7 +409,7 @@ class Peering(Limited):
 
     def finish(self, client_id: ClientId) -> Script:
         others = {node for node in client_id.nodes if node != client_id.node}
-        yield from _ask_until(
+        yield from _poll_until(
             Invocation("peers", peering.CLOSING),
             lambda seen: seen.ok and others <= set(seen.result),
             self.every,
@@ -410,21 +422,21 @@ class Peering(Limited):
 
 @dataclass
 class Convergence(Limited, Keyed):
-    """Clients write the same names during faults; after all faults are healed, all nodes must hold the same versions.
+    """Clients write the same keys during faults; after all faults are healed, all nodes must hold the same versions.
 
     At the end each client asks its own node for the digests, until all are equal.
     """
 
     keys: int = 16
     within: float = 60.0
-    """Seconds in which all nodes must become equal, after all faults are healed."""
+    """Seconds in which all nodes must converge, after all faults are healed."""
     every: float = 0.25
     """Seconds between two requests."""
     pause: float = 0.06
-    """The longest pause between a client's writes, in seconds."""
+    """The maximum pause between a client's writes, in seconds."""
 
     name: ClassVar[str] = "convergence"
-    summary: ClassVar[str] = "after all faults are healed, all nodes come to hold the same"
+    summary: ClassVar[str] = "all nodes converge once all faults are healed"
     ops: ClassVar[tuple[str, ...]] = ("write", "digest")
 
     def __post_init__(self) -> None:
@@ -432,22 +444,22 @@ class Convergence(Limited, Keyed):
         self._last: dict[str, Any] = {}
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
-        turn = 0
+        sequence = 0
         while True:
-            turn += 1
+            sequence += 1
             key = f"{self.prefix}converge-{rng.randrange(self.keys)}"
-            yield Invocation("write", key, unique(client_id, turn), pause=rng.uniform(0, self.pause))
+            yield Invocation("write", key, unique(client_id, sequence), pause=rng.uniform(0, self.pause))
 
     def finish(self, client_id: ClientId) -> Script:
-        """Ask for digests until all nodes are equal. The clients share their last answers, so all of them stop then."""
+        """Ask for digests until all nodes are equal. The clients share their responses, so all stop together."""
 
-        def equal(told: Op) -> bool:
-            if told.ok:
-                self._last[client_id.node] = told.result
+        def equal(response: Op) -> bool:
+            if response.ok:
+                self._last[client_id.node] = response.result
             last = [self._last.get(node) for node in client_id.nodes]
             return all(one is not None and one == last[0] for one in last)
 
-        yield from _ask_until(Invocation("digest", "all"), equal, self.every, self.within)
+        yield from _poll_until(Invocation("digest", "all"), equal, self.every, self.within)
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         return [convergence.judge(ops, self.within)]

@@ -1,6 +1,7 @@
-"""The requests to a client program and its valid answers, by operation. docs/lab/clients.md has the table.
+"""The requests to a client program and its valid responses, by operation. The docs on clients have the table.
 
-Only this module defines them. For an invalid answer the operation's outcome is unknown, and the run notes the error.
+This module is their only definition. An invalid response makes the operation's outcome unknown, and the run records the
+error.
 """
 
 from __future__ import annotations
@@ -10,10 +11,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from laila.errors import BadConfig
-from laila.lab.checkers.operations import OK, Op, plain
+from laila.lab.checkers.operations import OK, Op, hashable
 from laila.lab.workloads.base import Invocation
 
-_WORDS: Mapping[str, tuple[str, ...]] = {
+_FIELDS: Mapping[str, tuple[str, ...]] = {
     "read": ("key",),
     "write": ("key", "value"),
     "cas": ("key", "old", "new"),
@@ -32,17 +33,17 @@ _WORDS: Mapping[str, tuple[str, ...]] = {
     "balances": ("key",),
 }
 """The fields of each request."""
-OPS: tuple[str, ...] = tuple(_WORDS)
+OPS: tuple[str, ...] = tuple(_FIELDS)
 """Every operation that a workload may ask for."""
 CHANGES = frozenset({"write", "cas", "add", "remove", "txn", "enqueue", "dequeue", "open", "transfer"})
 """Operations that change data."""
 
 
-def _texts(value: Any) -> bool:
+def _all_strings(value: Any) -> bool:
     return all(isinstance(one, str) for one in value)
 
 
-def _steps(value: Any) -> bool:
+def _is_transaction(value: Any) -> bool:
     """Whether this is a list of `["append", key, element]` and `["r", key, list or null]`."""
     return isinstance(value, list) and all(
         isinstance(step, list)
@@ -54,107 +55,117 @@ def _steps(value: Any) -> bool:
 
 def _request_of(steps: list[list[Any]]) -> list[tuple[Any, ...]]:
     """The steps of a transaction without the lists that it read."""
-    return [(what, plain(key), plain(value) if what == "append" else None) for what, key, value in steps]
+    return [
+        (what, hashable(key), hashable(value) if what == "append" else None) for what, key, value in steps
+    ]
 
 
 _STEPS = 'a list of ["append", key, element] and ["r", key, list]'
 _VALUES: Mapping[str, tuple[Callable[[Any], bool], str]] = {
-    "cas": (lambda value: isinstance(value, list | tuple) and len(value) == 2, "a swap has [old, new]"),
-    "txn": (_steps, f"a transaction is {_STEPS}"),
-    "enqueue": (lambda value: value is not None, "an enqueue has a message"),
+    "cas": (
+        lambda value: isinstance(value, list | tuple) and len(value) == 2,
+        "the value of a swap must be [old, new]",
+    ),
+    "txn": (_is_transaction, f"a transaction must be {_STEPS}"),
+    "enqueue": (lambda value: value is not None, "an enqueue must have a message"),
     "transfer": (
         lambda value: isinstance(value, dict) and value.keys() >= {"from", "to", "amount"},
-        "a transfer has from, to and amount",
+        "a transfer must have from, to and amount",
     ),
 }
-"""The test for the value of a saved operation, and its description."""
+"""For each operation, the validator of its saved value and the requirement in words."""
 _RESULTS: Mapping[str, tuple[str, Callable[[Any], bool], str]] = {
     "read": ("value", lambda value: True, ""),
-    "cas": ("swapped", lambda value: isinstance(value, bool), "swapped is true or false"),
+    "cas": ("swapped", lambda value: isinstance(value, bool), "swapped must be true or false"),
     "acquire": (
         "token",
         lambda value: value is None or type(value) is int,
-        "a token is a whole number or null",
+        "token must be an integer or null",
     ),
-    "list": ("values", lambda value: isinstance(value, list), "values is a list"),
-    "peers": ("peers", lambda value: isinstance(value, list) and _texts(value), "peers is a list of names"),
+    "list": ("values", lambda value: isinstance(value, list), "values must be a list"),
+    "peers": (
+        "peers",
+        lambda value: isinstance(value, list) and _all_strings(value),
+        "peers must be a list of names",
+    ),
     "digest": (
         "digests",
-        lambda value: isinstance(value, dict) and _texts(value.values()),
-        "digests are text by name",
+        lambda value: isinstance(value, dict) and _all_strings(value.values()),
+        "digests must map keys to strings",
     ),
-    "txn": ("value", _steps, f"value is {_STEPS}"),
+    "txn": ("value", _is_transaction, f"value must be {_STEPS}"),
     "dequeue": ("value", lambda value: True, ""),
-    "transfer": ("transferred", lambda value: isinstance(value, bool), "transferred is true or false"),
+    "transfer": ("transferred", lambda value: isinstance(value, bool), "transferred must be true or false"),
     "balances": (
         "balances",
         lambda value: isinstance(value, list) and all(type(one) is int for one in value),
-        "balances is a list of whole numbers",
+        "balances must be a list of integers",
     ),
 }
-"""The field of the answer that has the result, the test for it, and its description. Other operations have none."""
+"""For each operation with a result: the response field that holds it, its validator, and the requirement in words."""
 
 
 def request(invocation: Invocation) -> dict[str, Any]:
-    """The fields of a request, beside `id`, `op` and `timeout`. Raises BadConfig for an unknown operation."""
-    if invocation.op not in _WORDS:
-        raise BadConfig(f"unknown operation {invocation.op!r}; there are {', '.join(OPS)}")
-    words = {"key": invocation.key, "value": invocation.value}
+    """Return the fields of a request other than `id`, `op` and `timeout`. Raises BadConfig for an unknown operation."""
+    if invocation.op not in _FIELDS:
+        raise BadConfig(f"unknown operation {invocation.op!r}; choose from {', '.join(OPS)}")
+    fields = {"key": invocation.key, "value": invocation.value}
     if invocation.op == "cas":
-        words["old"], words["new"] = invocation.value
-    return {**{name: words[name] for name in _WORDS[invocation.op]}, **invocation.fields}
+        fields["old"], fields["new"] = invocation.value
+    return {**{name: fields[name] for name in _FIELDS[invocation.op]}, **invocation.fields}
 
 
-def result(op: str, answer: Any, asked: Any = None) -> Any:
-    """The value for `Op.result`, from the `result` of an answer, whose further fields are ignored. `asked` is the value
-    of the request, which the answer to a transaction must repeat.
+def result(op: str, response: Any, requested: Any = None) -> Any:
+    """Extract the value for `Op.result` from the `result` of a response, ignoring any extra fields.
 
-    Raises ValueError that says what is wrong.
+    `requested` is the value of the request, which the response to a transaction must repeat. Raises ValueError if the
+    response is invalid.
     """
-    if op not in _WORDS:
-        raise ValueError(f"no operation {op!r}")
-    if not isinstance(answer, Mapping):
-        raise ValueError(f"the result of {op} is no object but {_shown(answer)}")
+    if op not in _FIELDS:
+        raise ValueError(f"unknown operation {op!r}")
+    if not isinstance(response, Mapping):
+        raise ValueError(f"the result of {op} must be an object, not {_format(response)}")
     if op not in _RESULTS:
         return None
-    name, fits, said = _RESULTS[op]
-    if name not in answer:
-        raise ValueError(f"there is no {name!r} in {_shown(dict(answer))}")
-    if not fits(answer[name]):
-        raise ValueError(f"{said}, not {_shown(answer[name])}")
-    if op == "txn" and _request_of(answer[name]) != _request_of(asked):
-        raise ValueError(f"value has the steps of the request, {_shown(asked)}, not {_shown(answer[name])}")
-    return sorted(answer[name]) if op == "peers" else answer[name]
+    name, is_valid, requirement = _RESULTS[op]
+    if name not in response:
+        raise ValueError(f"{name!r} is missing from {_format(dict(response))}")
+    if not is_valid(response[name]):
+        raise ValueError(f"{requirement}, not {_format(response[name])}")
+    if op == "txn" and _request_of(response[name]) != _request_of(requested):
+        raise ValueError(
+            f"value must repeat the steps of the request, {_format(requested)}, not {_format(response[name])}"
+        )
+    return sorted(response[name]) if op == "peers" else response[name]
 
 
-def result_from_value(op: str, value: Any, asked: Any = None) -> Any:
-    """The value for `Op.result`, from the plain value that a Python client returns. It is a copy, so later changes have
-    no effect.
+def result_from_value(op: str, value: Any, requested: Any = None) -> Any:
+    """Convert the return value of a Python client to the value for `Op.result`.
 
-    Raises ValueError that says what is wrong.
+    The result is a copy, so later changes do not affect it. Raises ValueError if the value is invalid.
     """
-    several = op in ("list", "peers") and isinstance(value, tuple | set | frozenset)
+    is_collection = op in ("list", "peers") and isinstance(value, tuple | set | frozenset)
     try:
-        plain = value is None or type(value) is str
-        copy = value if plain else json.loads(json.dumps(list(value) if several else value))
+        immutable = value is None or type(value) is str
+        copy = value if immutable else json.loads(json.dumps(list(value) if is_collection else value))
     except (TypeError, ValueError, RecursionError):
-        raise ValueError(f"{_shown(value)} is no JSON value") from None
-    return result(op, {_RESULTS[op][0] if op in _RESULTS else "value": copy}, asked)
+        raise ValueError(f"{_format(value)} is not a JSON value") from None
+    return result(op, {_RESULTS[op][0] if op in _RESULTS else "value": copy}, requested)
 
 
 def kind(op: Op) -> str:
-    """The name of an operation; of a transaction `append` or `read`, because a store may refuse only its appends."""
+    """Return the name of an operation. A transaction is an `append` or a `read`, as a store may refuse only appends."""
     if op.op != "txn":
         return op.op
     return "append" if any(step[0] == "append" for step in op.value) else "read"
 
 
 def validation_error(op: Op) -> str:
-    """The error in the value or result of a saved operation, on which checkers rely; empty when there is none."""
-    if op.op not in _WORDS:
-        return f"there is no operation {op.op!r}"
+    """Return what is wrong with the value or result of a saved operation; empty if checkers can rely on both."""
+    if op.op not in _FIELDS:
+        return f"unknown operation {op.op!r}"
     if op.op in _VALUES and not _VALUES[op.op][0](op.value):
-        return f"{_VALUES[op.op][1]}, not {_shown(op.value)}"
+        return f"{_VALUES[op.op][1]}, not {_format(op.value)}"
     if op.outcome != OK or op.op not in _RESULTS:
         return ""
     try:
@@ -164,6 +175,6 @@ def validation_error(op: Op) -> str:
     return ""
 
 
-def _shown(value: Any) -> str:
+def _format(value: Any) -> str:
     text = repr(value)
     return text if len(text) <= 80 else f"{text[:77]}…"

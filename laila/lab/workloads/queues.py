@@ -8,29 +8,29 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from laila.lab.checkers import queues
-from laila.lab.checkers.operations import Op, plain
+from laila.lab.checkers.operations import Op, hashable
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.workloads.base import ClientId, Invocation, Keyed, Script
 from laila.lab.workloads.builtin import Limited, unique
 
-_AGAIN = 0.1
-"""Seconds before an empty queue is asked again at the end."""
+_RETRY_INTERVAL = 0.1
+"""Seconds to wait before polling an empty queue again at the end."""
 BACKLOG = 32
 """Messages that are enqueued first. A queue that is empty when a fault begins cannot show that it keeps messages."""
 
 
 @dataclass
 class MessageQueue(Limited, Keyed):
-    """Many clients enqueue and dequeue messages, and empty the queue at the end: none is lost, none comes twice."""
+    """Clients enqueue and dequeue messages, then drain the queue. No message may be lost or delivered twice."""
 
     ratio: float = 0.55
-    """The share of enqueues. Above a half, so that the queue holds messages when a fault begins."""
+    """The fraction of enqueues. More than half, so that the queue holds messages when a fault begins."""
     redelivery: bool = False
-    """Whether the queue delivers at least once: a message may come twice, and a dequeue without answer loses none."""
+    """Whether the queue delivers at least once: a message may arrive twice, and an unanswered dequeue loses none."""
     within: float = 5.0
     """Seconds at the end for which a client waits for the next missing message."""
     pause: float = 0.02
-    """The longest pause between a client's operations, in seconds."""
+    """The maximum pause between a client's operations, in seconds."""
 
     name: ClassVar[str] = "queue"
     summary: ClassVar[str] = (
@@ -44,35 +44,35 @@ class MessageQueue(Limited, Keyed):
         self._delivered: set[Hashable] = set()
 
     def setup(self, client_id: ClientId) -> Script:
-        for turn in range(BACKLOG):
-            message = f"{unique(client_id, turn)}-opening"
+        for sequence in range(BACKLOG):
+            message = f"{unique(client_id, sequence)}-opening"
             yield Invocation("enqueue", self.prefix + self.name, message)
-            self._acknowledged.add(message)  # an opening goes on only after a success
+            self._acknowledged.add(message)  # the setup continues only after a success
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
-        key, turn = self.prefix + self.name, 0
+        key, sequence = self.prefix + self.name, 0
         while True:
-            pause, turn = rng.uniform(0, self.pause), turn + 1
+            pause, sequence = rng.uniform(0, self.pause), sequence + 1
             if rng.random() < self.ratio:
-                done = yield Invocation("enqueue", key, unique(client_id, turn), pause=pause)
+                done = yield Invocation("enqueue", key, unique(client_id, sequence), pause=pause)
                 if done.ok:
                     self._acknowledged.add(done.value)
             else:
                 done = yield Invocation("dequeue", key, pause=pause)
-                self._delivered.add(plain(done.result))
+                self._delivered.add(hashable(done.result))
 
     def finish(self, client_id: ClientId) -> Script:
         """Dequeue until the queue is empty and no message is missing, or no missing one came for `within` seconds."""
         done = progress = yield Invocation("dequeue", self.prefix + self.name)
         while True:
-            message = plain(done.result)
+            message = hashable(done.result)
             if message in self._acknowledged and message not in self._delivered:
                 progress = done
             self._delivered.add(message)
             complete = message is None and self._acknowledged <= self._delivered
             if complete or done.start - progress.end > self.within:
                 return
-            done = yield Invocation("dequeue", done.key, pause=_AGAIN if message is None else 0.0)
+            done = yield Invocation("dequeue", done.key, pause=_RETRY_INTERVAL if message is None else 0.0)
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         return queues.judge_all(ops, self.redelivery, self.within)

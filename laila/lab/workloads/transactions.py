@@ -11,20 +11,20 @@ from typing import Any, ClassVar
 from laila.errors import BadConfig
 from laila.lab.checkers import bank, transactions
 from laila.lab.checkers.dependencies import LEVELS
-from laila.lab.checkers.operations import UNKNOWN, Op, plain
+from laila.lab.checkers.operations import UNKNOWN, Op, hashable
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.workloads.base import ClientId, Invocation, Keyed, Script
 from laila.lab.workloads.builtin import Limited
 
-_AT_ONCE = 16
+_LISTS_PER_READ = 16
 """Lists that one final transaction reads."""
-_AGAIN = 0.1
+_RETRY_INTERVAL = 0.1
 """Seconds before a final read is repeated."""
 
 
 @dataclass
 class Transactions(Limited, Keyed):
-    """Many clients read and append to a few lists in transactions: does the store keep its isolation level?
+    """Many clients read and append to a few lists in transactions: does the store provide its isolation level?
 
     The clients share the numbering of elements, so that each list has 1, 2, 3, …. A new list replaces a full one.
     """
@@ -34,15 +34,15 @@ class Transactions(Limited, Keyed):
     keys: int = 4
     """The number of lists in use at one time."""
     steps: int = 4
-    """The most reads and appends of a transaction."""
+    """The maximum number of reads and appends in a transaction."""
     ratio: float = 0.5
-    """The share of appends among the steps."""
+    """The fraction of appends among the steps."""
     length: int = 32
-    """The most elements of a list."""
+    """The maximum length of a list."""
     within: float = 5.0
-    """Seconds at the end in which an acknowledged append must come to be read."""
+    """Seconds at the end in which an acknowledged append must become visible."""
     pause: float = 0.02
-    """The longest pause between a client's transactions, in seconds."""
+    """The maximum pause between a client's transactions, in seconds."""
 
     name: ClassVar[str] = "transactions"
     summary: ClassVar[str] = (
@@ -54,7 +54,7 @@ class Transactions(Limited, Keyed):
         super().__post_init__()
         if self.isolation not in LEVELS:
             raise BadConfig(
-                f"transactions has no isolation {self.isolation!r}; there are {', '.join(LEVELS)}"
+                f"transactions: unknown isolation level {self.isolation!r}; choose from {', '.join(LEVELS)}"
             )
         self._lock = threading.Lock()
         self._appends: dict[int, int] = {}
@@ -62,7 +62,7 @@ class Transactions(Limited, Keyed):
         self._due: dict[str, set[Hashable]] = {}
         """For every list, the committed elements that no final read has had."""
         self._unanswered: dict[tuple[str, Hashable], list[tuple[str, Hashable]]] = {}
-        """For the key and element of each append without an answer, all appends of its transaction."""
+        """For the key and element of each append without a response, all appends of its transaction."""
 
     def script(self, client_id: ClientId, rng: random.Random) -> Script:
         while True:
@@ -80,7 +80,7 @@ class Transactions(Limited, Keyed):
         """Yield the appends of unanswered transactions that have committed, as the reads of these steps show."""
         for what, key, elements in steps or ():
             for element in elements if what == "r" and elements else ():
-                yield from self._unanswered.get((key, plain(element)), ())
+                yield from self._unanswered.get((key, hashable(element)), ())
 
     def _step(self, rng: random.Random) -> list[Any]:
         place, appends = rng.randrange(self.keys), rng.random() < self.ratio
@@ -95,13 +95,16 @@ class Transactions(Limited, Keyed):
         """Read all lists through each node. Read again those that lack an append: most levels allow stale reads."""
         keys, pause, since = [] if client_id.number else list(self._due), 0.0, None
         while keys:
-            for at in range(0, len(keys), _AT_ONCE):
-                steps = [["r", key, None] for key in keys[at : at + _AT_ONCE]]
+            for at in range(0, len(keys), _LISTS_PER_READ):
+                steps = [["r", key, None] for key in keys[at : at + _LISTS_PER_READ]]
                 done = yield Invocation("txn", transactions.CLOSING, steps, pause=0.0 if at else pause)
                 for _, key, elements in done.result:
-                    self._due[key].difference_update([plain(element) for element in elements or ()])
+                    self._due[key].difference_update([hashable(element) for element in elements or ()])
             since = done.start if since is None else since
-            keys, pause = [key for key in keys if self._due[key] and done.start - since < self.within], _AGAIN
+            keys, pause = (
+                [key for key in keys if self._due[key] and done.start - since < self.within],
+                _RETRY_INTERVAL,
+            )
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         return transactions.judge(ops, self.isolation)
@@ -115,11 +118,11 @@ class Bank(Limited, Keyed):
     total: int = 100
     """The money in all accounts together. At the beginning it is spread evenly."""
     amount: int = 10
-    """The most money of one transfer."""
+    """The maximum amount of one transfer."""
     ratio: float = 0.5
-    """The share of transfers; the rest are reads."""
+    """The fraction of transfers; the rest are reads."""
     pause: float = 0.02
-    """The longest pause between a client's operations, in seconds."""
+    """The maximum pause between a client's operations, in seconds."""
 
     name: ClassVar[str] = "bank"
     summary: ClassVar[str] = "transfers between accounts keep the total, and overdraw no account"

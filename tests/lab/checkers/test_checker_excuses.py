@@ -142,7 +142,7 @@ def queue_run(
 def test_a_queue_that_forgets_all_it_holds_is_never_ok() -> None:
     for seed in range(5):
         assert kind_of(queue_run(seed, lambda held: [], FAIL, takes=1)) == queues.LOST
-        assert "may have forgotten all it held" in queue_run(seed, lambda held: [], takes=60).reason
+        assert "may have lost all its messages" in queue_run(seed, lambda held: [], takes=60).reason
 
 
 def test_dequeues_that_fail_at_once_do_not_excuse_a_partial_loss() -> None:
@@ -320,7 +320,7 @@ def test_a_node_that_is_silent_until_after_the_limit_has_not_converged_in_time()
     ops += [done("digest", at, None, "b/0") for at in (0, 6)] + [
         done("digest", 9, 10, "b/0", result={"k": "1"})
     ]
-    assert "b gave no answer after 5 s" in convergence.judge(ops, 5).reason
+    assert "b did not respond after 5 s" in convergence.judge(ops, 5).reason
 
 
 def test_failed_requests_do_not_hide_a_one_sided_link() -> None:

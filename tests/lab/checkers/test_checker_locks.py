@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from laila.lab.checkers import atomic, critical_section, locks
-from laila.lab.checkers.locks import SHARED, tenures
+from laila.lab.checkers.locks import SHARED, holds_by_lock
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict
 from laila.lab.checkers.wing_gong import Bounds
@@ -71,14 +71,14 @@ def test_holds_and_tokens_agree_with_the_search_and_with_trying_every_order() ->
     right = wrong = 0
     for _ in range(2000):
         ops = some_holds(rng, rng.randrange(2, 5))
-        (taken,) = tenures(ops).values()
-        by_times = not (locks.overlaps(taken.tenures) or locks.unrisen(taken.tenures))
+        (taken,) = holds_by_lock(ops).values()
+        by_times = not (locks.overlaps(taken.holds) or locks.stale_tokens(taken.holds))
         by_search = locks.decide(locks.calls_of(taken, leased=False)).verdict is Verdict.OK
-        if all(one.lasted for one in taken.tenures):
+        if all(one.lasted for one in taken.holds):
             assert by_times == by_search, ops
         assert by_times or not by_search, ops  # of who died at once the times say less than the search
         assert by_search == some_order(_as_calls(ops), ("", 0), of_lock), ops
-        assert by_search or not locks.in_turn(taken, leased=False), ops
+        assert by_search or not locks.ordered_by_token(taken, leased=False), ops
         right, wrong = right + by_search, wrong + (not by_search)
     assert min(right, wrong) > 500, "the histories are too much alike to show anything"
 
@@ -144,10 +144,14 @@ def test_two_holders_are_named_with_the_time_for_which_both_had_it() -> None:
         ),
         (
             held(0.5, 4, 5, "node2/0", 75),
-            locks.UNRISEN,
+            locks.NOT_INCREASING,
             "two clients held it in turn, both with token 75: node1/0 ",
         ),
-        (held(4, 5, 6, "node1/0", 3), locks.UNRISEN, "one client held it twice, with tokens 75 and 3: "),
+        (
+            held(4, 5, 6, "node1/0", 3),
+            locks.NOT_INCREASING,
+            "one client held it twice, with tokens 75 and 3: ",
+        ),
         (held(0.5, 2, 4, "node2/0"), locks.OVERLAP, "two clients held it, for 1000.000 ms: "),
     ],
 )
@@ -160,14 +164,14 @@ def test_holders_and_tokens_are_named_in_plain_words(second: list[Op], kind: str
 @pytest.mark.parametrize("token", [1, 0, 2])
 def test_a_token_that_does_not_rise_is_named(token: int) -> None:
     found = judged(RIGHT[0], RIGHT[1], held(1.5, 2.2, 3, "node3/0", token))
-    assert kind_of(found) == locks.UNRISEN
+    assert kind_of(found) == locks.NOT_INCREASING
     assert found.why is not None
     assert [op.result for op in found.why.operations] == [2, token]
 
 
 def test_tokens_of_those_who_asked_together_rise_in_the_order_in_which_they_had_it() -> None:
     assert kind_of(judged(held(0, 1, 2, "a/0", 1), held(0, 2.5, 3, "b/0", 2))) == "ok"
-    assert kind_of(judged(held(0, 1, 2, "a/0", 2), held(0, 2.5, 3, "b/0", 1))) == locks.UNRISEN
+    assert kind_of(judged(held(0, 1, 2, "a/0", 2), held(0, 2.5, 3, "b/0", 1))) == locks.NOT_INCREASING
 
 
 def as_reader(hold: list[Op]) -> list[Op]:
@@ -180,13 +184,13 @@ def test_shared_holds_exclude_only_others_and_have_the_token_of_the_last_one() -
     assert kind_of(judged(first, *readers, later)) == "ok"
     assert kind_of(judged(first, *readers, held(3, 4.5, 7, "node3/0", 3))) == locks.OVERLAP
     assert kind_of(judged(held(0, 2, 3.5, "node4/0", 2), *readers, later)) == locks.OVERLAP
-    assert kind_of(judged(first, as_reader(held(2.5, 3.1, 5, "node1/0", 1)), later)) == locks.UNRISEN
+    assert kind_of(judged(first, as_reader(held(2.5, 3.1, 5, "node1/0", 1)), later)) == locks.NOT_INCREASING
 
 
 def test_too_few_who_waited_say_nothing() -> None:
     (found,) = locks.judge_all([op for hold in RIGHT for op in hold], waits=100)
     assert found.verdict is Verdict.UNKNOWN
-    assert "and 100 are needed" in found.reason
+    assert "a verdict needs 100" in found.reason
 
 
 def test_a_lock_let_go_by_one_who_never_got_it_is_named() -> None:
@@ -228,8 +232,8 @@ def test_what_shows_nothing_is_unknown() -> None:
         assert found.verdict is Verdict.UNKNOWN
         assert found.reason
     assert [one.verdict for one in locks.judge_all([])] == [Verdict.UNKNOWN]
-    backwards = judged(*RIGHT, held(9, 8, 10, "node1/0", 7))
-    assert "its times are unusable" in backwards.reason
+    reversed_times = judged(*RIGHT, held(9, 8, 10, "node1/0", 7))
+    assert "its timestamps are unusable" in reversed_times.reason
 
 
 def test_holds_in_turn_need_no_search() -> None:
@@ -239,8 +243,8 @@ def test_holds_in_turn_need_no_search() -> None:
 @pytest.mark.parametrize(
     ("bounds", "given_up"),
     [
-        (Bounds(seconds=60, points=3000), "given up after 3,001 points"),
-        (Bounds(seconds=0.5, points=10**9), "given up after 0.5 s of computing"),
+        (Bounds(seconds=60, points=3000), "gave up after 3,001 points"),
+        (Bounds(seconds=0.5, points=10**9), "gave up after 0.5 s of CPU time"),
     ],
 )
 def test_forty_holds_at_once_that_nobody_let_go_of_do_not_run_away(bounds: Bounds, given_up: str) -> None:

@@ -243,7 +243,7 @@ def bank_is_legal(ops: Sequence[Op]) -> bool:
 
 
 def integrity_history(rng: random.Random) -> list[Op]:
-    good = integrity.sealed("a~b")
+    good = integrity.with_checksum("a~b")
     values = [good] * 6 + [None, None, 7, good[:-1], good[1:], good.upper(), [good]]
     return [draw(rng, "read", start, result=rng.choice(values)) for start in range(rng.randint(1, 3))]
 

@@ -170,8 +170,9 @@ def test_a_stale_read_is_named() -> None:
     assert found.why is not None
     assert found.why.kind == atomic.STALE
     assert found.why.text == (
-        "the read by node2/0 that gave a (4.0000 to 5.0000 s) began after the write of b by node3/0 (2.0000 to "
-        "3.0000 s) was acknowledged, and that one after the write of a by node1/0 (0.0000 to 1.0000 s) had ended"
+        "the read by node2/0 that returned a (4.0000 to 5.0000 s) began after the write of b by node3/0 (2.0000 to "
+        "3.0000 s) was acknowledged, and that write began after the write of a by node1/0 (0.0000 to "
+        "1.0000 s) had ended"
     )
     assert len(found.why.operations) == 3
     assert (found.why.offender.node, found.why.offender.end) == ("node2", 5.0)
@@ -192,8 +193,8 @@ def test_a_read_that_goes_back_is_named() -> None:
     found = judged(write("a", 0, 1), write("b", 2, None), read("b", 3, 4), read("a", 5, 6, "node3/1"))
     assert found.why is not None
     assert found.why.kind == atomic.BACK
-    assert "the read by node3/1 that gave a" in found.why.text
-    assert "began after the read by node2/0 that gave b" in found.why.text
+    assert "the read by node3/1 that returned a" in found.why.text
+    assert "began after the read by node2/0 that returned b" in found.why.text
     assert kind(write("b", 2, None), read("b", 3, 4), read(None, 5, 6)) == atomic.BACK
 
 
@@ -229,7 +230,7 @@ def test_what_cannot_be_decided_is_unknown() -> None:
     assert twice.verdict is Verdict.UNKNOWN
     assert "written 2 times" in twice.reason
     assert judged(write("a", 2, 1)).verdict is Verdict.UNKNOWN
-    assert "its times are unusable" in judged(read("a", 2, 1)).reason
+    assert "its timestamps are unusable" in judged(read("a", 2, 1)).reason
 
 
 def test_names_are_judged_each_by_itself() -> None:

@@ -11,7 +11,7 @@ from functools import cache
 import pytest
 
 from laila.lab.checkers import atomic, sets, swaps
-from laila.lab.checkers.integrity import sealed
+from laila.lab.checkers.integrity import with_checksum
 from laila.lab.checkers.operations import INVOKED, OK, Op
 from laila.lab.checkers.verdict import Verdict, worst
 from laila.lab.history.read import judge_history
@@ -73,7 +73,7 @@ def test_one_value_that_is_read_by_everybody_forever_is_explained() -> None:
 def test_a_long_saved_history_is_judged_from_its_lines() -> None:
     def lines() -> Iterator[str]:
         for op in long_register()[:30_000]:
-            value, result = (None if one is None else sealed(one) for one in (op.value, op.result))
+            value, result = (None if one is None else with_checksum(one) for one in (op.value, op.result))
             kept = replace(op, value=value, result=result)
             yield json.dumps({"what": INVOKED, "workload": "register", **kept.to_record()})
 

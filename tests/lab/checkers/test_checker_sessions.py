@@ -38,7 +38,8 @@ def test_a_client_that_reads_backwards_is_named() -> None:
     assert found.why is not None
     assert found.why.kind == sessions.BACKWARDS
     assert found.why.text == (
-        "the read by node2/0 that gave 1 (8.0000 to 9.0000 s) began after the read by node2/0 that gave 3 (6.0000 to "
+        "the read by node2/0 that returned 1 (8.0000 to 9.0000 s) began after the read by node2/0 "
+        "that returned 3 (6.0000 to "
         "7.0000 s) by the same client"
     )
     assert kind_of(judged(*WRITES, read(3, 6, 7), read(None, 8, 9))) == sessions.BACKWARDS
@@ -54,7 +55,7 @@ def test_a_client_that_does_not_read_what_it_wrote_is_named() -> None:
 
 @pytest.mark.parametrize(
     ("value", "kind"),
-    [(9, atomic.PHANTOM), ("3", sessions.NO_NUMBER), (True, sessions.NO_NUMBER), (4, "refused")],
+    [(9, atomic.PHANTOM), ("3", sessions.NOT_A_COUNTER), (True, sessions.NOT_A_COUNTER), (4, "refused")],
 )
 def test_values_of_nobody_are_named(value: object, kind: str) -> None:
     ops = (*WRITES, refused("write", 5, 5.5, value=4), read(1, 6, 7), read(value, 8, 9))
@@ -91,20 +92,25 @@ def test_what_shows_nothing_is_unknown() -> None:
 
 def test_a_value_that_fits_its_checksum_is_whole_and_every_flipped_bit_is_seen() -> None:
     rng = seeded(1)
-    value = integrity.sealed("node1/register/0.0.17:xxxxxxxx")
-    assert integrity.whole(value)
+    value = integrity.with_checksum("node1/register/0.0.17:xxxxxxxx")
+    assert integrity.is_intact(value)
     for _ in range(300):
         at, bit = rng.randrange(len(value)), 1 << rng.randrange(7)
-        assert not integrity.whole(value[:at] + chr(ord(value[at]) ^ bit) + value[at + 1 :])
+        assert not integrity.is_intact(value[:at] + chr(ord(value[at]) ^ bit) + value[at + 1 :])
     for cut in range(len(value)):
-        assert not integrity.whole(value[:cut])
+        assert not integrity.is_intact(value[:cut])
     for rubbish in (None, 3, "", "~", ["a"], b"x".decode(), "\udcff"):
-        assert not integrity.whole(rubbish)
-    assert integrity.whole(integrity.sealed("")) and integrity.whole(integrity.sealed("a~b\udcff"))  # noqa: PT018
+        assert not integrity.is_intact(rubbish)
+    assert integrity.is_intact(integrity.with_checksum(""))
+    assert integrity.is_intact(integrity.with_checksum("a~b\udcff"))
 
 
 def test_the_first_damaged_value_is_named_and_all_are_counted() -> None:
-    good = [write(integrity.sealed("a"), 0, 1), read(integrity.sealed("a"), 2, 3), read(None, 0, 1)]
+    good = [
+        write(integrity.with_checksum("a"), 0, 1),
+        read(integrity.with_checksum("a"), 2, 3),
+        read(None, 0, 1),
+    ]
     assert kind_of(integrity.judge(good)) == "ok"
     bad = [read("a~00000000", 6, 7), read("a~0000", 4, 5)]
     found = integrity.judge([*good, *bad])
@@ -114,7 +120,7 @@ def test_the_first_damaged_value_is_named_and_all_are_counted() -> None:
 
 
 def test_a_value_in_quotes_points_to_the_client() -> None:
-    for value, hint in ((integrity.sealed("a"), True), ("a", False)):
+    for value, hint in ((integrity.with_checksum("a"), True), ("a", False)):
         found = integrity.judge([Op("client", "node", "read", "key", None, f'"{value}"', 0, 1)])
         assert ("the client probably does not decode" in str(found)) == hint
 

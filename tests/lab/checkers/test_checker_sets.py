@@ -71,7 +71,8 @@ def test_an_element_that_is_lost_is_named_with_who_lacks_it() -> None:
     assert found.why is not None
     assert (found.why.kind, found.violations) == (sets.LOST, 1)
     assert found.why.text == (
-        "the list of 1 by node2/0 (4.0000 to 5.0000 s) lacks agent b, and it began after the addition of b by node1/0 "
+        "the list of 1 read by node2/0 (4.0000 to 5.0000 s) lacks agent b, "
+        "and it began after the addition of b by node1/0 "
         "(2.0000 to 3.0000 s) was acknowledged"
     )
     assert [op.op for op in found.why.operations] == ["add", "list"]

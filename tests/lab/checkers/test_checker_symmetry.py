@@ -62,7 +62,7 @@ def test_a_one_sided_link_is_told_with_how_long_it_was_seen() -> None:
     found = peering.judge([*talk(0, 5), *talk(5, 9, [("node2", "node1")]), *talk(9, 20), *END], GRACE)[0]
     assert found.why is not None
     assert found.why.text == (
-        "node1 listed node2 from 5.01 to 8.50 s, and node2 did not list node1: 3.5 s, of 2 s that are allowed"
+        "node1 listed node2 from 5.01 to 8.50 s, and node2 did not list node1: 3.5 s, where 2 s are allowed"
     )
     assert found.why.offender.node == "node2"
     assert {op.node for op in found.why.operations} == {"node1", "node2"}
@@ -70,7 +70,7 @@ def test_a_one_sided_link_is_told_with_how_long_it_was_seen() -> None:
 
 
 def test_silence_proves_nothing() -> None:
-    """A node that was paused may have changed its mind many times; so may one that gave no answer between two."""
+    """A node that was paused may have changed its mind many times; so may one that returned no answer between two."""
     one_way = [("node2", "node1")]
     first = [op for op in talk(0, 20, one_way) if op.node != "node2" or op.start in (4.0, 12.0)]
     assert judged(first)[0] == "unknown"
@@ -138,7 +138,7 @@ def test_nodes_that_stay_different_are_named_with_what_differs() -> None:
     )
     assert found.why is not None
     assert found.why.kind == convergence.DIFFERENT
-    assert found.why.text == "5 s after all was healed: b is '22222222' on n1 and '33333333' on n2"
+    assert found.why.text == "5 s after all faults were healed: b is '22222222' on n1 and '33333333' on n2"
 
 
 def test_a_name_that_a_node_does_not_have_is_named() -> None:
@@ -160,7 +160,7 @@ def test_equality_of_which_too_little_was_seen_is_unknown() -> None:
         ([("n1", 0, SAME)], "1 nodes"),
         ([("n1", 0, SAME), ("n2", 0, None)], "n2 never reported"),
         ([("n1", 0, {}), ("n2", 0, {})], "no node holds an entry"),
-        ([("n1", 0, SAME), ("n2", 0, SAME), ("n1", 3, SAME), ("n2", 3, OTHER)], "asked for 3.0 s only"),
+        ([("n1", 0, SAME), ("n2", 0, SAME), ("n1", 3, SAME), ("n2", 3, OTHER)], "polled for only 3.0 s"),
     ):
         found = converged(*ops)
         assert found.verdict is Verdict.UNKNOWN

@@ -286,8 +286,8 @@ def test_a_cycle_through_thousands_of_transactions_has_a_short_explanation() -> 
         read = [["r", n + 1, []], ["r", (n - 1) % size, [1]]]
         ops.append(txn([["append", n, 1]] if n % 2 else read, n, n + 1))
     (found,) = judge(ops, SNAPSHOT)
-    assert (kind_of(found), len(found.why.operations)) == (G_NONADJACENT, dependencies.TOLD + 1)
-    assert f"{size - dependencies.TOLD} more dependencies lead back to T7" in found.why.text
+    assert (kind_of(found), len(found.why.operations)) == (G_NONADJACENT, dependencies.MAX_LISTED + 1)
+    assert f"{size - dependencies.MAX_LISTED} more dependencies lead back to T7" in found.why.text
 
 
 def test_keys_and_elements_are_any_scalars_and_equal_ones_of_other_types_differ() -> None:

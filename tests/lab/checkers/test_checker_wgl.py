@@ -142,7 +142,7 @@ def test_one_value_swapped_twice_is_named() -> None:
     assert found.why.operations == (first, second)
     assert found.why.text == (
         "the swap of a for b by node1/0 (2.0000 to 3.0000 s); the swap of a for c by node2/0 (2.5000 to 4.0000 s): "
-        "a was there once"
+        "a was present only once"
     )
 
 
@@ -196,7 +196,7 @@ def test_the_time_for_a_small_explanation_is_bounded(monkeypatch: pytest.MonkeyP
         raise AssertionError("there is no time to ask")
 
     own = next(call for call in calls if call.op is blocked.op)
-    monkeypatch.setattr(wing_gong, "SECONDS", 0.0)
+    monkeypatch.setattr(wing_gong, "SHRINK_SECONDS", 0.0)
     left = wing_gong.smallest([(call,) for call in calls], own, judge, lambda unit: False)
     assert len(left) == len(calls)
 
@@ -211,9 +211,9 @@ def test_what_shows_nothing_is_unknown() -> None:
         found = judged(*ops)
         assert found.verdict is Verdict.UNKNOWN
         assert found.reason
-    backwards = judged(write("a", 0, 1), read("a", 5, 4))
-    assert backwards.verdict is Verdict.UNKNOWN
-    assert "its times are unusable" in backwards.reason
+    reversed_times = judged(write("a", 0, 1), read("a", 5, 4))
+    assert reversed_times.verdict is Verdict.UNKNOWN
+    assert "its timestamps are unusable" in reversed_times.reason
 
 
 # -- never away ---------------------------------------------------------------------------------------------
@@ -236,7 +236,7 @@ def test_a_hostile_history_is_given_up_in_time() -> None:
     found = swaps.judge(ops, "x", Bounds(seconds=0.5, points=10**9))
     assert time.monotonic() - began < 30  # generous: a busy machine may stop this process for a while
     assert found.verdict is Verdict.UNKNOWN
-    assert "given up after 0.5 s of computing" in found.reason
+    assert "gave up after 0.5 s of CPU time" in found.reason
     assert "of 41 operations" in found.reason
 
 

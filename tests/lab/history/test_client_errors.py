@@ -62,10 +62,10 @@ def test_errors_that_differ_in_numbers_are_one_and_the_commonest_comes_first() -
 
 
 def test_many_other_errors_do_not_hide_a_mistake_in_the_code(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_errors, "GROUPS", 10)
+    monkeypatch.setattr(client_errors, "MAX_GROUPS", 10)
     found = lines(*[failed("x" * length) for length in range(1, 21)] * 2, failed(MISTAKE))
     assert found[:2] == [f"once (read at east): {MISTAKE}", "20 times (read at east): other errors"]
-    assert len(found) == client_errors.LISTED
+    assert len(found) == client_errors.MAX_KEPT
 
 
 @pytest.mark.parametrize("state", ["ok", "failed", "error"])
@@ -76,9 +76,7 @@ def test_verdict_and_reports_have_the_errors_unless_they_are_ok(tmp_path: Path, 
     run = replace(run, result=replace(run.result, steps=(StepResult("trial", "work", state, ""),)))
     for text in (run.result.errors, report.render(run), report.junit(run.result).decode()):
         assert ("once (read at east): no leader" in text) == (state != "ok")
-    with pytest.raises(
-        AssertionError, match=r"errors of clients:\n  once \(read at east\): no leader\nreport"
-    ):
+    with pytest.raises(AssertionError, match=r"client errors:\n  once \(read at east\): no leader\nreport"):
         TrialResult("", (), (), tmp_path, facts=run.result.facts).check()
 
 
@@ -88,7 +86,7 @@ def test_an_ok_verdict_names_the_volumes_that_kept_their_power(tmp_path: Path) -
     run = run_folder.read(tmp_path)
     result = replace(run.result, steps=(StepResult("trial", "work", "ok", ""),), facts={"spared": [spared]})
     assert result.sentence.endswith(f" {spared}.")
-    assert f"not shown: {spared}" in report.render(replace(run, result=result))
+    assert f"not checked: {spared}" in report.render(replace(run, result=result))
     right = (Judgement("linearizable register", "k", Verdict.OK, 5),)
     with pytest.warns(UserWarning, match=spared):
         TrialResult("", right, (), tmp_path, facts=result.facts).check()

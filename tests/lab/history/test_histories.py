@@ -85,7 +85,7 @@ def test_every_kind_of_fault_that_a_judge_can_name_has_a_history() -> None:
         transactions,
     )
 
-    words = {"CHECK", "CHECK_END", "DURING", "CLOSING", "READ", "WRITE", "MARK", "USUAL"}
+    words = {"CHECK", "CHECK_END", "DURING", "CLOSING", "READ", "WRITE", "MARK", "DEFAULT_BOUNDS"}
     words |= {"UNTESTED", "LOST_WRITE", "STALE_READ"}
     judges = (
         atomic,
@@ -109,7 +109,7 @@ def test_every_kind_of_fault_that_a_judge_can_name_has_a_history() -> None:
         if name.isupper() and isinstance(value, str) and name not in words | {"OK", "FAIL", "UNKNOWN"}
     }
     shown = {expected(file)["kind"] for file in FILES if "kind" in expected(file)}
-    unshown = {locks.NO_ORDER, sessions.NO_NUMBER, "acquire", "release", "shared"}
+    unshown = {locks.NO_ORDER, sessions.NOT_A_COUNTER, "acquire", "release", "shared"}
     assert kinds - shown <= unshown, "a kind of fault without a saved history"
 
 
@@ -132,11 +132,11 @@ def line(op: Op, workload: str = "register") -> str:
 
 def whole(count: int) -> list[str]:
     """A right history of one register, among other lines."""
-    from laila.lab.checkers.integrity import sealed
+    from laila.lab.checkers.integrity import with_checksum
 
     lines = [json.dumps({"what": "step", "t": 0.0, "text": "begin"})]
     for turn in range(count):
-        value = sealed(f"v{turn}")
+        value = with_checksum(f"v{turn}")
         lines += [line(write(value, turn, turn + 0.3)), line(read(value, turn + 0.4, turn + 0.6))]
     return lines
 
@@ -153,7 +153,7 @@ def test_a_history_without_operations_is_unknown() -> None:
     for lines in ([], ['{"what": "step"}'], ["", "\n"]):
         (found,) = judge_history(lines)
         assert found.verdict is Verdict.UNKNOWN
-        assert "no operation of a workload" in found.reason
+        assert "no workload operations" in found.reason
 
 
 def test_each_workload_is_judged_with_its_own_options() -> None:
@@ -181,18 +181,18 @@ def test_each_workload_is_judged_with_its_own_options() -> None:
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("{", "no JSON"),
-        ('{"what": "invoke"', "no JSON"),
-        ("\x00\x00\x00", "no JSON"),
-        ("[" * 100_000, "no JSON"),
-        ("3", "no record"),
-        ("null", "no record"),
-        ("[]", "no record"),
-        ('{"what": "invoke"}', "no 'workload'"),
-        ('{"what": "invoke", "workload": "register", "client": "a"}', "no 'start'"),
-        ('{"what": "invoke", "workload": ["register"]}', "no record"),
-        ('{"what": "workload", "workload": 3, "options": {}}', "a workload has a name"),
-        ('{"what": "workload", "workload": "register", "options": 3}', "a workload has a name"),
+        ("{", "not valid JSON"),
+        ('{"what": "invoke"', "not valid JSON"),
+        ("\x00\x00\x00", "not valid JSON"),
+        ("[" * 100_000, "not valid JSON"),
+        ("3", "not an operation record"),
+        ("null", "not an operation record"),
+        ("[]", "not an operation record"),
+        ('{"what": "invoke"}', "'workload' is missing"),
+        ('{"what": "invoke", "workload": "register", "client": "a"}', "'start' is missing"),
+        ('{"what": "invoke", "workload": ["register"]}', "not an operation record"),
+        ('{"what": "workload", "workload": 3, "options": {}}', "a workload must have a name"),
+        ('{"what": "workload", "workload": "register", "options": 3}', "a workload must have a name"),
     ],
 )
 def test_a_line_that_says_nothing_is_named_with_its_number(text: str, reason: str) -> None:
@@ -241,10 +241,10 @@ def test_an_operation_of_another_workload_is_not_skipped() -> None:
 def test_many_damaged_lines_are_counted() -> None:
     found = judge_history([*whole(3), *["{"] * 30])
     damaged = [one for one in found if one.check == saved_history.CHECK]
-    assert len(damaged) == saved_history.TOLD + 1
+    assert len(damaged) == saved_history.MAX_LISTED + 1
     assert (
         damaged[-1].reason
-        == f"{30 - saved_history.TOLD} more lines cannot be read, the last of them is line 37"
+        == f"{30 - saved_history.MAX_LISTED} more lines cannot be read, the last of them is line 37"
     )
 
 

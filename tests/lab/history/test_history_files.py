@@ -96,7 +96,7 @@ SKEW = (
     ("model", "short", "code", "words"),
     [
         ("register", TWO + "1 invoke read nil; 1 ok read 2", 0, "ok: 3 operations, linearizable register"),
-        ("register", TWO + "1 invoke read nil; 1 ok read 1", 1, "process 1 that gave 1 (index 4 to 5)"),
+        ("register", TWO + "1 invoke read nil; 1 ok read 1", 1, "process 1 that returned 1 (index 4 to 5)"),
         ("register", TWO + ONE + "1 invoke read nil; 1 ok read 1", 0, "ok"),
         ("register", TWO + ONE + "1 invoke read nil; 1 ok read 2", 1, "lost write"),
         ("register", ONE + "1 invoke read nil; 1 ok read nil", 1, "found nothing"),
@@ -226,7 +226,7 @@ def test_a_search_that_is_given_up_is_unknown_also_beside_a_right_key(judge: Jud
     hard = [f"{n} {kind} {swap}" for kind in ("invoke", "ok") for n, swap in enumerate(swaps)]
     short = KEYED + "; ".join(["0 ok read [7 1]", "0 invoke write [9 0]", "0 ok write [9 0]", *hard])
     code, text = judge(as_edn(short), "cas", "--search", "0.05")
-    assert (code, "key 9: the search was given up after 0.05 s" in text) == (2, True), text
+    assert (code, "key 9: the search gave up after 0.05 s" in text) == (2, True), text
 
 
 def test_the_indexes_of_the_file_name_the_operations(judge: Judge) -> None:
@@ -273,44 +273,44 @@ def test_of_several_workloads_the_model_takes_its_own(judge: Judge) -> None:
         ("", ("cas",), "has no operations: give JSON lines"),
         ("some text\n", ("cas",), "has no operations"),
         ('{"process": 1, "type": "ok"}\n', ("cas",), "has no operations"),
-        (as_edn(ONE + "1 invoke read nil")[:-9], ("cas",), "line 3: the text ends before the }"),
+        (as_edn(ONE + "1 invoke read nil")[:-9], ("cas",), "line 3: the input ends before the }"),
         (as_edn(ONE + "1 ok read 1"), ("cas",), "line 3: process 1 completes an operation that it did not"),
         (as_edn("0 invoke write 1; 0 ok read 1"), ("cas",), "line 2: process 0 completes an operation"),
         (as_edn("0 invoke write 1; 0 invoke write 2"), ("cas",), "line 2: process 0 invokes before"),
-        (as_edn("0 invoke write 1; 0 done write 1"), ("cas",), "line 2: a :type is"),
+        (as_edn("0 invoke write 1; 0 done write 1"), ("cas",), "line 2: :type must be"),
         (
             as_log(ONE + "0 invoke cas [1 2]"),
             ("register",),
-            "line 4: this model has :read, :write, and no :cas",
+            "line 4: this model supports :read, :write, but not :cas",
         ),
-        (as_log(ONE + "0 invoke cas [1"), ("cas",), "line 4: the text ends"),
-        (as_edn("0 invoke cas 1"), ("cas",), "a swap has [old, new]"),
-        (as_edn("0 invoke read nil; 0 ok read 1"), ("set",), "values is a list"),
+        (as_log(ONE + "0 invoke cas [1"), ("cas",), "line 4: the input ends"),
+        (as_edn("0 invoke cas 1"), ("cas",), "the value of a swap must be [old, new]"),
+        (as_edn("0 invoke read nil; 0 ok read 1"), ("set",), "values must be a list"),
         (as_edn(KEYED + "0 ok read 1"), ("cas",), "every value must be [key value]"),
         (as_edn('0 invoke write 1 :key "a"'), ("register",), "field :key is not understood; write each"),
         (as_edn("0 invoke write 1; 0 ok write 1 :applied? false"), ("cas",), "line 2: the field :applied?"),
-        (as_edn("0 invoke write 1 :value 2"), ("cas",), "a map has a key twice"),
+        (as_edn("0 invoke write 1 :value 2"), ("cas",), "a map has a duplicate key"),
         (as_edn("0 invoke write 1 :index 5; 0 ok write 1 :index 2"), ("cas",), ":index 2 follows 5"),
         (as_edn("0 invoke cas [1 2]; 0 ok cas false"), ("cas",), ":ok must repeat the value"),
         (as_edn("0 invoke add nil; 0 ok add 1"), ("set",), ":ok must repeat the value"),
-        (as_edn(ONE + "0 invoke read :x; 0 ok read 1"), ("cas",), "a :read is invoked with nil or"),
+        (as_edn(ONE + "0 invoke read :x; 0 ok read 1"), ("cas",), "a :read must be invoked with nil or"),
         (as_edn(KEYED + "0 ok read [8 2]"), ("cas",), "on the key 7 completes with the key 8"),
         (as_edn(KEYED + '1 invoke write ["7" 3]'), ("cas",), "the keys 7 and '7' have the same name"),
-        (as_edn(SKEW.format("ok", "#{1}")), ("append",), "reads lists, whose order counts"),
+        (as_edn(SKEW.format("ok", "#{1}")), ("append",), "must read lists, not sets"),
         (
             as_log(ONE + "0 invoke write x 2"),
             ("cas",),
-            "line 4: an event of type :invoke has one value, not 2",
+            "line 4: an event of type :invoke must have one value, not 2",
         ),
-        (as_log(ONE + "0 invoke read nil") + "0 :ok :read", ("cas",), "has one value, not 0"),
-        (as_log(ONE + "0 invoke write 2; 0 okay write 2"), ("cas",), "line 5: a :type is"),
-        ("{:a 1}", ("cas",), "an event is a map with :type and :process"),
-        (ours("cas-two-winners"), ("register",), "has cas, which this model has not"),
-        (ours("damaged-last-line-is-half-a-line"), ("register",), "it is no JSON"),
-        (as_edn("0 invoke txn [[:w 1 1]]"), ("append",), "line 1: a transaction is a list of"),
-        (as_edn(SKEW.format("ok", "[1]")), ("append", "--isolation", "some"), "there are read-committed"),
-        ("", ("cas", "--isolation", "serializable"), "--isolation goes with --as append"),
-        ("", ("queue",), "--as takes register, cas, set"),
+        (as_log(ONE + "0 invoke read nil") + "0 :ok :read", ("cas",), "must have one value, not 0"),
+        (as_log(ONE + "0 invoke write 2; 0 okay write 2"), ("cas",), "line 5: :type must be"),
+        ("{:a 1}", ("cas",), "an event must be a map with :type and :process"),
+        (ours("cas-two-winners"), ("register",), "contains cas, which this model does not support"),
+        (ours("damaged-last-line-is-half-a-line"), ("register",), "it is not valid JSON"),
+        (as_edn("0 invoke txn [[:w 1 1]]"), ("append",), "line 1: a transaction must be a list of"),
+        (as_edn(SKEW.format("ok", "[1]")), ("append", "--isolation", "some"), "choose from read-committed"),
+        ("", ("cas", "--isolation", "serializable"), "--isolation requires --as append"),
+        ("", ("queue",), "--as must be one of register, cas, set"),
         ("", ("set", "--initial", "0"), "--initial is for registers"),
         ("", ("cas", "--initial", "[1"), "--initial must be one EDN value"),
         ("", ("cas", "--search", "nan"), "--search must be greater than 0"),
@@ -323,7 +323,7 @@ def test_bad_input_gets_one_sentence(judge: Judge, text: str, words: tuple[str, 
 
 
 def test_a_folder_is_sent_to_recheck(tmp_path: Path) -> None:
-    with pytest.raises(BadConfig, match="`laila lab recheck` takes the folder of a run"):
+    with pytest.raises(BadConfig, match="`laila lab recheck` takes a run directory"):
         judge_file(tmp_path, "cas")
 
 

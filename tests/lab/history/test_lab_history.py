@@ -101,7 +101,7 @@ def test_a_full_disk_is_told_to_whoever_writes_next(tmp_path: Path) -> None:
 
 
 def test_what_is_kept_is_bounded_and_failures_stay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "DRAWN", 100)
+    monkeypatch.setattr(module, "MAX_SAMPLED", 100)
     with History(tmp_path / "history.jsonl") as history:
         for number in range(1000):
             history.invoke(

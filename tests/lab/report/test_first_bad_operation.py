@@ -79,7 +79,7 @@ OLD = (write("a", 0, 1), read("a", 1.1, 1.2, "node1/0"), write("b", 2, 3), read(
 @pytest.mark.parametrize(
     ("later", "anomaly", "evidence"),
     [
-        ((read("b", 6, 7, "node1/0"),), STALE_READ, "still there for the read by node1/0 that gave b"),
+        ((read("b", 6, 7, "node1/0"),), STALE_READ, "later seen by the read by node1/0 that returned b"),
         ((), LOST_WRITE, "no later operation found"),
         ((read("b", 4.1, 4.2, "node1/0"),), LOST_WRITE, "no later operation found"),
         ((read("a", 6, 7, "node1/0"), write("c", 8, 9), read("c", 10, 11)), LOST_WRITE, "no later operation"),
@@ -126,10 +126,10 @@ def listed(elements: str, at: float, node: str) -> Op:
         (
             (listed("abc", 8, "node1"),),
             STALE_READ,
-            "a node has it in the end; of 2 elements that lists lacked, 0 are",
+            "a node has it at the end; of 2 elements that lists lacked, 0 are",
         ),
         ((listed("ab", 8, "node1"),), STALE_READ, "of 2 elements that lists lacked, 1 are lost"),
-        ((listed("abc", 8, "node1"), listed("a", 10, "node1")), LOST_WRITE, "no node has it in the end"),
+        ((listed("abc", 8, "node1"), listed("a", 10, "node1")), LOST_WRITE, "no node has it at the end"),
         ((done("remove", 8, 9, value="b"), listed("ac", 10, "node1")), STALE_READ, "may also be lost"),
     ],
 )
@@ -242,23 +242,23 @@ def test_the_faults_of_that_time_are_named(
     [
         (
             "2027-01-15T08:00:03.500000000Z \x1b[31mredo done\x1b[0m\a\n  detail\n2027-01-15T08:00:06Z late\n  too\n",
-            "the last lines of node2 until then",
+            "the last lines of node2 up to that point",
             ["3.50 s  redo done", "3.50 s  detail"],
         ),
         (
             '{"time": "2027-01-15T10:00:04+02:00"}\n{"time": "2027-01-15T10:00:09+02:00"}\n',
-            "the last lines of node2 until then",
+            "the last lines of node2 up to that point",
             ['4.00 s  {"time": "2027-01-15T10:00:04+02:00"}'],
         ),
-        ("2027-01-15T08:00:06Z late\n", "node2 had written nothing until then", []),
+        ("2027-01-15T08:00:06Z late\n", "node2 had not logged anything yet", []),
         (
             "a\nb\nc\nd\ne\n2027-13-15T08:00:06Z\n",
-            "has no times",
+            "has no timestamps",
             ["b", "c", "d", "e", "2027-13-15T08:00:06Z"],
         ),
         (None, "the run has no log of this node", []),
     ],
-    ids=["engine", "laila", "later", "no times", "no log"],
+    ids=["engine", "laila", "later", "no timestamps", "no log"],
 )
 def test_the_log_of_the_node_is_shown_until_its_answer(
     tmp_path: Path, log: str | None, title: str, lines: list[str]
@@ -290,7 +290,7 @@ def test_all_stale_reads_of_a_run_are_one_cause(tmp_path: Path, capsys: pytest.C
     assert main(["lab", "recheck", str(made.path)]) == 1
     text = capsys.readouterr().out
     assert text.count("stale read") == 1
-    assert f"at {first:.2f} s through node3, the first of {count} contradictions on 4 names\n" in text
+    assert f"at {first:.2f} s through node3, the first of {count} violations on 4 keys\n" in text
     assert "  node: node3 answered client node3/register/" in text
     assert re.search(r"\d; node[124] acknowledged the write at [\d.]+ s\n", text)
     assert "  fault: latency:ms=200 on node4 (6.00 to 7.00 s) was active" in text

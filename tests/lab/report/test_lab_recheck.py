@@ -156,7 +156,7 @@ def test_an_interrupted_run_is_unknown_and_accuses_nobody(bad: Made) -> None:
     assert (found.verdict, found.same) == (RunVerdict.UNKNOWN, False)
     assert ILLEGAL not in {one.verdict for one in found.judgements}
     assert "the run was interrupted" in found.text
-    assert "operations under way when the run ended are missing; without them: a value older" in found.text
+    assert "operations in flight when the run ended are missing; without them: a value older" in found.text
     recheck(bad.path, write=True)
     assert "<h1>UNKNOWN</h1>" in (bad.path / "report.html").read_text()
 

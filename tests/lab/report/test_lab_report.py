@@ -129,7 +129,7 @@ def test_operations_of_checks_are_drawn_where_they_worked(tmp_path: Path) -> Non
     assert found["tables"]["workload"] == ["memory", "after", "down"]
     assert [found["texts"][answer] for answer in found["answer"]] == [
         "",
-        "refused, as it must: EntryNotFound",
+        "refused as expected: EntryNotFound",
         "EntryNotFound: why",
         "PeerLost: why",
         "PeerLost: why",
@@ -282,7 +282,7 @@ def test_what_was_not_shown_has_its_reason_once() -> None:
         ({"op": "cas", "value": [1, 2], "result": True}, "c swaps [1,2] → true"),
         ({"op": "cas", "value": ["a" * 40, "b"], "result": False}, f"c swaps [{'a' * 40}, b] → false"),
         ({"op": "acquire", "result": {"token": 3}}, 'c acquires {"token":3}'),
-        ({"op": "release", "outcome": "unknown", "end": None}, "c releases (no answer)"),
+        ({"op": "release", "outcome": "unknown", "end": None}, "c releases (no response)"),
         ({"op": "write", "value": "x", "outcome": "fail"}, "c writes x (refused)"),
         ({"op": "push", "value": "x"}, "c pushes x"),
     ],

@@ -70,7 +70,7 @@ def test_bad_numbers_are_marked(facts: dict[str, Any], number: str, bad: bool) -
 def test_a_topology_without_a_shared_volume_says_nothing_of_one(tmp_path: Path) -> None:
     data = evidence_page.page_data(SavedRun(tmp_path, result(), HistorySummary(), {}))
     assert (data["volume"], data["damage"]) == (None, [])
-    assert [tile["text"] for tile in data["tiles"]] == ["operations of clients"]
+    assert [tile["text"] for tile in data["tiles"]] == ["client operations"]
 
 
 def result(**facts: Any) -> RunResult:

@@ -460,15 +460,15 @@ class Gives:
 @pytest.mark.parametrize(
     ("op", "gives", "wrong"),
     [
-        ("read", b"bytes", "is no JSON value"),
-        ("read", object(), "is no JSON value"),
+        ("read", b"bytes", "is not a JSON value"),
+        ("read", object(), "is not a JSON value"),
         ("cas", 1, "true or false"),
         ("cas", None, "true or false"),
-        ("acquire", "7", "whole number"),
-        ("list", None, "is a list"),
-        ("list", [b"a"], "is no JSON value"),
+        ("acquire", "7", "an integer"),
+        ("list", None, "must be a list"),
+        ("list", [b"a"], "is not a JSON value"),
         ("peers", None, "a list of names"),
-        ("digest", [], "text by name"),
+        ("digest", [], "keys to strings"),
     ],
 )
 def test_a_python_client_that_gives_another_shape_has_said_nothing(op: str, gives: Any, wrong: str) -> None:

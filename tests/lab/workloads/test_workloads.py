@@ -323,12 +323,12 @@ def test_a_right_system_passes_whatever_the_seed(name: str) -> None:
             {swaps.READ_WRONG, swaps.SWAP_WRONG, swaps.TWICE, atomic.PHANTOM},
         ),
         ("cas", "stale", {swaps.READ_WRONG, swaps.SWAP_WRONG, swaps.KEPT_WRONG}),
-        ("lock", "open", {locks.OVERLAP, locks.UNRISEN, critical_section.LOST}),
-        ("lock", "tokens", {locks.UNRISEN}),
+        ("lock", "open", {locks.OVERLAP, locks.NOT_INCREASING, critical_section.LOST}),
+        ("lock", "tokens", {locks.NOT_INCREASING}),
         ("lock", "forgetful", {critical_section.LOST}),
         ("lock", "dirty", {atomic.REFUSED}),
         ("set", "forgetful", {sets.LOST}),
-        ("set", "undead", {sets.RISEN}),
+        ("set", "undead", {sets.RESURRECTED}),
         ("registrations", "forgetful", {sets.LOST}),
         ("sessions", "stale", {sessions.BACKWARDS, sessions.OWN}),
         ("sessions", "forgetful", {sessions.OWN, sessions.BACKWARDS}),
@@ -569,7 +569,7 @@ def test_a_writer_of_a_later_incarnation_goes_on_with_greater_numbers() -> None:
 
 
 def test_what_does_not_exist_is_refused_with_what_does() -> None:
-    with pytest.raises(BadConfig, match="unknown workload 'lok'; there are register, cas, lock, set"):
+    with pytest.raises(BadConfig, match="unknown workload 'lok'; choose from register, cas, lock, set"):
         workloads.make("lok")
     with pytest.raises(BadConfig, match="lock has no option hodl; it has prefix, keys, wait, hold"):
         workloads.make("lock", hodl=1)
@@ -635,7 +635,7 @@ def test_options_of_the_command_replace_those_of_the_topology() -> None:
     [
         ("register:keys", "as register:OPTION=VALUE, not 'keys'"),
         ("register:kys=2", "register has no option kys"),
-        ("register:keys=many", "keys='many' is no int"),
+        ("register:keys=many", "keys='many' is not a valid int"),
         ("register:keys=2,register:keys=3", "register is named twice"),
     ],
 )
@@ -744,13 +744,13 @@ def test_rubbish_is_no_answer(op: str, answer: Any) -> None:
 def test_the_answer_to_a_transaction_has_the_steps_of_its_request(steps: Any) -> None:
     request, right = [["append", "x", 1], ["r", "x", None]], [["append", "x", 1], ["r", "x", [1]]]
     assert protocol.result_from_value("txn", (("append", "x", 1), ("r", "x", (1,))), request) == right
-    with pytest.raises(ValueError, match=r"value (is a list of|has the steps of the request)"):
+    with pytest.raises(ValueError, match=r"value must (be a list of|repeat the steps of the request)"):
         protocol.result("txn", {"value": steps}, request)
     assert protocol.validation_error(Op("a", "n", "txn", "", request, steps, 0, 1))
 
 
 def test_an_operation_that_nobody_knows_is_refused() -> None:
-    with pytest.raises(BadConfig, match="unknown operation 'fly'; there are read, write, cas"):
+    with pytest.raises(BadConfig, match="unknown operation 'fly'; choose from read, write, cas"):
         protocol.request(Invocation("fly", "k"))
 
 
