@@ -15,12 +15,12 @@ from laila.common.display.formatting import plain, span, table
 from laila.errors import BadConfig, NotFound
 from laila.stores.agents.agent import AgentDirectory
 
-_TRUST = """
-Trusted signers: the keys given by --trust, and those certified by the authority of the cluster with the
---secret-file. Without either: this node's or user's own key, and the cluster of LAILA_SECRET_FILE. Files of other
-signers are listed as untrusted, and never printed.
+_TRUST_HELP = """
+Trusted signers are the keys given with --trust and those certified under the secret in --secret-file.
+Without either option, the key of this node or user and the secret in LAILA_SECRET_FILE are used.
+Files from other signers are listed as untrusted, and their content is never printed.
 
-exit codes: 0 listed or printed; 1 no such directory or result, or no trusted one; 2 wrong arguments."""
+exit codes: 0 success; 1 no such directory, or no trusted result; 2 invalid arguments."""
 _COMMON = (option("--store PATH", "the directory that the agents share", required=True), *trust_options())
 _RESULT_HEAD = ["TASK", "AGENT", "STATUS", "SIGNED BY", "PUBLISHED"]
 
@@ -31,49 +31,51 @@ def _directory(arguments: argparse.Namespace) -> AgentDirectory:
 
 
 @command(
-    "List the agents that are registered in a shared directory, and which of them are alive.\n" + _TRUST,
+    "List the agents that are registered in a shared directory, and which of them are alive.\n" + _TRUST_HELP,
     "examples:\n  laila agents --store /mnt/shared/coordination\n"
     "  laila agents --store /mnt/shared/coordination --active --capability resize --json",
     *_COMMON,
-    option("--active", "only those that are alive"),
-    option("--capability NAME", "only those with this capability"),
+    option("--active", "list only agents that are alive"),
+    option("--capability NAME", "list only agents with this capability"),
 )
 def agents(arguments: argparse.Namespace) -> None:
     found = _directory(arguments).agents()
     if arguments.active:
-        found = [one for one in found if one["status"] == "active"]
+        found = [record for record in found if record["status"] == "active"]
     if arguments.capability is not None:
-        found = [one for one in found if arguments.capability in one.get("capabilities", ())]
+        found = [record for record in found if arguments.capability in record.get("capabilities", ())]
     head = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
     _list(arguments, "agent", found, head, _agent_row)
 
 
-def _agent_row(one: dict[str, Any]) -> list[str]:
+def _agent_row(record: dict[str, Any]) -> list[str]:
     return [
-        one["agent_id"] or "-",
-        one["status"],
-        f"{span(one['age'])} ago" if one.get("age") is not None else "-",
-        one.get("node") or "-",
-        ",".join(one.get("capabilities", ())) or "-",
-        _node(one),
-        _time(one["registered_at"]),
+        record["agent_id"] or "-",
+        record["status"],
+        f"{span(record['age'])} ago" if record.get("age") is not None else "-",
+        record.get("node") or "-",
+        ",".join(record.get("capabilities", ())) or "-",
+        _node(record),
+        _time(record["registered_at"]),
     ]
 
 
 @command(
-    "List the results in a shared directory, or print the first result of one task.\n" + _TRUST,
+    "List the results in a shared directory, or print the first result of one task.\n" + _TRUST_HELP,
     "examples:\n  laila results --store /mnt/shared/coordination\n"
     "  laila results --store /mnt/shared/coordination task-001 --wait 60",
     option("[TASK]", "print the result of this task, as JSON"),
     *_COMMON,
-    option("--all", "with TASK: a line for each agent's result, instead of the first result"),
-    option("--wait SECONDS", "with TASK: wait so long for a result", default=0.0),
+    option("--all", "with TASK: list every agent's result instead of printing the first"),
+    option("--wait SECONDS", "with TASK: how long to wait for a result", default=0.0),
 )
 def results(arguments: argparse.Namespace) -> None:
     if arguments.task is None and (arguments.all or arguments.wait):
-        raise BadConfig("--all and --wait are about one task; give its id")
+        raise BadConfig("--all and --wait apply to one task; specify its id")
     if not 0 <= arguments.wait < 86_400 * 365:
-        raise BadConfig(f"--wait {arguments.wait:g} is out of range; give seconds from 0")
+        raise BadConfig(
+            f"--wait {arguments.wait:g} is out of range; it must be a non-negative number of seconds"
+        )
     directory = _directory(arguments)
     if arguments.task is None:
         _list(arguments, "result", directory.results(), _RESULT_HEAD, _result_row)
@@ -90,8 +92,14 @@ def results(arguments: argparse.Namespace) -> None:
     tell(arguments, found, json.dumps(found["result"], indent=2, ensure_ascii=False))
 
 
-def _result_row(one: dict[str, Any]) -> list[str]:
-    return [one["task_id"], one["agent_id"] or "-", one["status"], _node(one), _time(one["timestamp"])]
+def _result_row(record: dict[str, Any]) -> list[str]:
+    return [
+        record["task_id"],
+        record["agent_id"] or "-",
+        record["status"],
+        _node(record),
+        _time(record["timestamp"]),
+    ]
 
 
 def _list(
@@ -102,26 +110,26 @@ def _list(
     row: Callable[[dict[str, Any]], list[str]],
 ) -> None:
     """Print a table of all, and the problem of each that has one."""
-    rows = [list(map(plain, row(one))) for one in found]
+    rows = [list(map(plain, row(record))) for record in found]
     problems = [
-        "\n" + f"{cells[0]}: {plain(one['problem'])}"
-        for one, cells in zip(found, rows, strict=True)
-        if one.get("problem")
+        "\n" + f"{cells[0]}: {plain(record['problem'])}"
+        for record, cells in zip(found, rows, strict=True)
+        if record.get("problem")
     ]
-    text = "\n".join([table(head, rows), *problems]) if found else f"no {kind}"
+    text = "\n".join([table(head, rows), *problems]) if found else f"no {kind}s"
     tell(arguments, {"store": arguments.store, "count": len(found), f"{kind}s": found}, text)
 
 
-def _node(one: dict[str, Any]) -> str:
+def _node(record: dict[str, Any]) -> str:
     """The short id of the signer's node; for an unknown signer the beginning of its key."""
-    said = one.get("signed_by") or ""
-    if said.startswith("node "):
-        return str(said[5:13])
-    return f"key {one['signer'][:8]}…" if one.get("signer") else "-"
+    signed_by = record.get("signed_by") or ""
+    if signed_by.startswith("node "):
+        return str(signed_by[5:13])
+    return f"key {record['signer'][:8]}…" if record.get("signer") else "-"
 
 
 def _time(text: str | None) -> str:
-    """An ISO time as local time; other texts unchanged."""
+    """An ISO time as local time; any other string unchanged."""
     if not text:
         return "-"
     try:

@@ -17,10 +17,10 @@ from laila.errors import ArtifactError, NotFound, StorageError
 from laila.stores.shared.certificate_file import CertificateFile
 
 _ABOUT = """\
-Look at a MAIF 2.1 artifact. Without --trust and --secret-file a file passes when it is undamaged and signed by the key
-that it names itself; with one of them its signer must also be trusted.
+Inspect a MAIF 2.1 artifact. By default, a file passes if it is intact and its signature matches the
+key embedded in it. With --trust or --secret-file, that key must also be trusted.
 
-exit codes: 0 good; 1 bad (damaged, unsigned, signed by an untrusted key, missing); 2 wrong arguments."""
+exit codes: 0 good; 1 bad (damaged, unsigned, signed by an untrusted key, missing); 2 invalid arguments."""
 
 _EXAMPLES = """\
 examples:
@@ -44,42 +44,42 @@ def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namesp
         artifact = load_maif(arguments.file)
         findings = artifact.check(trust)
     except FileNotFoundError as error:
-        raise NotFound(f"there is no file {arguments.file}") from error
+        raise NotFound(f"{arguments.file} does not exist") from error
     except ArtifactError as error:
-        return _broken(arguments, error)
+        return _report_unreadable(arguments, error)
     except OSError as error:
         raise StorageError(f"cannot read {arguments.file}: {error.strerror}") from error
-    # Its fields are shown if it is undamaged, also when its signer is not trusted.
-    whole = all(finding.kind in ("unsigned", "untrusted") for finding in findings)
+    # Its fields are shown if it is intact, even when its signer is not trusted.
+    intact = all(finding.kind in ("unsigned", "untrusted") for finding in findings)
     verdict = _verdict(artifact, findings, trust)
-    more, title, lines = view(artifact, whole, verdict)
-    said = [f"{arguments.file}: {title or verdict}", *_lines(findings), *lines]
+    extra, title, lines = view(artifact, intact, verdict)
+    output = [f"{arguments.file}: {title or verdict}", *_lines(findings), *lines]
     if view is _verify:
-        said[0] = f"{'BAD ' if findings else 'GOOD'}  {said[0]}"
-    tell(arguments, {**_facts(artifact, findings, whole), **more}, "\n".join(said))
+        output[0] = f"{'BAD ' if findings else 'GOOD'}  {output[0]}"
+    tell(arguments, {**_summary(artifact, findings, intact), **extra}, "\n".join(output))
     return 1 if findings else 0
 
 
-def _broken(arguments: argparse.Namespace, error: ArtifactError) -> int:
+def _report_unreadable(arguments: argparse.Namespace, error: ArtifactError) -> int:
     """Report a file that cannot be parsed."""
-    said = {
+    result = {
         "file": arguments.file,
         "good": False,
         "kind": type(error).__name__,
         "findings": [{"kind": "structure", "what": str(error)}],
     }
-    tell(arguments, said, f"BAD  {arguments.file}\n  {error}")
+    tell(arguments, result, f"BAD  {arguments.file}\n  {error}")
     return 1
 
 
 def _verdict(artifact: Artifact, findings: list[Finding], trust: TrustSet | None) -> str:
     if findings:
         return f"{len(findings)} finding{'s' if len(findings) > 1 else ''}"
-    who = f"{plain(artifact.signer_id)}, key {(artifact.signer or '')[:16]}…"
-    return f"whole, signed by {who}" + (", trusted" if trust is not None else " (no trust set was given)")
+    signer = f"{plain(artifact.signer_id)}, key {(artifact.signer or '')[:16]}…"
+    return f"intact, signed by {signer}" + (", trusted" if trust is not None else " (no trust set was given)")
 
 
-def _facts(artifact: Artifact, findings: list[Finding], whole: bool) -> dict[str, Any]:
+def _summary(artifact: Artifact, findings: list[Finding], intact: bool) -> dict[str, Any]:
     return {
         "file": artifact.path,
         "good": not findings,
@@ -88,8 +88,8 @@ def _facts(artifact: Artifact, findings: list[Finding], whole: bool) -> dict[str
         "agent_id": artifact.agent_id,
         "signer_id": artifact.signer_id,
         "signer": artifact.signer,
-        "name": artifact.name if whole else None,
-        "sequence": artifact.sequence if whole else 0,
+        "name": artifact.name if intact else None,
+        "sequence": artifact.sequence if intact else 0,
         "root": artifact.root,
         "digest": artifact.digest,
         "created": artifact.created,
@@ -98,23 +98,23 @@ def _facts(artifact: Artifact, findings: list[Finding], whole: bool) -> dict[str
 
 
 def _lines(findings: list[Finding]) -> list[str]:
-    more = [f"  and {len(findings) - 50} more"] if len(findings) > 50 else []
-    return [f"  {plain(finding)}" for finding in findings[:50]] + more
+    extra = [f"  and {len(findings) - 50} more"] if len(findings) > 50 else []
+    return [f"  {plain(finding)}" for finding in findings[:50]] + extra
 
 
 View = tuple[dict[str, Any], str, list[str]]
 """The part of an artifact that one command shows: fields for JSON, a title if it is not the verdict, and more lines."""
 
 
-def _verify(artifact: Artifact, whole: bool, verdict: str) -> View:
+def _verify(artifact: Artifact, intact: bool, verdict: str) -> View:
     lines = ["unusual, but readable:", *_lines(artifact.unusual)] if artifact.unusual else []
     return {}, "", lines
 
 
-def _show(artifact: Artifact, whole: bool, verdict: str) -> View:
-    named = f", {artifact.name!r} version {artifact.sequence}" if whole and artifact.name else ""
+def _show(artifact: Artifact, intact: bool, verdict: str) -> View:
+    named = f", {artifact.name!r} version {artifact.sequence}" if intact and artifact.name else ""
     title = f"artifact of {plain(artifact.agent_id)}{named}\n{verdict}; saved {when(artifact.modified)}"
-    if not whole:
+    if not intact:
         return {"items": []}, title, ["its content is not shown, because the artifact is damaged"]
     items = [_row(item) for item in artifact.get_content_list(decrypt=False)]
     rows = [
@@ -131,19 +131,19 @@ def _row(item: dict[str, Any]) -> dict[str, Any]:
     if isinstance(content, bytes | memoryview):
         count = memoryview(content).nbytes
     preview = " ".join(text.split())[:60]
-    kept = {key: item[key] for key in ("index", "type", "title", "metadata", "id")}
-    return {**kept, "bytes": count, "preview": preview}
+    fields = {key: item[key] for key in ("index", "type", "title", "metadata", "id")}
+    return {**fields, "bytes": count, "preview": preview}
 
 
-def _log(artifact: Artifact, whole: bool, verdict: str) -> View:
-    if not whole:
+def _log(artifact: Artifact, intact: bool, verdict: str) -> View:
+    if not intact:
         lines = ["its history is not shown, because the artifact is damaged"]
         return {"provenance": [], "versions": []}, "", lines
     entries, versions = artifact.provenance, artifact.history
     rows = []
     for entry in entries:
-        who, what, digest = (plain(entry[key]) for key in ("agent_id", "action", "block_hash"))
-        rows.append([when(entry["timestamp"] // 1_000_000), who, what, digest[:16]])
+        signer, what, digest = (plain(entry[key]) for key in ("agent_id", "action", "block_hash"))
+        rows.append([when(entry["timestamp"] // 1_000_000), signer, what, digest[:16]])
     lines = [table(["when", "who", "what", "hash"], rows)]
     if versions:
         rows = [
@@ -151,16 +151,16 @@ def _log(artifact: Artifact, whole: bool, verdict: str) -> View:
             for v in versions
         ]
         lines.append("\n" + table(["version", "name", "when", "fence", "root", "parent"], rows))
-    kept = [
+    fields = [
         {key: getattr(version, key) for key in ("name", "sequence", "parent", "root", "fence", "at")}
         for version in versions
     ]
-    return {"provenance": entries, "versions": kept}, "", lines
+    return {"provenance": entries, "versions": fields}, "", lines
 
 
 _ACTIONS = (
-    _action("show", "show its owner, its signer and its items", _show),
-    _action("verify", "check all of it; print each problem and its place", _verify),
-    _action("log", "show its signed provenance, and the versions of its name", _log),
+    _action("show", "show an artifact's owner, signer and items", _show),
+    _action("verify", "verify the whole file, and print each problem with its location", _verify),
+    _action("log", "show an artifact's signed provenance and version history", _log),
 )
 GROUP = group("artifact", _ABOUT, _EXAMPLES, _ACTIONS)

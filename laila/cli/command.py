@@ -1,6 +1,6 @@
-"""How a command is declared: `@command` puts help and options above its function, and `group` joins actions.
+"""Declare commands: `@command` attaches help and options to a function, and `group` combines subcommands.
 
-A command's function returns its exit code; None is 0.
+A command's function returns its exit code, or None for 0.
 """
 
 from __future__ import annotations
@@ -37,24 +37,25 @@ class Parser(argparse.ArgumentParser):
         raise UsageError(f"{message}; see `{self.prog} --help`")
 
 
-def option(usage: str, text: str, **more: Any) -> Option:
-    """An option that is written as in the usage: `--keep`, `--out DIR=default`, `FILE`, `[RUN]`, `ID...`, `[ID...]`.
+def option(usage: str, text: str, **overrides: Any) -> Option:
+    """Declare an option in the notation of a usage line: `--keep`, `--out DIR=default`, `FILE`, `[RUN]`, `ID...`.
 
-    N is a whole number, SECONDS a number. `text` is the help; `more` goes to `add_argument`.
+    The metavar N is parsed as an integer, and SECONDS as a float. `text` is the help, and `overrides` are passed to
+    `add_argument`.
     """
     usage, _, default = usage.partition("=")
     flag, _, metavar = usage.partition(" ")
     flags = [flag] if flag.startswith("--") else []
-    kind: dict[str, Any]
+    settings: dict[str, Any]
     if not flags:
         metavar = flag.strip("[.]")
         nargs = {f"[{metavar}]": "?", f"{metavar}...": "+", f"[{metavar}...]": "*"}.get(flag)
-        kind = {"dest": metavar.lower(), "metavar": metavar, "nargs": nargs, "default": default or None}
+        settings = {"dest": metavar.lower(), "metavar": metavar, "nargs": nargs, "default": default or None}
     elif metavar:
-        kind = {"metavar": metavar, "type": _TYPES.get(metavar), "default": default or None}
+        settings = {"metavar": metavar, "type": _TYPES.get(metavar), "default": default or None}
     else:
-        kind = {"action": "store_true"}
-    return lambda parser: parser.add_argument(*flags, help=text or None, **(kind | more))
+        settings = {"action": "store_true"}
+    return lambda parser: parser.add_argument(*flags, help=text or None, **(settings | overrides))
 
 
 def command(
@@ -63,19 +64,25 @@ def command(
     *options: Option,
     name: str = "",
     summary: str | None = None,
-    json: str = "print JSON, errors too",
+    json: str = "print results and errors as JSON",
     failures: tuple[type[LailaError], ...] | None = None,
 ) -> Callable[[Run], Command]:
-    """Make a function a command; without `name` it has the name of the function.
+    """Turn a function into a command.
 
-    `summary`: its line in the help of its group. `json`: the help of `--json`; empty for a command without it.
-    `failures`: only these errors give exit code 1, all others give 2.
+    Args:
+        description: The text above the options in `--help`.
+        epilog: The text below them, with examples.
+        options: The options and positional arguments.
+        name: The command's name. Defaults to the name of the function.
+        summary: The command's line in the help of its group.
+        json: The help of `--json`, or an empty string for a command without that option.
+        failures: If given, only these errors exit with 1, and all others with 2.
     """
 
     def declare(run: Run) -> Command:
         def add(commands: argparse._SubParsersAction[Parser]) -> None:
-            word = name or run.__name__
-            parser = commands.add_parser(word, help=summary, description=description, epilog=epilog)
+            command_name = name or run.__name__
+            parser = commands.add_parser(command_name, help=summary, description=description, epilog=epilog)
             for add_option in options:
                 add_option(parser)
             if json:
@@ -94,9 +101,9 @@ def group(
 
     def add(commands: argparse._SubParsersAction[Parser]) -> None:
         parser = commands.add_parser(name, help=summary, description=description, epilog=epilog)
-        own = parser.add_subparsers(metavar="ACTION", required=True, title="actions")
+        subparsers = parser.add_subparsers(metavar="ACTION", required=True, title="actions")
         for add_action in actions:
-            add_action(own)
+            add_action(subparsers)
 
     return add
 
@@ -106,18 +113,20 @@ class _Timeout(argparse.Action):
         self, parser: object, namespace: argparse.Namespace, value: Any, option: object = None
     ) -> None:
         if not 0 < value < 86_400:
-            raise BadConfig(f"--timeout {value:g} is out of range; give seconds above 0")
+            raise BadConfig(
+                f"--timeout {value:g} is out of range; it must be a positive number of seconds, less than one day"
+            )
         namespace.timeout = value
 
 
-def timeout_option(default: float | None, what: str = "give up after this") -> Option:
+def timeout_option(default: float | None, what: str = "time to wait for a response") -> Option:
     text = what if default is None else f"{what} (default: {default:g})"
     return option("--timeout SECONDS", text, default=default, action=_Timeout)
 
 
 def trust_options(
-    text: str = "trust every signer that this cluster's authority certified",
+    text: str = "trust every signer certified under the secret in this file",
 ) -> tuple[Option, Option]:
     """The options `--trust` and `--secret-file`, the second with this help."""
-    what = "a trusted public key, 64 hex digits; may be repeated"
+    what = "a trusted public key, as 64 hex digits; may be repeated"
     return option("--trust KEY", what, action="append", default=[]), option("--secret-file FILE", text)

@@ -33,7 +33,7 @@ MAX_ARRAY = 10_000
 def read_value(text: str | None, file: str | None, *, as_bytes: bool, as_text: bool) -> Any:
     """The value to memorize, from the command line, a file or (`-`) standard input. Raises BadConfig."""
     if (text is None) == (file is None):
-        raise BadConfig("give the value either as an argument or with --file, where - is standard input")
+        raise BadConfig("pass the value either as an argument or with --file (- for standard input)")
     where = "the value" if file is None else "standard input" if file == "-" else file
     content = text.encode() if text is not None else _read(str(file))
     if as_bytes:
@@ -42,10 +42,10 @@ def read_value(text: str | None, file: str | None, *, as_bytes: bool, as_text: b
         decoded = content.decode("utf-8")
         return decoded if as_text else json.loads(decoded)
     except UnicodeDecodeError as error:
-        raise BadConfig(f"{where} is no UTF-8 text; add --bytes to store it as bytes") from error
+        raise BadConfig(f"{where} is not valid UTF-8; add --bytes to store it as bytes") from error
     except (ValueError, RecursionError) as error:
         raise BadConfig(
-            f"{where} is no JSON ({error}); quote a string like '\"text\"', or add --text or --bytes"
+            f"{where} is not valid JSON ({error}); quote a string like '\"text\"', or add --text or --bytes"
         ) from error
 
 
@@ -101,15 +101,15 @@ def readable(value: Any) -> str:
     return json.dumps(shown, ensure_ascii=False, indent=None if len(repr(shown)) < 100 else 2)
 
 
-_WHERE = """
-The node is --node, else LAILA_NODE, else LAILA_LISTEN, else 127.0.0.1:7400. The secret is
-read from --secret-file, else LAILA_SECRET_FILE, else /run/secrets/laila_secret.
+_ADDRESS_HELP = """
+The node's address comes from --node, LAILA_NODE or LAILA_LISTEN, and defaults to 127.0.0.1:7400.
+The secret is read from --secret-file or LAILA_SECRET_FILE, by default /run/secrets/laila_secret.
 """
 _COMMON = (
-    option("--node HOST:PORT", "the node to ask"),
-    option("--secret-file FILE", "file with the secret that the node listens with"),
+    option("--node HOST:PORT", "the node to connect to"),
+    option("--secret-file FILE", "file that contains the node's secret"),
     option("--pool NICK", "the pool's nickname (default: the node's default pool)"),
-    option("--at PEER", "work on this peer of the node (name or id), through the node"),
+    option("--at PEER", "forward the request through the node to this peer (name or id)"),
     timeout_option(10.0),
 )
 _NICKNAME = option("--nickname NAME", "the entry's nickname, instead of its id")
@@ -137,17 +137,17 @@ def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
         policy.close()
 
 
-def _chosen(arguments: argparse.Namespace) -> dict[str, Any]:
+def _selection(arguments: argparse.Namespace) -> dict[str, Any]:
     """The chosen entries and pool, as keyword arguments of a verb."""
     ids = arguments.id if isinstance(arguments.id, list) else [arguments.id] if arguments.id else []
     if bool(ids) == bool(arguments.nickname):
-        raise BadConfig("say which entry: give its id, or --nickname, and not both")
-    chosen: dict[str, Any] = {"nickname": arguments.nickname} if arguments.nickname else {"entry_ids": ids}
-    return {**chosen, "pool_nickname": arguments.pool}
+        raise BadConfig("specify the entry either by its id or with --nickname")
+    selection: dict[str, Any] = {"nickname": arguments.nickname} if arguments.nickname else {"entry_ids": ids}
+    return {**selection, "pool_nickname": arguments.pool}
 
 
 @command(
-    "Store a value on a node and print its id.\n" + _WHERE,
+    "Store a value on a node and print its id.\n" + _ADDRESS_HELP,
     """examples:
   laila memorize '{"a": [1, 2]}' --pool durable
   laila memorize 42 --nickname answer --node node2:7400 --secret-file secret
@@ -156,7 +156,7 @@ def _chosen(arguments: argparse.Namespace) -> dict[str, Any]:
     option("[JSON]", "the value, as JSON", dest="value"),
     option("--file FILE", "read the value from FILE; - is standard input"),
     _bytes_or_text,
-    option("--nickname NAME", "give the entry a nickname; its id follows from it"),
+    option("--nickname NAME", "give the entry a nickname; its id is derived from the nickname"),
     *_COMMON,
 )
 def memorize(arguments: argparse.Namespace) -> None:
@@ -164,24 +164,24 @@ def memorize(arguments: argparse.Namespace) -> None:
     entry = constant(value, nickname=arguments.nickname)
     with _peer(arguments) as peer:
         peer.memorize(entries=entry, pool_nickname=arguments.pool).wait(arguments.timeout)
-    said = {"id": entry.global_id, "nickname": arguments.nickname, "pool": arguments.pool}
-    tell(arguments, said, entry.global_id)
+    result = {"id": entry.global_id, "nickname": arguments.nickname, "pool": arguments.pool}
+    tell(arguments, result, entry.global_id)
 
 
 @command(
-    "Print a value that a node has.\n" + _WHERE,
+    "Print a value stored on a node.\n" + _ADDRESS_HELP,
     """examples:
   laila remember f69bf63a-dc0f-5a54-a7bc-92438d0f83df --pool durable
   laila remember --nickname answer --at node3
   laila remember --nickname photo --bytes > photo.jpg""",
     option("[ID]", "the entry's id"),
     _NICKNAME,
-    option("--bytes", "write a bytes or text value as it is, without a newline"),
+    option("--bytes", "write a bytes or string value unchanged, without a newline"),
     *_COMMON,
 )
 def remember(arguments: argparse.Namespace) -> None:
     with _peer(arguments) as peer:
-        found = peer.remember(**_chosen(arguments)).wait(arguments.timeout)
+        found = peer.remember(**_selection(arguments)).wait(arguments.timeout)
     value = (found if arguments.nickname else found[0]).data
     if arguments.bytes:
         _write_raw(value)
@@ -193,13 +193,13 @@ def _write_raw(value: Any) -> None:
     if isinstance(value, str):
         value = value.encode()
     if not isinstance(value, bytes | bytearray | memoryview):
-        raise BadConfig(f"the value is a {type(value).__name__}, not bytes or text; leave --bytes out")
+        raise BadConfig(f"the value is a {type(value).__name__}, not bytes or a string; omit --bytes")
     sys.stdout.buffer.write(value)
     sys.stdout.buffer.flush()
 
 
 @command(
-    "Remove entries from a pool of a node.\n" + _WHERE,
+    "Remove entries from a pool of a node.\n" + _ADDRESS_HELP,
     """examples:
   laila forget f69bf63a-dc0f-5a54-a7bc-92438d0f83df
   laila forget --nickname answer""",
@@ -208,16 +208,16 @@ def _write_raw(value: Any) -> None:
     *_COMMON,
 )
 def forget(arguments: argparse.Namespace) -> None:
-    chosen = _chosen(arguments)
+    selection = _selection(arguments)
     with _peer(arguments) as peer:
-        peer.forget(**chosen).wait(arguments.timeout)
+        peer.forget(**selection).wait(arguments.timeout)
     if arguments.json:
-        ids = chosen.get("entry_ids") or [nickname_id(arguments.nickname)]
+        ids = selection.get("entry_ids") or [nickname_id(arguments.nickname)]
         show({"forgotten": ids, "pool": arguments.pool})
 
 
 @command(
-    "List the ids in a pool of a node.\n" + _WHERE,
+    "List the ids in a pool of a node.\n" + _ADDRESS_HELP,
     "examples:\n  laila ls\n  laila ls --pool durable --at node3 --json",
     *_COMMON,
 )

@@ -22,35 +22,35 @@ from laila.errors import BadConfig, LailaError, WeakSecret
 
 EPILOG = """\
 examples:
-  laila secret new > secret && chmod 600 secret       make the secret that all nodes share
+  laila secret new > secret && chmod 600 secret       generate the secret that all nodes share
   laila node --name n1 --secret-file secret           run a node
   laila status                                        show the state of the node on this machine
   laila memorize '{"a": 1}' --nickname greeting --secret-file secret
   laila remember --nickname greeting --secret-file secret
 
-Every command has its own --help with examples, and --json for machines.
+Every command has its own --help with examples, and --json for scripts.
 """
 
 # name -> (module.command, one line of help); a module is imported only for its own command
 COMMANDS = {
     "node": ("laila.cli.node.node", "run a node until it is stopped"),
-    "secret": ("laila.cli.main.SECRET", "make the secret that nodes share"),
+    "secret": ("laila.cli.main.SECRET", "generate or renew the secret that nodes share"),
     "status": ("laila.cli.status.status", "show the state of a node"),
     "peers": ("laila.cli.status.peers", "show a node's links to its peers"),
     "health": ("laila.cli.status.health", "exit 0 if a node is ready, 1 if not"),
     "memorize": ("laila.cli.entries.memorize", "store a value on a node"),
-    "remember": ("laila.cli.entries.remember", "print a value that a node has"),
+    "remember": ("laila.cli.entries.remember", "print a value stored on a node"),
     "forget": ("laila.cli.entries.forget", "remove entries from a node"),
     "ls": ("laila.cli.entries.ls", "list the ids in a pool of a node"),
-    "volume": ("laila.cli.volume.GROUP", "check whether locks on a shared volume exclude"),
+    "volume": ("laila.cli.volume.GROUP", "check whether locking works on a shared volume"),
     "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
-    "agents": ("laila.cli.agents.agents", "list the agents of a shared directory, and which are alive"),
+    "agents": ("laila.cli.agents.agents", "list the agents of a shared directory and their status"),
     "results": ("laila.cli.agents.results", "list or print the results of agents in a shared directory"),
     "replicas": (
         "laila.cli.replicas.GROUP",
         "manage the replicas of a store: status, verify, repair, members",
     ),
-    "lab": ("laila.cli.lab.GROUP", "start real nodes, inject faults, judge (needs laila-kit[lab])"),
+    "lab": ("laila.cli.lab.GROUP", "test a system under injected faults (needs laila-kit[lab])"),
     "version": ("laila.cli.main.version", "print the version"),
 }
 
@@ -65,16 +65,16 @@ def program() -> NoReturn:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
-    words = list(sys.argv[1:] if argv is None else argv)
-    if words == ["--version"]:
-        words = ["version"]
+    args = list(sys.argv[1:] if argv is None else argv)
+    if args == ["--version"]:
+        args = ["version"]
     arguments = argparse.Namespace(failures=None)
     try:
-        return _run(words, arguments)
+        return _run(args, arguments)
     except LailaError as error:
         # Arguments after `--` belong to another program.
-        ours = words[: words.index("--")] if "--" in words else words
-        if "--json" in ours:
+        own_args = args[: args.index("--")] if "--" in args else args
+        if "--json" in own_args:
             line = json.dumps({"error": {"kind": type(error).__name__, "message": str(error)}})
         else:
             line = "laila: " + " ".join(str(error).split())
@@ -89,31 +89,31 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 1
 
 
-def make_parser(asked: str | None) -> Parser:
-    """The parser of the command `asked`. With None, a parser that only lists the commands. Raises UsageError."""
+def make_parser(name: str | None) -> Parser:
+    """Build the parser for the command `name`, or with None one that only lists the commands. Raises UsageError."""
     parser = Parser(prog="laila", description="Python processes as peers.", epilog=EPILOG)
     # Without `prog` argparse would format a usage line, and import shutil for that.
     commands = parser.add_subparsers(metavar="COMMAND", dest="command", title="commands", prog="laila")
-    if asked is not None and asked not in COMMANDS:
+    if name is not None and name not in COMMANDS:
         from laila.node.settings import nearest
 
-        hint = nearest(asked, COMMANDS, "see `laila --help`")
-        raise UsageError(f"no command is called {asked!r}; {hint}")
-    if asked is not None:
-        _load(asked)(commands)
+        hint = nearest(name, COMMANDS, "see `laila --help`")
+        raise UsageError(f"unknown command {name!r}; {hint}")
+    if name is not None:
+        _load(name)(commands)
     else:
-        for name, (_, help_line) in COMMANDS.items():
-            commands.add_parser(name, help=help_line, add_help=False)
+        for each, (_, help_line) in COMMANDS.items():
+            commands.add_parser(each, help=help_line, add_help=False)
     return parser
 
 
-def _run(words: list[str], arguments: argparse.Namespace) -> int:
-    """Parse the words into `arguments`, and run their command."""
-    parser = make_parser(next((word for word in words if not word.startswith("-")), None))
-    _, unknown = parser.parse_known_args(words, arguments)
+def _run(args: list[str], arguments: argparse.Namespace) -> int:
+    """Parse `args` into `arguments`, and run the command."""
+    parser = make_parser(next((word for word in args if not word.startswith("-")), None))
+    _, unknown = parser.parse_known_args(args, arguments)
     if unknown:
         prog = f"laila {arguments.command}" if arguments.command else "laila"
-        raise UsageError(f"{unknown[0]!r} is not understood; see `{prog} --help`")
+        raise UsageError(f"unrecognized argument {unknown[0]!r}; see `{prog} --help`")
     if arguments.command is None:
         parser.print_help()
         return 0
@@ -161,17 +161,17 @@ def new(arguments: argparse.Namespace) -> None:
 
 
 @command(
-    "Certify under every secret the signers of the artifacts below a directory that are trusted "
-    "under one of them. Run it before the old secret is removed, for the directories of shared stores and of "
-    "agents; nodes do it by themselves for replicas that they serve. The file that it writes, "
-    "DIRECTORY/.laila/vouchers, is not secret.",
+    "Keep existing artifacts trusted when the secret is rotated. Each signer that is trusted under one\n"
+    "of the secrets is certified under all of them. Run this on the directories of shared stores and\n"
+    "agents before you remove the old secret; nodes do it automatically for the replicas they serve.\n"
+    "The certificates are written to DIRECTORY/.laila/vouchers, which is not confidential.",
     "examples:\n  laila secret renew /shared --secret-file new --also-accept old\n"
     "  LAILA_SECRET_FILE=new LAILA_ALSO_ACCEPT=old laila secret renew /shared /agents",
-    option("DIRECTORY...", "of a shared store, of agents, or a replica"),
+    option("DIRECTORY...", "the directory of a shared store, of agents, or of a replica"),
     option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
-    option("--also-accept FILE[,FILE…]", "further secrets, as the old one (or LAILA_ALSO_ACCEPT)"),
+    option("--also-accept FILE[,FILE…]", "additional secrets, such as the old one (or LAILA_ALSO_ACCEPT)"),
     summary="keep artifacts signed under an old secret trusted under the new one",
-    json="one object for each directory",
+    json="print one JSON object per directory",
 )
 def renew(arguments: argparse.Namespace) -> None:
     from dataclasses import asdict
@@ -179,31 +179,35 @@ def renew(arguments: argparse.Namespace) -> None:
     from laila.stores.shared import certificate_file
 
     secrets = _secrets(arguments)
-    directories = [Path(one) for one in arguments.directory]
-    if missing := next((one for one in directories if not one.is_dir()), None):
-        raise BadConfig(f"{missing} is no directory; give the one that the artifacts are in")
+    directories = [Path(item) for item in arguments.directory]
+    if missing := next((item for item in directories if not item.is_dir()), None):
+        raise BadConfig(f"{missing} is not a directory; specify the directory that contains the artifacts")
     for directory in directories:
-        done = certificate_file.renew(directory, secrets)
-        tell(arguments, {"directory": str(directory), **asdict(done)}, f"{directory}: {done}")
+        renewal = certificate_file.renew(directory, secrets)
+        tell(arguments, {"directory": str(directory), **asdict(renewal)}, f"{directory}: {renewal}")
 
 
 def _secrets(arguments: argparse.Namespace) -> list[str]:
     """The cluster's secret, and the other accepted secrets. Raises BadConfig."""
     from laila.common.secret import command_secret, read_optional_secret
 
-    others = arguments.also_accept or os.environ.get("LAILA_ALSO_ACCEPT", "")
-    further = [read_optional_secret(Path(path.strip())) for path in others.split(",") if path.strip()]
-    found = list(
-        dict.fromkeys([command_secret(arguments.secret_file), *(one for one in further if one is not None)])
-    )
-    if len(found) == 1:
-        raise BadConfig(
-            "only one secret is known, so there is nothing to renew; give the old one by --also-accept"
+    paths = arguments.also_accept or os.environ.get("LAILA_ALSO_ACCEPT", "")
+    additional = [read_optional_secret(Path(path.strip())) for path in paths.split(",") if path.strip()]
+    secrets = list(
+        dict.fromkeys(
+            [command_secret(arguments.secret_file), *(item for item in additional if item is not None)]
         )
-    return found
+    )
+    if len(secrets) == 1:
+        raise BadConfig(
+            "only one secret is known, so there is nothing to renew; pass the old one with --also-accept"
+        )
+    return secrets
 
 
-SECRET = group("secret", "The secret that all nodes of a group share.", None, [new, renew])
+SECRET = group(
+    "secret", "Generate or renew the secret that all nodes of a cluster share.", None, [new, renew]
+)
 
 if __name__ == "__main__":
     program()

@@ -15,12 +15,11 @@ from laila.cli.output import show
 from laila.node.config import KEYS, Key, load
 
 _DESCRIPTION = """\
-Run a node until SIGTERM or SIGINT; then it finishes running requests within the grace
-period and exits 0. It exits 1 if versions of a replica are still only in its write-ahead log.
+Run a node until it receives SIGTERM or SIGINT. It then finishes running requests within the grace
+period and exits with 0, or with 1 if some versions of a replica are still only in its write-ahead log.
 
-A flag wins over its environment variable (--listen over LAILA_LISTEN), that over the
-config file (TOML, same names), that over the default. A configuration that cannot be run
-gives one sentence on stderr and exit code 2."""
+Flags override environment variables (--listen overrides LAILA_LISTEN), which override the config
+file (TOML, with the same names). An invalid configuration is reported on stderr, with exit code 2."""
 
 _EPILOG = """\
 examples:
@@ -60,7 +59,7 @@ def _flag(key: Key) -> Option:
     _EPILOG,
     option("--config FILE", "TOML file (LAILA_CONFIG)"),
     *map(_flag, KEYS),
-    option("--check", "check the configuration, print it as JSON, exit"),
+    option("--check", "validate the configuration, print it as JSON and exit"),
     json="print a configuration error as JSON",
 )
 def node(arguments: argparse.Namespace) -> None:
@@ -68,10 +67,10 @@ def node(arguments: argparse.Namespace) -> None:
     if arguments.check:
         show(config.summary())
         return
-    with _stop_signals() as asked:
+    with _stop_signals() as stop:
         from laila.node.daemon import run
 
-        run(config, asked)
+        run(config, stop)
 
 
 @contextmanager
@@ -79,16 +78,16 @@ def _stop_signals() -> Iterator[threading.Event]:
     """The event that SIGTERM or SIGINT sets. The second signal ends the process at once, with the status of a killed
     process.
     """
-    asked = threading.Event()
+    stop = threading.Event()
 
-    def ask(number: int, frame: FrameType | None) -> None:
-        if asked.is_set():
+    def request_stop(number: int, frame: FrameType | None) -> None:
+        if stop.is_set():
             os._exit(128 + number)
-        asked.set()
+        stop.set()
 
-    before = {number: signal.signal(number, ask) for number in (signal.SIGTERM, signal.SIGINT)}
+    previous = {number: signal.signal(number, request_stop) for number in (signal.SIGTERM, signal.SIGINT)}
     try:
-        yield asked
+        yield stop
     finally:
-        for number, handler in before.items():
+        for number, handler in previous.items():
             signal.signal(number, handler)

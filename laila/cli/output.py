@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from laila.artifacts import TrustSet
 
 EVERY = 0.1
-"""Seconds between two updates of a progress bar, at least."""
+"""Minimum interval between updates of a progress bar, in seconds."""
 
 
 def show(value: Any) -> None:

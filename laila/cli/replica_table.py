@@ -10,36 +10,40 @@ from laila.common.display.formatting import plain, size, span, table
 from laila.stores.replicated.model.configuration import Configuration, Member
 from laila.stores.replicated.model.quorum_call import accept_advice, said_of
 
-WORDS = {"rebuilding": "being rebuilt", "foreign": "another store's"}
-"""The texts for the states of a replica that are not shown by their names."""
-_MOST = 50
+STATE_LABELS = {"rebuilding": "being rebuilt", "foreign": "another store's"}
+"""Labels for the replica states that are not shown by name."""
+_MAX_ROWS = 50
 
 
-def status_lines(found: Mapping[str, Any]) -> list[str]:
+def status_lines(report: Mapping[str, Any]) -> list[str]:
     """A sentence about the quorum, a table of the replicas, and their errors."""
     rows = [
         [
-            plain(one["where"]),
-            WORDS.get(one["state"], one["state"]),
-            *(_number(one.get(key)) for key in ("names", "behind", "suspect", "quarantined", "number")),
+            plain(item["where"]),
+            STATE_LABELS.get(item["state"], item["state"]),
+            *(_number(item.get(key)) for key in ("names", "behind", "suspect", "quarantined", "number")),
         ]
-        for one in found["replicas"]
+        for item in report["replicas"]
     ]
     head = ["REPLICA", "STATE", "NAMES", "BEHIND", "SUSPECT", "QUARANTINED", "MEMBERSHIP"]
-    lines = [quorum_words(found), *_reachability_lines(found["replicas"]), "", table(head, rows)]
-    wrong = [_said_of(one["where"], one["error"]) for one in found["replicas"] if one.get("error")]
-    wrong += [f"{plain(name)}: {plain(accept_advice(name))}" for name in found["lost"]["names"][:_MOST]]
-    if found["lost"]["count"] > _MOST:
-        wrong.append(f"and {found['lost']['count'] - _MOST:,} more names that are lost; --json lists them")
-    return [*lines, *(["", *wrong] if wrong else [])]
+    lines = [quorum_summary(report), *_reachability_lines(report["replicas"]), "", table(head, rows)]
+    errors = [
+        _replica_error(item["where"], item["error"]) for item in report["replicas"] if item.get("error")
+    ]
+    errors += [f"{plain(name)}: {plain(accept_advice(name))}" for name in report["lost"]["names"][:_MAX_ROWS]]
+    if report["lost"]["count"] > _MAX_ROWS:
+        errors.append(
+            f"and {report['lost']['count'] - _MAX_ROWS:,} more names that are lost; --json lists them"
+        )
+    return [*lines, *(["", *errors] if errors else [])]
 
 
 def _reachability_lines(replicas: Sequence[Mapping[str, Any]]) -> list[str]:
     """The nodes that cannot reach members which answer this command, and what to do."""
     lines = [
-        f"  {plain(one['where'])} cannot reach {_said_of(where, reason)}"
-        for one in replicas
-        for where, reason in one["cannot_reach"].items()
+        f"  {plain(item['where'])} cannot reach {_replica_error(where, reason)}"
+        for item in replicas
+        for where, reason in item["cannot_reach"].items()
     ]
     if not lines:
         return []
@@ -51,89 +55,89 @@ def _reachability_lines(replicas: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
 
 
-def quorum_words(found: Mapping[str, Any]) -> str:
+def quorum_summary(report: Mapping[str, Any]) -> str:
     """Whether there is a quorum, and which operations work."""
-    said = f"{found['fit']} of {found['count']} replicas answer and count"
-    needed = found["needed"]
-    if found["quorum"]:
-        spare = found["fit"] - needed
+    summary = f"{report['fit']} of {report['count']} replicas answer and count"
+    needed = report["needed"]
+    if report["quorum"]:
+        spare = report["fit"] - needed
         more = f"{spare} more may fail" if spare else "no other may fail"
-        but = f" (except for {_names(count)}, see below)" if (count := found["lost"]["count"]) else ""
-        return f"quorum: {said}, {needed} are needed; saves and loads work{but}, {more}"
+        exception = f" (except for {_names(count)}, see below)" if (count := report["lost"]["count"]) else ""
+        return f"quorum: {summary}, {needed} are needed; saves and loads work{exception}, {more}"
     return (
-        f"quorum LOST: {said}, {needed} are needed; saves and loads fail, saved versions are kept: "
-        "bring replicas back. If a majority has lost its data for good, run `laila replicas recover`"
+        f"quorum LOST: {summary}, {needed} are needed; saves and loads fail, saved versions are kept: "
+        "bring replicas back. If a majority has lost its data permanently, run `laila replicas recover`"
     )
 
 
-def verify_lines(found: Mapping[str, Mapping[str, Mapping[str, Any]]], agreeing: Iterable[str]) -> list[str]:
+def verify_lines(report: Mapping[str, Mapping[str, Mapping[str, Any]]], agreeing: Iterable[str]) -> list[str]:
     """The result for one name, or for several names only those on which the replicas differ."""
     agreed = set(agreeing)
-    shown = [name for name in found if name not in agreed] if len(found) > 1 else list(found)
+    shown = [name for name in report if name not in agreed] if len(report) > 1 else list(report)
     rows = [
         [
             plain(name),
             plain(where),
-            _verdict(one),
-            _number(one["version"]),
-            (one["digest"] or "-")[:16],
-            _number(one["lag"]),
+            _verdict(item),
+            _number(item["version"]),
+            (item["digest"] or "-")[:16],
+            _number(item["lag"]),
         ]
-        for name in shown[:_MOST]
-        for where, one in found[name].items()
+        for name in shown[:_MAX_ROWS]
+        for where, item in report[name].items()
     ]
     head = ["NAME", "REPLICA", "STATE", "VERSION", "DIGEST", "LAG"]
     lines = [table(head, rows), ""] if rows else []
     lines += [
-        f"{plain(name)}: {_said_of(where, one['error'])}"
-        for name in shown[:_MOST]
-        for where, one in found[name].items()
-        if one["error"]
+        f"{plain(name)}: {_replica_error(where, item['error'])}"
+        for name in shown[:_MAX_ROWS]
+        for where, item in report[name].items()
+        if item["error"]
     ]
-    if len(shown) > _MOST:
-        lines.append(f"and {len(shown) - _MOST:,} more names; --json has all")
-    if len(agreed) == len(found):
-        return [*lines, f"all replicas agree on {_names(len(found))}"]
-    said = f"replicas agree on {len(agreed):,} of {_names(len(found))}"
-    return [*lines, f"{said}; {_remedy(shown)} brings the others up to date"]
+    if len(shown) > _MAX_ROWS:
+        lines.append(f"and {len(shown) - _MAX_ROWS:,} more names; --json lists them")
+    if len(agreed) == len(report):
+        return [*lines, f"all replicas agree on {_names(len(report))}"]
+    summary = f"replicas agree on {len(agreed):,} of {_names(len(report))}"
+    return [*lines, f"{summary}; {_remedy(shown)} brings the others up to date"]
 
 
-def _said_of(where: str, words: str) -> str:
+def _replica_error(where: str, error: str) -> str:
     """The error of a replica, with its place named only once."""
-    return plain(said_of(where, words))
+    return plain(said_of(where, error))
 
 
 def _remedy(names: Sequence[str]) -> str:
     """The command that repairs these names. `repair` without names compares only digests and would miss damage that was
     found by reading, so for many names it is `scrub`.
     """
-    some = 3
+    max_names = 3
     return (
         f"`laila replicas repair {' '.join(map(plain, names))}`"
-        if len(names) <= some
+        if len(names) <= max_names
         else "`laila replicas scrub`"
     )
 
 
-def comparison_lines(found: Mapping[str, Any]) -> list[str]:
+def comparison_lines(report: Mapping[str, Any]) -> list[str]:
     """The names that differ, and the replicas that did not answer."""
-    differing: Mapping[str, Mapping[str, Mapping[str, Any]]] = found["differing"]
+    differing: Mapping[str, Mapping[str, Mapping[str, Any]]] = report["differing"]
     rows = [
         [
             plain(name),
             plain(where),
-            "forgotten" if one["gone"] else _number(one["version"]),
-            (one["digest"] or "-")[:16],
-            plain(one["error"]),
+            "forgotten" if item["gone"] else _number(item["version"]),
+            (item["digest"] or "-")[:16],
+            plain(item["error"]),
         ]
-        for name in list(differing)[:_MOST]
-        for where, one in differing[name].items()
+        for name in list(differing)[:_MAX_ROWS]
+        for where, item in differing[name].items()
     ]
     lines = [table(["NAME", "REPLICA", "VERSION", "DIGEST", "WHY"], rows), ""] if rows else []
-    if len(differing) > _MOST:
-        lines.append(f"and {len(differing) - _MOST:,} more names; --json has all")
-    lines += [_said_of(where, why) for where, why in found["unreachable"].items()]
-    names = _names(found["names"])
+    if len(differing) > _MAX_ROWS:
+        lines.append(f"and {len(differing) - _MAX_ROWS:,} more names; --json lists them")
+    lines += [_replica_error(where, why) for where, why in report["unreachable"].items()]
+    names = _names(report["names"])
     if differing:
         lines.append(f"{len(differing):,} of {names} differ; `laila replicas repair` brings them up to date")
     else:
@@ -145,29 +149,30 @@ def agree(replicas: Mapping[str, Mapping[str, Any]]) -> bool:
     """Whether all replicas of a name have the same version, undamaged and signed, or the same tombstone."""
     rows = list(replicas.values())
     return (
-        all(one["valid"] and not one["error"] for one in rows) and len({one["digest"] for one in rows}) == 1
+        all(item["valid"] and not item["error"] for item in rows)
+        and len({item["digest"] for item in rows}) == 1
     )
 
 
-def _verdict(one: Mapping[str, Any]) -> str:
-    if one["exists"]:
-        return "damaged" if not one["valid"] else "behind" if one["error"] else "ok"
-    if one["valid"]:
+def _verdict(item: Mapping[str, Any]) -> str:
+    if item["exists"]:
+        return "damaged" if not item["valid"] else "behind" if item["error"] else "ok"
+    if item["valid"]:
         return "forgotten"
-    return "missing" if one["lag"] else "no answer" if one["error"] else "absent"
+    return "missing" if item["lag"] else "no answer" if item["error"] else "absent"
 
 
 def version_lines(versions: Sequence[Mapping[str, Any]]) -> list[str]:
     """The history of one name, oldest first."""
     rows = [
         [
-            _number(one["version"]),
-            when(one["at"]),
-            "forgotten" if one["gone"] else "saved",
-            (one["root"] or "-")[:16],
-            (one["parent"] or "-")[:16],
+            _number(item["version"]),
+            when(item["at"]),
+            "forgotten" if item["gone"] else "saved",
+            (item["root"] or "-")[:16],
+            (item["parent"] or "-")[:16],
         ]
-        for one in versions
+        for item in versions
     ]
     return [table(["VERSION", "WHEN", "WHAT", "ROOT", "PARENT"], rows)]
 
@@ -184,15 +189,15 @@ def membership(view: Configuration) -> dict[str, Any]:
     return {"store": view.store, "number": view.number, "changing": bool(view.next), "members": members}
 
 
-def member_lines(found: Mapping[str, Any]) -> list[str]:
+def member_lines(report: Mapping[str, Any]) -> list[str]:
     """The members of the store, and whether the membership is changing."""
-    rows = [[plain(one["where"]), plain(one["id"])[:12], one["role"]] for one in found["members"]]
+    rows = [[plain(item["where"]), plain(item["id"])[:12], item["role"]] for item in report["members"]]
     lines = [
-        f"store {found['store'][:12]}, membership {found['number']}",
+        f"store {report['store'][:12]}, membership {report['number']}",
         "",
         table(["REPLICA", "ID", "ROLE"], rows),
     ]
-    if found["changing"]:
+    if report["changing"]:
         lines += [
             "",
             "the membership is changing; if the process that changes it has died: laila replicas members resume",
@@ -208,37 +213,37 @@ def _number(value: int | None) -> str:
     return "-" if value is None else f"{value:,}"
 
 
-def _problem(one: Mapping[str, Any]) -> str:
-    return f"{plain(one['name'])}: {plain(one['replica'] or 'no replica')}: {plain(one['reason'])}"
+def _problem(item: Mapping[str, Any]) -> str:
+    return f"{plain(item['name'])}: {plain(item['replica'] or 'no replica')}: {plain(item['reason'])}"
 
 
-def repair_lines(found: Mapping[str, Any]) -> list[str]:
+def repair_lines(report: Mapping[str, Any]) -> list[str]:
     """The results of a repair, and its failures."""
     lines = [
-        f"{_names(found['looked'])} compared, {found['repairs']:,} repaired, {size(found['bytes'])} moved "
-        f"in {span(found['seconds'])}"
+        f"{_names(report['looked'])} compared, {report['repairs']:,} repaired, {size(report['bytes'])} moved "
+        f"in {span(report['seconds'])}"
     ]
-    lines += [f"{plain(where)}: was rebuilt, and counts again" for where in found["rebuilt"]]
-    lines += [_said_of(where, reason) for where, reason in found["unreachable"].items()]
-    failed = found["failed"]
-    lines += map(_problem, failed[:_MOST])
-    if (more := found["failures"] - min(len(failed), _MOST)) > 0:
+    lines += [f"{plain(where)}: was rebuilt, and counts again" for where in report["rebuilt"]]
+    lines += [_replica_error(where, reason) for where, reason in report["unreachable"].items()]
+    failed = report["failed"]
+    lines += map(_problem, failed[:_MAX_ROWS])
+    if (more := report["failures"] - min(len(failed), _MAX_ROWS)) > 0:
         lines.append(f"and {more:,} more that failed")
     lines += [
-        f"{plain(where)}: still {_names(count)} behind" for where, count in found["left"].items() if count
+        f"{plain(where)}: still {_names(count)} behind" for where, count in report["left"].items() if count
     ]
-    if found["ok"]:
+    if report["ok"]:
         lines.append("every replica has the newest version of every name that was compared")
     return lines
 
 
-def scrub_lines(found: Mapping[str, Any]) -> list[str]:
+def scrub_lines(report: Mapping[str, Any]) -> list[str]:
     """The damaged files that a scrub found, and their repair."""
-    damaged = found["damaged"]
+    damaged = report["damaged"]
     lines = [
-        f"{found['looked']:,} files read ({size(found['bytes'])}) in {span(found['seconds'])}, "
+        f"{report['looked']:,} files read ({size(report['bytes'])}) in {span(report['seconds'])}, "
         f"{f'{len(damaged):,} damaged' if damaged else 'none damaged'}"
     ]
-    lines += map(_problem, damaged[:_MOST])
-    lines += [_said_of(where, reason) for where, reason in found["unreachable"].items()]
-    return [*lines, *(repair_lines(found["repair"]) if found["repair"] else [])]
+    lines += map(_problem, damaged[:_MAX_ROWS])
+    lines += [_replica_error(where, reason) for where, reason in report["unreachable"].items()]
+    return [*lines, *(repair_lines(report["repair"]) if report["repair"] else [])]

@@ -36,22 +36,23 @@ from laila.stores.replicated.storage import clones
 from laila.stores.replicated.store import ReplicatedStore
 
 ENV = "LAILA_REPLICATED"
-AT_ONCE = 8
+VERIFY_THREADS = 8
 """Number of names that are verified in parallel."""
 
-_WHERE = """
-Replicas are named by --replica (repeated, or separated by commas), else by LAILA_REPLICATED, which has them separated
-by commas: a directory, or laila://HOST:PORT/STORE for one that a node serves under that name (needs --secret-file, or
-LAILA_SECRET_FILE, or /run/secrets/laila_secret). Name all of them, or some: their membership document names the others.
+_REPLICA_HELP = """
+List the replicas with --replica (repeated or comma-separated) or in LAILA_REPLICATED (comma-separated).
+Each is a directory, or laila://HOST:PORT/STORE for a replica that a node serves. The latter needs the
+secret from --secret-file, LAILA_SECRET_FILE or /run/secrets/laila_secret. A subset is enough, because
+the other replicas are found through the store's membership.
 """
-_TRUST = """
-Trusted signers: the keys given by --trust, and those certified by the authority of the cluster with the secret.
-Without either: this node's or user's own key.
+_TRUST_HELP = """
+Trusted signers are the keys given with --trust and those certified under the cluster's secret.
+Without either, only the key of this node or user is trusted.
 """
 _CODES = """
 exit codes: 0 {0};
 1 {1};
-2 too few replicas can be reached, or wrong arguments."""
+2 too few replicas are reachable, or the arguments are invalid."""
 
 _EXAMPLES = """\
 examples:
@@ -68,11 +69,11 @@ def _action(
 ) -> Callable[[Run], Command]:
     """Declare an action that opens the store. `codes`: the meanings of the exit codes 0 and 1."""
     return command(
-        description + "\n" + _WHERE + _TRUST + _CODES.format(*codes),
+        description + "\n" + _REPLICA_HELP + _TRUST_HELP + _CODES.format(*codes),
         examples,
-        option("--replica WHERE", "a replica, see above; may be repeated", action="append", default=[]),
-        *trust_options("file with the secret of the nodes"),
-        timeout_option(None, "time limit of one request to a quorum (default: 30 without progress)"),
+        option("--replica WHERE", "a replica (see above); may be repeated", action="append", default=[]),
+        *trust_options("file that contains the nodes' secret"),
+        timeout_option(None, "timeout of one request to a quorum (default: 30 s without progress)"),
         *own,
         summary=summary,
         failures=(NotFound, MembershipBusy),
@@ -83,175 +84,179 @@ def _action(
 
 
 @_action(
-    "the state of each replica, and whether a quorum answers",
-    "Show each replica's state, how many names it has and is behind with, and whether a quorum answers.\n"
-    "Each node is also asked whether it reaches the others.",
+    "show the state of each replica, and whether there is a quorum",
+    "Show each replica's state, how many names it holds and how many are out of date, and whether there is a quorum.\n"
+    "Each node is also asked whether it can reach the others.",
     ("all replicas are ok", "a quorum answers, but a replica is not ok, or a node cannot reach another"),
     "examples:\n  laila replicas status --replica /data/primary,/data/backup1,/data/backup2\n"
     "  laila replicas status --replica laila://node1:7400/store --secret-file secret --json",
 )
 def status(arguments: argparse.Namespace) -> int:
-    with _opened(arguments) as store:
+    with _open_store(arguments) as store:
         found = store.status()
     found["ok"] = found["quorum"] and all(
-        one["state"] == "ok" and not one["error"] and not one["cannot_reach"] for one in found["replicas"]
+        item["state"] == "ok" and not item["error"] and not item["cannot_reach"] for item in found["replicas"]
     )
     tell(arguments, found, status_lines)
     return 2 if not found["quorum"] else 0 if found["ok"] else 1
 
 
 @_action(
-    "whether all replicas have the same versions, undamaged and signed",
-    "With names, or --all: have every replica read and verify its artifacts, and compare: exists, valid, version,\n"
-    "digest, lag (versions behind the newest), error. Without: compare all names by their digests; no content is\n"
-    "read, and replicas that agree exchange a few bytes.",
-    ("all agree", "a replica lacks the newest version, or has it damaged, or does not answer"),
+    "check that all replicas hold the same intact, signed versions",
+    "With names or --all, every replica reads and verifies its artifacts, and the results are compared: existence,\n"
+    "validity, version, digest and lag (versions behind the newest). Otherwise only digests are compared, so no\n"
+    "content is read and replicas that agree exchange only a few bytes.",
+    ("all agree", "a replica is out of date, damaged or unreachable"),
     "examples:\n  laila replicas verify\n  laila replicas verify important-data\n"
     "  laila replicas verify --all --json",
-    option("[NAME...]", "read and verify these", dest="names"),
+    option("[NAME...]", "the names to read and verify", dest="names"),
     option("--all", "read and verify every name of the store"),
 )
 def verify(arguments: argparse.Namespace) -> int:
     if arguments.names and arguments.all:
-        raise BadConfig("say which names: NAME…, or --all, and not both")
+        raise BadConfig("specify either names or --all, not both")
     if not arguments.names and not arguments.all:
-        with _opened(arguments) as store:
+        with _open_store(arguments) as store:
             comparison = store.compare()
         tell(arguments, comparison.as_dict(), comparison_lines)
         return 0 if comparison.ok else 1
-    with _opened(arguments) as store, ProgressBar("verifying") as bar:
+    with _open_store(arguments) as store, ProgressBar("verifying") as bar:
         names = list(dict.fromkeys(arguments.names)) or store.names(settled=False)
         found: dict[str, dict[str, dict[str, Any]]] = {}
-        with ThreadPoolExecutor(AT_ONCE) as threads:
+        with ThreadPoolExecutor(VERIFY_THREADS) as threads:
             for name, replicas in zip(names, threads.map(store.verify_replicas, names), strict=True):
                 found[name] = replicas
                 bar.turn(len(found), len(names))
     agreeing = [name for name, replicas in found.items() if agree(replicas)]
-    said = {"ok": len(agreeing) == len(found), "count": len(found), "agree": len(agreeing), "names": found}
-    tell(arguments, said, lambda _: verify_lines(found, agreeing))
+    result = {"ok": len(agreeing) == len(found), "count": len(found), "agree": len(agreeing), "names": found}
+    tell(arguments, result, lambda _: verify_lines(found, agreeing))
     return 0 if len(agreeing) == len(found) else 1
 
 
 @command(
-    "A directory that was copied from a replica (cp -a, a snapshot) has the replica's identity, and is "
-    "refused\nwhile the original is there. This takes the identity away and keeps the artifacts: the next program "
-    "that\nopens the directory founds a new store with them. The store that it was copied from is not touched. A\n"
-    "replica in its own place is refused, also one that a node serves.",
-    "exit codes: 0 detached; 2 it is no copy of a replica.\n\nexamples:\n"
+    "A directory that was copied from a replica (cp -a, a snapshot) has the same identity, so it is\n"
+    "rejected while the original exists. This command removes the identity and keeps the artifacts: the next\n"
+    "program that opens the directory creates a new store from them. The original store is not affected. The\n"
+    "command refuses to detach an original replica, including one that a node serves.",
+    "exit codes: 0 detached; 2 the directory is not a copy of a replica.\n\nexamples:\n"
     "  cp -a /data/primary /backup\n  laila replicas detach /backup\n"
     "  laila replicas verify --replica /backup        after a program has opened it",
     option("DIRECTORY...", "the copy", dest="directories"),
     option(
         "--copy",
-        "it is a copy, though it looks like the replica itself: a snapshot of a whole disk, or a copy at the same "
-        "path of another machine",
+        "confirm that this is a copy even though it looks like the original, such as a snapshot of a whole disk "
+        "or a copy at the same path on another machine",
     ),
-    summary="make a copied replica, such as a backup, a store of its own",
+    summary="turn a copy of a replica, such as a backup, into an independent store",
     failures=(),
 )
 def detach(arguments: argparse.Namespace) -> None:
     for directory in arguments.directories:
         clones.detach(directory, copy=arguments.copy)
-    lines = [f"{plain(directory)} belongs to no store any more" for directory in arguments.directories]
+    lines = [f"{plain(directory)} no longer belongs to a store" for directory in arguments.directories]
     tell(arguments, {"detached": arguments.directories}, "\n".join(lines))
 
 
 @_action(
-    "accept the newest version left of a name that a majority lost",
-    "When a majority of replicas lost their copies of a name (damaged, removed), loads and saves of it fail: the\n"
-    "other copies may be old. This makes the newest version that any replica still has the current one. Restore\n"
-    "newer copies first, if there are any: an acknowledged version that no replica has any more is lost.",
+    "accept the newest surviving version of a name that a majority has lost",
+    "When a majority of replicas have lost their copies of a name, loading and saving it fail, because the\n"
+    "other copies may be stale. This makes the newest version that any replica still has the current one. Restore\n"
+    "newer copies first, if there are any: an acknowledged version that no replica still has is lost.",
     ("a version is current again", "no version is left; the name is free"),
     "examples:\n  laila replicas accept important-data",
     _NAME,
 )
 def accept(arguments: argparse.Namespace) -> int:
-    with _opened(arguments) as store:
+    with _open_store(arguments) as store:
         version = store.accept(arguments.name)
     if version is None:
-        said = f"nothing is left of {plain(arguments.name)}; the name is free"
+        message = f"nothing is left of {plain(arguments.name)}; the name is free"
     else:
-        said = f"version {version.sequence} of {plain(arguments.name)} counts again"
-    tell(arguments, {"name": arguments.name, "version": version and version.sequence}, said)
+        message = f"version {version.sequence} of {plain(arguments.name)} is current again"
+    tell(arguments, {"name": arguments.name, "version": version and version.sequence}, message)
     return 1 if version is None else 0
 
 
 @_action(
     "record that a backup of all replicas was restored",
     "Programs and nodes refuse versions that are older than those they have seen. After a backup of all replicas\n"
-    "was restored on purpose, this makes the versions on them current again, for every program, also for those\n"
-    "that are running. Run it once.",
+    "has been restored, this command makes the restored versions current for every program, including those\n"
+    "that are already running. Run it once.",
     ("done", "there is no store"),
     "examples:\n  laila replicas restored",
 )
 def restored(arguments: argparse.Namespace) -> None:
-    with _opened(arguments) as store:
+    with _open_store(arguments) as store:
         names = store.restored()
-    tell(arguments, {"restored": names}, f"{len(names)} names count again as they are on the replicas")
+    tell(arguments, {"restored": names}, f"{len(names)} names are current again in their restored versions")
 
 
 @_action(
     "continue with the replicas that are left after a majority lost its data",
     "When a majority of the replicas has lost its disks, the store stops: the others may lack acknowledged saves.\n"
-    "This rebuilds the lost replicas from those that are left. A save that only the lost ones had is gone for good,\n"
+    "This rebuilds the lost replicas from those that are left. Saves that only the lost ones had are gone,\n"
     "so first put back any disk that still exists. Every member must answer, with its data or empty, and no program\n"
-    "may be changing the members. While a quorum counts, nothing is changed.",
-    ("a quorum counts", "there is no store"),
+    "may be changing the members. If the store has a quorum, nothing is changed.",
+    ("the store has a quorum", "there is no store"),
     "examples:\n  laila replicas recover",
 )
 def recover(arguments: argparse.Namespace) -> None:
-    with _opened(arguments) as store:
+    with _open_store(arguments) as store:
         rebuilt = store.recover()
     lines = [f"{plain(where)} was rebuilt and counts again" for where in rebuilt]
-    tell(arguments, {"rebuilt": rebuilt}, "\n".join(lines) or "a quorum counts; there is nothing to recover")
+    tell(
+        arguments,
+        {"rebuilt": rebuilt},
+        "\n".join(lines) or "the store has a quorum; there is nothing to recover",
+    )
 
 
 @_action(
-    "bring every replica to the newest version",
-    "Bring every replica to the newest version of the names given, or of all: missing, old and damaged ones.\n"
-    "Damaged files go into quarantine, nothing is deleted. Replicas that agree exchange digests only.",
+    "bring every replica up to date",
+    "Replace missing, stale and damaged copies with the newest version, for the given names or for all.\n"
+    "Damaged files are quarantined, not deleted. Replicas that agree exchange only digests.",
     ("every replica that answers has the newest version", "a name could not be repaired"),
     "examples:\n  laila replicas repair\n  laila replicas repair important-data --rate 10MB/s",
-    option("[NAME...]", "repair only these", dest="names"),
-    option("--rate SIZE/s", "move at most this much, as in 10MB/s"),
+    option("[NAME...]", "repair only these names", dest="names"),
+    option("--rate SIZE/s", "limit the transfer rate, for example 10MB/s"),
 )
 def repair(arguments: argparse.Namespace) -> int:
     rate = _rate(arguments.rate)
-    with _opened(arguments) as store, ProgressBar("repairing") as bar:
-        report = store.repair(*arguments.names, rate=rate, progress=_shown(bar))
+    with _open_store(arguments) as store, ProgressBar("repairing") as bar:
+        report = store.repair(*arguments.names, rate=rate, progress=_progress_callback(bar))
     tell(arguments, report.as_dict(), repair_lines)
     return 0 if report.ok else 1
 
 
 @_action(
-    "re-read every byte at rest, quarantine damaged files, repair them",
-    "Have every replica re-read and verify every byte that it keeps. Damaged files go into quarantine, and are\n"
+    "verify all stored data, and quarantine and repair damaged files",
+    "Make every replica read and verify all of its data. Damaged files are quarantined, and then\n"
     "restored from the other replicas.",
     ("nothing was damaged", "files were damaged; the output says whether they were repaired"),
     "examples:\n  laila replicas scrub\n  laila replicas scrub --replica /data/primary --rate 50MB/s",
-    option("--rate SIZE/s", "read and move at most this much, as in 50MB/s"),
+    option("--rate SIZE/s", "limit the rate of reads and transfers, for example 50MB/s"),
 )
 def scrub(arguments: argparse.Namespace) -> int:
     rate = _rate(arguments.rate)
-    with _opened(arguments) as store, ProgressBar("scrubbing") as bar:
-        report = store.scrub(rate=rate, progress=_shown(bar))
+    with _open_store(arguments) as store, ProgressBar("scrubbing") as bar:
+        report = store.scrub(rate=rate, progress=_progress_callback(bar))
     tell(arguments, report.as_dict(), scrub_lines)
     return 0 if report.ok and not report.damaged else 1
 
 
-def _shown(bar: ProgressBar) -> Callable[[Progress], None]:
+def _progress_callback(bar: ProgressBar) -> Callable[[Progress], None]:
     return lambda now: bar.turn(now.done, now.total or None, now.bytes)
 
 
 @_action(
-    "the versions of a name",
+    "show the versions of a name",
     "Show the versions of a name, oldest first, as its newest version lists them.",
     ("printed", "no replica knows the name"),
     "examples:\n  laila replicas history important-data",
     _NAME,
 )
 def history(arguments: argparse.Namespace) -> None:
-    with _opened(arguments) as store:
+    with _open_store(arguments) as store:
         versions = store.history(arguments.name)
     rows = [
         {"version": v.sequence, "at": v.at, "gone": v.gone, "root": v.root, "parent": v.parent}
@@ -261,11 +266,11 @@ def history(arguments: argparse.Namespace) -> None:
 
 
 @_action(
-    "which replicas belong to the store; add, remove, replace",
-    "Show which replicas belong to the store, or change it. A new one is brought up to date before it counts;\n"
-    "until then a majority of the old members and a majority of the new ones are needed. Of two changes at once\n"
-    "one fails.",
-    ("done", "another change is under way, or came first"),
+    "show or change the replicas that belong to the store",
+    "Show which replicas belong to the store, or change the membership. A new replica is brought up to date\n"
+    "before it counts towards a quorum; until then, majorities of both the old and the new members are required.\n"
+    "If two changes run concurrently, one fails.",
+    ("done", "another change is in progress, or has won"),
     "examples:\n  laila replicas members\n  laila replicas members add /mnt/disk4\n"
     "  laila replicas members remove laila://node3:7400/store\n"
     "  laila replicas members replace laila://node3:7400/store laila://node4:7400/store --lost\n"
@@ -275,7 +280,7 @@ def history(arguments: argparse.Namespace) -> None:
     "  laila replicas members renew         let rebuilt members vote on changes again",
     option(
         "[CHANGE...]",
-        "without one: show the members",
+        "the change to make; without one, the members are shown",
         metavar="add WHERE | remove WHERE | replace OLD NEW | update | resume | cancel | renew",
     ),
     option(
@@ -285,7 +290,7 @@ def history(arguments: argparse.Namespace) -> None:
 )
 def members(arguments: argparse.Namespace) -> None:
     change = _change(arguments.change, arguments.lost)
-    with _opened(arguments) as store:
+    with _open_store(arguments) as store:
         if change is not None:
             change(store)
         found = membership(store.view)
@@ -297,10 +302,10 @@ def _progress(line: str) -> None:
         print(line, file=sys.stderr, flush=True)
 
 
-def _change(words: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | None:
+def _change(args: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | None:
     """The change of the members that the arguments ask for, or None. Raises BadConfig."""
-    verb, places = (words[0], [_where(text, "members") for text in words[1:]]) if words else ("", [])
-    match verb, places:
+    verb, locations = (args[0], [_location(text, "members") for text in args[1:]]) if args else ("", [])
+    match verb, locations:
         case "", []:
             return None
         case "add", [where]:
@@ -318,8 +323,8 @@ def _change(words: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | 
         case "cancel", []:
             return lambda store: store.cancel_change(progress=_progress)
     raise BadConfig(
-        f"members {' '.join(words)!r} is no change; write add WHERE, remove WHERE, replace OLD NEW, update, resume, "
-        "cancel or renew"
+        f"members {' '.join(args)!r} is not a valid change; expected add WHERE, remove WHERE, replace OLD NEW, "
+        "update, resume, cancel or renew"
     )
 
 
@@ -327,18 +332,23 @@ def _change(words: list[str], lost: bool) -> Callable[[ReplicatedStore], Any] | 
 
 
 @contextlib.contextmanager
-def _opened(arguments: argparse.Namespace) -> Iterator[ReplicatedStore]:
+def _open_store(arguments: argparse.Namespace) -> Iterator[ReplicatedStore]:
     """Open the store of the given replicas for the block. It creates no store and no directory."""
-    wheres = _wheres(arguments)
+    locations = _locations(arguments)
     named = arguments.secret_file
-    remote = any(where.startswith(SCHEME) for where in wheres)
+    remote = any(where.startswith(SCHEME) for where in locations)
     secret = command_secret(named) if remote or is_known(named) else None
     trust = (trust_set(arguments, secret) if arguments.trust else None) or TrustSet.default(secret=secret)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", MembershipDiffers)  # some members are enough to find the others
         try:
             store = ReplicatedStore(
-                wheres, trust=trust, secret=secret, timeout=arguments.timeout, background=False, create=False
+                locations,
+                trust=trust,
+                secret=secret,
+                timeout=arguments.timeout,
+                background=False,
+                create=False,
             )
         except NoStore as error:
             raise NotFound(str(error)) from error
@@ -346,34 +356,38 @@ def _opened(arguments: argparse.Namespace) -> Iterator[ReplicatedStore]:
             yield store
 
 
-def _wheres(arguments: argparse.Namespace) -> list[str]:
+def _locations(arguments: argparse.Namespace) -> list[str]:
     """The places of the replicas, without duplicates, with absolute paths."""
     given = arguments.replica or [os.environ.get(ENV, "")]
     source = "--replica" if arguments.replica else ENV
-    texts = [text.strip() for one in given for text in one.split(",") if text.strip()]
+    texts = [text.strip() for item in given for text in item.split(",") if text.strip()]
     if not texts:
-        raise BadConfig(f"no replica is named; give --replica WHERE for each, or set {ENV}=WHERE,WHERE,…")
-    return list(dict.fromkeys(_where(text, source) for text in texts))
+        raise BadConfig(
+            f"no replicas were specified; pass --replica WHERE for each, or set {ENV}=WHERE,WHERE,…"
+        )
+    return list(dict.fromkeys(_location(text, source) for text in texts))
 
 
-def _where(text: str, source: str) -> str:
+def _location(text: str, source: str) -> str:
     if text.startswith(POOL):
         raise BadConfig(
-            f"{source}: {text} names a pool of a running program, which a command does not have; name a node that "
+            f"{source}: {text} is a pool inside a running program, which a command cannot open; specify a node that "
             "serves it, as in laila://node1:7400/store"
         )
     try:
         where = where_of(text)
         node = where.removeprefix(SCHEME).partition("/")[0]
         if where.startswith(SCHEME) and address_of(node) is None:
-            raise BadConfig(f"{text} names a node that only its peers know; write {SCHEME}HOST:PORT/STORE")
+            raise BadConfig(
+                f"{text} names a node that only its peers can resolve; use {SCHEME}HOST:PORT/STORE"
+            )
     except BadConfig as error:
         raise BadConfig(f"{source}: {error}") from error
     return where
 
 
 def _rate(text: str | None) -> float | None:
-    """Bytes per second for a text like `10MB/s`."""
+    """Bytes per second for a string like `10MB/s`."""
     if text is None:
         return None
     try:
@@ -381,13 +395,13 @@ def _rate(text: str | None) -> float | None:
     except BadConfig as error:
         raise BadConfig(f"--rate: {error}; or 10MB/s") from error
     if not rate > 0:
-        raise BadConfig(f"--rate {text} moves nothing; give a size above 0, as in 10MB/s")
+        raise BadConfig(f"--rate {text} must be greater than 0, for example 10MB/s")
     return rate
 
 
 GROUP = group(
     "replicas",
-    "Manage the replicas of a ReplicatedStore.\n" + _WHERE,
+    "Manage the replicas of a ReplicatedStore.\n" + _REPLICA_HELP,
     _EXAMPLES + "\n\nEvery action has its own --help.",
     [status, verify, repair, scrub, accept, restored, recover, history, members, detach],
 )

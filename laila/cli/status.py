@@ -17,58 +17,58 @@ from laila.common.display.formatting import size, span, table
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, ProtocolError, Unreachable
 from laila.node.settings import ListenAddress
 
-MAX_ANSWER = 16 << 20
+MAX_RESPONSE = 16 << 20
 """Largest answer in bytes; a larger one raises ProtocolError."""
-_WHERE = """
-The node is found by --status, else by LAILA_STATUS, else at 127.0.0.1:7480.
+_ADDRESS_HELP = """
+The node's status address comes from --status or LAILA_STATUS, and defaults to 127.0.0.1:7480.
 """
 _STATUS = option("--status HOST:PORT", "the node's status port")
 
 
-def _ask(arguments: argparse.Namespace, path: str) -> HttpAnswer:
+def _request(arguments: argparse.Namespace, path: str) -> HttpResponse:
     address = address_of("status", arguments.status, ["LAILA_STATUS"], "127.0.0.1:7480")
     return get(address, path, timeout=arguments.timeout)
 
 
 def _snapshot(arguments: argparse.Namespace) -> dict[str, Any]:
-    answer = _ask(arguments, "/status.json")
-    if answer.status != 200:
-        said = answer.body[:200].decode("utf-8", "replace").strip()
-        raise ProtocolError(f"the status port answered {answer.status}: {said}")
-    snapshot = answer.json()
+    response = _request(arguments, "/status.json")
+    if response.status != 200:
+        body = response.body[:200].decode("utf-8", "replace").strip()
+        raise ProtocolError(f"the status port answered {response.status}: {body}")
+    snapshot = response.json()
     if not isinstance(snapshot, dict) or "peers" not in snapshot:
         raise ProtocolError("the status port's answer is not a node's status; is it a laila node?")
     return snapshot
 
 
 @command(
-    "Exit 0 if the node listens, its pools are usable and its replicas count, 1 if not. For health checks."
-    + _WHERE,
-    "examples:\n  laila health\n  laila health --live    only: the process answers\n"
+    "Health check: exit with 0 if the node is listening, its pools are usable and its replicas count\n"
+    "towards a quorum, and with 1 otherwise." + _ADDRESS_HELP,
+    "examples:\n  laila health\n  laila health --live    check only that the process responds\n"
     '  HEALTHCHECK CMD ["laila", "health"]    in a Dockerfile',
     _STATUS,
     timeout_option(3.0),
-    option("--live", "ask only whether the process answers (/healthz)"),
+    option("--live", "check only that the process responds (/healthz)"),
 )
 def health(arguments: argparse.Namespace) -> int:
     try:
-        answer = _ask(arguments, "/healthz" if arguments.live else "/readyz")
-        fit, reasons = answer.status == 200, answer.body.decode("utf-8", "replace").strip()
-        if not arguments.live and answer.status in (200, 503) and answer.body.startswith(b"{"):
-            reasons = "; ".join(map(str, answer.json().get("reasons", [reasons])))
+        response = _request(arguments, "/healthz" if arguments.live else "/readyz")
+        healthy, reasons = response.status == 200, response.body.decode("utf-8", "replace").strip()
+        if not arguments.live and response.status in (200, 503) and response.body.startswith(b"{"):
+            reasons = "; ".join(map(str, response.json().get("reasons", [reasons])))
     except BadConfig:
         raise
     except LailaError as error:
-        fit, reasons = False, str(error)
+        healthy, reasons = False, str(error)
     if arguments.json:
-        show({"healthy": fit, "reasons": [] if fit else [reasons]})
-    elif not fit:
+        show({"healthy": healthy, "reasons": [] if healthy else [reasons]})
+    elif not healthy:
         print(f"laila: {reasons}", file=sys.stderr)
-    return 0 if fit else 1
+    return 0 if healthy else 1
 
 
 @command(
-    "Show the state of a node: readiness, pools, links.\n" + _WHERE,
+    "Show the state of a node: readiness, pools, links.\n" + _ADDRESS_HELP,
     "examples:\n  laila status\n  laila status --status node2:7480 --json",
     _STATUS,
     timeout_option(5.0),
@@ -78,7 +78,7 @@ def status(arguments: argparse.Namespace) -> None:
 
 
 @command(
-    "Show a node's links to its peers, and the peers that it is still trying to reach." + _WHERE,
+    "Show a node's links to its peers, and the peers that it is still trying to reach." + _ADDRESS_HELP,
     "examples:\n  laila peers\n  laila peers --status node2:7480 --json",
     _STATUS,
     timeout_option(5.0),
@@ -105,7 +105,7 @@ def _status_lines(node: dict[str, Any]) -> Iterator[str]:
 def _link_lines(node: dict[str, Any]) -> Iterator[str]:
     head = ["PEER", "STATE", "LINK", "ADDRESS", "CONTACT", "RTT", "ASKED", "SERVED", "SENT", "RECEIVED"]
     rows = [_link_row(link, node["now"]) for link in node["peers"]]
-    yield table(head, rows) if rows else "no peer yet"
+    yield table(head, rows) if rows else "no peers yet"
     for dialer in node["dialers"]:
         if dialer["state"] != "up":
             reason = f": {dialer['last_error']}" if dialer["last_error"] else ""
@@ -129,7 +129,7 @@ def _link_row(link: dict[str, Any], now: float) -> list[str]:
 
 
 @dataclass(frozen=True, slots=True)
-class HttpAnswer:
+class HttpResponse:
     """The status code and the body of an answer."""
 
     status: int
@@ -143,14 +143,14 @@ class HttpAnswer:
             raise ProtocolError("the status port's answer is not JSON; is it a laila node?") from error
 
 
-def get(address: ListenAddress, path: str, *, timeout: float) -> HttpAnswer:
+def get(address: ListenAddress, path: str, *, timeout: float) -> HttpResponse:
     """GET `path` within `timeout` seconds in all. Raises Unreachable, DeadlineExceeded or ProtocolError.
 
     It uses a plain socket, because `http.client` would import ssl and email, and `laila health` runs every few seconds.
     """
     target = address.reachable()
     deadline = time.monotonic() + timeout
-    # Of a text, Python makes an international name, and imports tables for that.
+    # Python would encode a string with IDNA, which imports large tables.
     host = target.host.encode() if target.host.isascii() else target.host
     try:
         with socket.create_connection((host, target.port), timeout) as sock:  # type: ignore[arg-type]
@@ -161,25 +161,25 @@ def get(address: ListenAddress, path: str, *, timeout: float) -> HttpAnswer:
     except OSError as error:
         raise Unreachable(
             f"no node answers on status port {target} ({error.strerror or error}); "
-            "is it running, and is --status right?"
+            "is it running, and is --status correct?"
         ) from error
 
 
-def _receive(sock: socket.socket, deadline: float) -> HttpAnswer:
+def _receive(sock: socket.socket, deadline: float) -> HttpResponse:
     received = bytearray()
     while True:
-        left = deadline - time.monotonic()
-        if left <= 0:
+        remaining = deadline - time.monotonic()
+        if remaining <= 0:
             raise TimeoutError
-        sock.settimeout(left)
+        sock.settimeout(remaining)
         data = sock.recv(65_536)
         if not data:
             break
         received += data
-        if len(received) > MAX_ANSWER:
-            raise ProtocolError(f"the status port sent more than {MAX_ANSWER} bytes; is it a laila node?")
+        if len(received) > MAX_RESPONSE:
+            raise ProtocolError(f"the status port sent more than {MAX_RESPONSE} bytes; is it a laila node?")
     head, _, body = bytes(received).partition(b"\r\n\r\n")
-    words = head.split(b"\r\n")[0].split(b" ", 2)
-    if len(words) < 2 or not words[0].startswith(b"HTTP/1.") or not words[1].isdigit():
+    status_line = head.split(b"\r\n")[0].split(b" ", 2)
+    if len(status_line) < 2 or not status_line[0].startswith(b"HTTP/1.") or not status_line[1].isdigit():
         raise ProtocolError("the status port does not speak HTTP; is it a laila node?")
-    return HttpAnswer(int(words[1]), body)
+    return HttpResponse(int(status_line[1]), body)

@@ -15,23 +15,23 @@ from laila.errors import BadConfig
 from laila.volumecheck.verdict import SAFE, UNSAFE, VolumeVerdict, assess
 
 _CHECK = """\
-Have two or more real nodes test a shared volume together: a held lock excludes the other nodes,
-a killed holder's lock is freed, only one node creates a name, every read shows the last write. The
-verdict is SAFE, UNSAFE or UNKNOWN, with the evidence, and is kept at PATH/.laila/volume.json, where
-the artifact stores find it. All other files are in PATH/.laila/probe-*, and are removed.
+Test a shared volume from two or more real nodes. The check verifies that a lock excludes other nodes,
+that a killed holder's lock is released, that only one node can create a given name, and that every
+read sees the last write. The verdict (SAFE, UNSAFE or UNKNOWN) is saved with its evidence in
+PATH/.laila/volume.json, where artifact stores find it. Temporary files in PATH/.laila/probe-* are removed.
 
-This process is the first node, unless --not-here is given. The others, named by --with
-(repeated, or separated by commas):
+This process is the first node, unless --not-here is given. Name the others with --with,
+repeated or comma-separated:
 
   docker:CONTAINER   docker exec -i CONTAINER laila volume probe
   ssh:HOST           ssh -o BatchMode=yes HOST laila volume probe
   exec:COMMAND       any command that runs `laila volume probe` there
-  HOST:PORT          a laila node that offers the volume (`volumes` in its configuration), by peering;
+  HOST:PORT          a laila node that offers the volume (`volumes` in its configuration);
                      needs --secret-file, or LAILA_SECRET_FILE, or /run/secrets/laila_secret
   local              another process on this machine
 
-Where the volume has another path on a node, it follows: docker:n2=/mnt/other; behind exec:COMMAND
-as a last word: exec:'kubectl exec -i pod -- laila volume probe =/mnt/other'."""
+If the volume has a different path on a node, append it: docker:n2=/mnt/other. For exec:COMMAND,
+make it the last argument: exec:'kubectl exec -i pod -- laila volume probe =/mnt/other'."""
 
 _EXAMPLES = """\
 examples:
@@ -51,14 +51,20 @@ _PATH = option("PATH", "the volume, or a directory on it")
     _CHECK,
     _EXAMPLES,
     _PATH,
-    option("--with NODE", "see above", dest="nodes", action="append", default=[]),
-    option("--not-here", "this process takes no part; PATH need not exist here"),
+    option(
+        "--with NODE",
+        "another node that takes part (see above); may be repeated",
+        dest="nodes",
+        action="append",
+        default=[],
+    ),
+    option("--not-here", "do not take part from this process; PATH does not have to exist here"),
     option(
         "--time SECONDS=10",
-        "total time of the repeated trials; the whole check takes longer, most on a slow volume (default: 10)",
+        "total time of the repeated trials; the whole check takes longer, especially on a slow volume (default: 10)",
     ),
-    option("--secret-file FILE", "file with the secret of the nodes named HOST:PORT"),
-    summary="have real nodes test a volume together",
+    option("--secret-file FILE", "file that contains the secret of the nodes given as HOST:PORT"),
+    summary="test a volume from several real nodes",
     failures=(),
 )
 def check(arguments: argparse.Namespace) -> int:
@@ -69,15 +75,19 @@ def check(arguments: argparse.Namespace) -> int:
     path = Path(arguments.path)
     if arguments.not_here and not path.is_absolute():
         raise BadConfig(
-            f"{path} is no absolute path, and --not-here has it used on other nodes; write it from /"
+            f"{path} is not an absolute path; --not-here needs one, because only other nodes use it"
         )
     if not arguments.not_here and not path.is_dir():
-        raise BadConfig(f"{path} is no directory here; with --not-here only the nodes of --with take part")
+        raise BadConfig(
+            f"{path} is not a directory on this machine; to use only the nodes of --with, add --not-here"
+        )
     specs = parse(arguments.nodes)
     here = () if arguments.not_here else (ParticipantSpec("here", LOCAL),)
     with NodeLinks(lambda: command_secret(arguments.secret_file)) as nodes:
         links = [nodes.open(spec) for spec in (*here, *specs)]
-        return _told(arguments, run(str(path.absolute()), links, seconds=arguments.time, tell=_progress))
+        return _print_verdict(
+            arguments, run(str(path.absolute()), links, seconds=arguments.time, tell=_progress)
+        )
 
 
 def _progress(line: str) -> None:
@@ -85,22 +95,22 @@ def _progress(line: str) -> None:
 
 
 @command(
-    "Show which mount PATH lies on, and the verdict of its last check that still holds.\n"
+    "Show the mount that contains PATH, and the verdict of its last check if that is still valid.\n"
     "Exit codes: 0 SAFE, 1 UNSAFE, 2 UNKNOWN or an error.",
     "examples:\n  laila volume show /mnt/shared\n  laila volume show /mnt/shared --json",
     _PATH,
-    summary="show the last verdict about a volume",
+    summary="show the last verdict for a volume",
     failures=(),
 )
 def show(arguments: argparse.Namespace) -> int:
-    return _told(arguments, assess(arguments.path))
+    return _print_verdict(arguments, assess(arguments.path))
 
 
 @command(
     "Readers of shared artifacts refuse versions that are older than those they have seen. After a\n"
-    "backup was restored on purpose, this leaves a signed record beside the artifacts, and every reader accepts\n"
-    "the restored versions. Run it once, for each directory of a SharedArtifactStore, where this node's or user's\n"
-    "key is trusted (the cluster's secret does that: LAILA_SECRET_FILE).",
+    "backup has been restored, this command writes a signed record that makes all readers accept the restored\n"
+    "versions. Run it once for each SharedArtifactStore directory. The readers must trust the key of this node\n"
+    "or user, for example because LAILA_SECRET_FILE names the cluster's secret.",
     "example:\n  laila volume restored /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
     option("DIRECTORY", "the directory of the store", dest="path"),
     summary="record that a backup of shared artifacts was restored",
@@ -108,16 +118,16 @@ def show(arguments: argparse.Namespace) -> int:
 )
 def restored(arguments: argparse.Namespace) -> None:
     if not Path(arguments.path).is_dir():
-        raise BadConfig(f"{arguments.path} is no directory; give that of the shared artifacts")
+        raise BadConfig(f"{arguments.path} is not a directory; specify the directory of the shared store")
     from laila.stores.shared import SharedArtifactStore
 
     with SharedArtifactStore(arguments.path) as store:
         store.restored()
-    said = f"every reader accepts the versions in {arguments.path} from now on"
-    tell(arguments, {"restored": arguments.path}, said)
+    message = f"every reader accepts the versions in {arguments.path} from now on"
+    tell(arguments, {"restored": arguments.path}, message)
 
 
-def _told(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
+def _print_verdict(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
     """Print the verdict; return the exit code."""
     lines = [str(verdict), f"mount: {verdict.mount}"]
     if verdict.nodes:
@@ -129,10 +139,10 @@ def _told(arguments: argparse.Namespace, verdict: VolumeVerdict) -> int:
 
 
 @command(
-    "Carry out the steps of a check: JSON lines on stdin, answers as JSON lines on stdout. It ends\n"
-    "when its input ends, and removes its files.",
+    "Run the steps of a check, reading JSON lines from stdin and writing responses to stdout.\n"
+    "At the end of its input, it removes its files and exits.",
     'example:\n  echo \'{"id": 1, "step": {"do": "hello"}}\' | laila volume probe',
-    summary="carry out the steps of a check (started by `laila volume check` on other nodes)",
+    summary="run the steps of a check (started by `laila volume check` on other nodes)",
     json="",
 )
 def probe(arguments: argparse.Namespace) -> int:
@@ -143,7 +153,7 @@ def probe(arguments: argparse.Namespace) -> int:
 
 GROUP = group(
     "volume",
-    "Check whether locks on a shared volume exclude, and show the last verdict.",
+    "Check whether locking works on a shared volume, or show the last verdict.",
     "examples:\n  laila volume check /mnt/shared --with ssh:node2\n  laila volume show /mnt/shared",
     [check, show, restored, probe],
 )

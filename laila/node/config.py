@@ -35,7 +35,7 @@ LOG_FORMATS = ("json", "text")
 MAX_GRACE = 3600.0
 _SEPARATORS = {"access": ";"}
 _COMMANDS = ("LAILA_REPLICATED",)
-"""Environment variables of the `laila` commands. They look like keys, but are none."""
+"""Environment variables of the `laila` commands. They look like settings of a node, but are not."""
 _HEADER = re.compile(r"^\s*\[\[?\s*([^\[\]]+?)\s*\]\]?\s*(?:#.*)?$")
 _ASSIGN = re.compile(r"^\s*([A-Za-z0-9_.\"'-]+(?:\s*\.\s*[A-Za-z0-9_\"'-]+)*)\s*=")
 
@@ -80,13 +80,15 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except RecursionError as error:
-        raise BadConfig(f"{source}: nested too deeply to be a laila config; write flat tables") from error
+        raise BadConfig(f"{source}: nested too deeply for a laila config; use flat tables") from error
     except tomllib.TOMLDecodeError as error:
         reason = str(error).lower().removesuffix(" (at end of document)")
-        said = f"{source}: not valid TOML at its end: {reason}; correct the last lines"
+        message = f"{source}: not valid TOML at its end: {reason}; correct the last lines"
         if found := re.search(r"^(.*) \(at line (\d+), column (\d+)\)$", reason):
-            said = f"{source}:{found[2]}: not valid TOML at column {found[3]}: {found[1]}; correct that line"
-        raise BadConfig(said) from error
+            message = (
+                f"{source}:{found[2]}: not valid TOML at column {found[3]}: {found[1]}; correct that line"
+            )
+        raise BadConfig(message) from error
 
 
 def _read_file(path: Path) -> dict[str, RawSetting]:
@@ -161,7 +163,7 @@ class NodeConfig:
         None,
         settings.address("node1:7400", any_port=False),
         "HOST:PORT",
-        "address under which peers reach this node; replicated stores record it (default: the listening address)",
+        "address at which peers reach this node; replicated stores record it (default: the listening address)",
     )
     status: ListenAddress = _key(
         ListenAddress("127.0.0.1", 7480),
@@ -173,20 +175,20 @@ class NodeConfig:
         _default_secret,
         settings.path,
         "FILE",
-        "file with the secret that all nodes share, made by `laila secret new` "
-        "(default: /run/secrets/laila_secret where that exists)",
+        "file that contains the secret shared by all nodes, from `laila secret new` "
+        "(default: /run/secrets/laila_secret if it exists)",
     )
     also_accept: tuple[Path, ...] = _key(
         (),
         settings.paths,
         "FILE[,FILE…]",
-        "files with further secrets that are accepted, while nodes change from one secret to another",
+        "files with additional secrets to accept while the secret is being rotated",
     )
     allow_nodes: tuple[str, ...] = _key(
         (),
         settings.node_ids,
         "ID[,ID…]",
-        "ids of the only nodes that may link to this one; they also need the secret (default: all that know it)",
+        "ids of the only nodes that may link to this one; they also need the secret (default: any node)",
     )
     state_dir: Path | None = _key(
         None,
@@ -199,46 +201,46 @@ class NodeConfig:
         settings.peers,
         "PEER[,PEER…]",
         "peers to keep a link to: HOST:PORT, or dns:NAME:PORT for all addresses of NAME, "
-        "looked up again and again",
+        "resolved periodically",
     )
     pools: tuple[PoolConfig, ...] = _key(
         (),
         read_pools,
         "NAME=KIND[:PATH],…",
-        f"pools to open and offer, KIND is {settings.words(POOL_KINDS)}; in a file, tables [pools.NAME]",
+        f"pools to open and serve; KIND is {settings.alternatives(POOL_KINDS)}; in a file, tables [pools.NAME]",
     )
     access: tuple[str, ...] = _key(
         (),
         settings.access,
         "RULE[;RULE…]",
-        "access rules for peers, in order, the last match wins, as in 'deny * *; allow node2 read,write durable' "
-        "(default: every peer, every pool)",
+        "access rules for peers; the last match wins, as in 'deny * *; allow node2 read,write durable' "
+        "(default: every peer may use every pool)",
     )
     volumes: tuple[Path, ...] = _key(
         (),
         settings.absolute_paths,
         "DIR[,DIR…]",
-        "directories of shared volumes that peers may test with `laila volume check`, in DIR/.laila/probe-* only",
+        "shared volumes that peers may test with `laila volume check`, which writes only to DIR/.laila/probe-*",
     )
     replicas: tuple[ReplicaConfig, ...] = _key(
         (),
         read_replicas,
         "NAME=PATH[,…]",
-        "replicas that this node serves to peers, as laila://THIS-NODE/NAME: NAME=PATH, a directory, or "
-        "NAME=pool:NICKNAME, one of the pools; in a file, the table [replicas]",
+        "replicas that this node serves to peers, as laila://THIS-NODE/NAME: NAME=PATH for a directory, or "
+        "NAME=pool:NICKNAME for one of its pools; in a file, the table [replicas]",
     )
     resolve_every: float = _key(
         3.0,
         settings.seconds(0.1, 3600.0),
         "SECONDS",
-        "how often the names of dns: peers are looked up again (default: 3)",
+        "how often the names of dns: peers are resolved again (default: 3)",
     )
     await_names: str = _key(
         "no",
         settings.choice(("yes", "no")),
         "yes|no",
-        "whether this node is ready only when every dns: name of its peers was found once; for names that are "
-        "published before nodes are ready (default: no)",
+        "report ready only after every dns: peer name has resolved once; for names that are published "
+        "before nodes are ready (default: no)",
     )
     grace: float = _key(
         10.0,
@@ -247,13 +249,13 @@ class NodeConfig:
         "how long running requests may take to finish after SIGTERM (default: 10)",
     )
     log_level: str = _key(
-        "info", settings.choice(LOG_LEVELS), "LEVEL", f"{settings.words(LOG_LEVELS)} (default: info)"
+        "info", settings.choice(LOG_LEVELS), "LEVEL", f"{settings.alternatives(LOG_LEVELS)} (default: info)"
     )
     log_format: str = _key(
         "json",
         settings.choice(LOG_FORMATS),
         "FORMAT",
-        f"{settings.words(LOG_FORMATS)} lines on stderr (default: json)",
+        f"{settings.alternatives(LOG_FORMATS)} lines on stderr (default: json)",
     )
     limits: Limits = _key(
         Limits,
@@ -264,9 +266,9 @@ class NodeConfig:
     places: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        one, other = self.listen, self.status
-        same_host = one.host == other.host or one.wildcard or other.wildcard
-        if other.port and one.port == other.port and same_host:
+        item, other = self.listen, self.status
+        same_host = item.host == other.host or item.wildcard or other.wildcard
+        if other.port and item.port == other.port and same_host:
             raise self.problem(
                 "status", f"{self.status} is also the listening address; give them different ports"
             )
@@ -277,17 +279,19 @@ class NodeConfig:
 
     def problem(self, key: str, text: str) -> BadConfig:
         """The error for a wrong value of `key`, with the place where it was written."""
-        return complaint(key, self.places.get(key, "default"), text)
+        return config_error(key, self.places.get(key, "default"), text)
 
     def summary(self) -> dict[str, Any]:
         """The configuration as plain JSON values, for `laila node --check`. Holds no secret."""
         return {key.name: _plain(getattr(self, key.name)) for key in KEYS}
 
 
-KEYS = tuple(Key(one.name, *one.metadata["key"]) for one in dataclasses.fields(NodeConfig) if one.metadata)
+KEYS = tuple(
+    Key(item.name, *item.metadata["key"]) for item in dataclasses.fields(NodeConfig) if item.metadata
+)
 
 
-def complaint(key: str, place: str, text: str) -> BadConfig:
+def config_error(key: str, place: str, text: str) -> BadConfig:
     """A BadConfig with the key, its place, and what is wrong."""
     return BadConfig(f"{key} ({place}): {text}")
 
@@ -304,7 +308,7 @@ def load(
     known = [key.name for key in KEYS]
     for name, raw in raws.items():
         if name not in known:
-            raise complaint(name, raw.place(name), f"this key is not known; {nearest(name, known)}")
+            raise config_error(name, raw.place(name), f"unknown setting; {nearest(name, known)}")
     for key in KEYS:
         if environ.get(key.env, "").strip():  # docker compose passes unset variables as empty ones
             raws[key.name] = RawSetting(environ[key.env], key.env)
@@ -316,18 +320,18 @@ def load(
     return NodeConfig(**values, places={name: raw.place(name) for name, raw in raws.items()})
 
 
-def strangers(environ: Mapping[str, str]) -> list[str]:
+def misspelled_variables(environ: Mapping[str, str]) -> list[str]:
     """One sentence for each LAILA_ variable that looks like a misspelt key. Other variables may belong to other
     programs.
     """
     known = {key.env for key in KEYS} | {CONFIG_ENV, *_COMMANDS}
     found = []
-    strange = sorted(name for name in environ if name.startswith("LAILA_") and name not in known)
-    for variable in strange:
+    unknown = sorted(name for name in environ if name.startswith("LAILA_") and name not in known)
+    for variable in unknown:
         import difflib  # imported only after a mistake
 
         if near := difflib.get_close_matches(variable, known, n=1, cutoff=0.8):
-            found.append(f"{variable} is set but is no setting; did you mean {near[0]}?")
+            found.append(f"{variable} is set, but is not a known setting; did you mean {near[0]}?")
     return found
 
 
@@ -336,7 +340,7 @@ def _parsed(key: Key, raw: RawSetting) -> Any:
         with settings.within(key.name):
             return key.parse(raw.value, raw.base)
     except InvalidSetting as error:
-        raise complaint(key.name, raw.place(*error.path), str(error)) from error
+        raise config_error(key.name, raw.place(*error.path), str(error)) from error
 
 
 def _plain(value: Any) -> Any:

@@ -23,11 +23,11 @@ from laila.common import startup
 from laila.common.secret import exposure, read_optional_secret, read_secret
 from laila.errors import LailaError, StorageError
 from laila.node import logs
-from laila.node.config import NodeConfig, strangers
+from laila.node.config import NodeConfig, misspelled_variables
 from laila.node.discovery import Discovery
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
-from laila.node.pools import open_pool, room
+from laila.node.pools import default_max_bytes, open_pool
 from laila.node.replicas import SERVICE, ServedReplica, open_replica, survey_peers, trust_of
 from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus, routes
@@ -42,20 +42,20 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("laila.node")
 
-WATCH_EVERY = 0.5
-"""Seconds between two checks of the links, for the log."""
+LOG_INTERVAL = 0.5
+"""Interval at which link events are logged, in seconds."""
 
 
 def _read_secrets(config: NodeConfig) -> tuple[str, ...]:
     """The secret that this node proves to its peers, then the other secrets that it accepts. Raises BadConfig."""
-    with _blamed(config, "secret_file"):
+    with _attribute_errors(config, "secret_file"):
         own = read_secret(config.secret_file)
-    with _blamed(config, "also_accept"):
+    with _attribute_errors(config, "also_accept"):
         return own, *filter(None, map(read_optional_secret, config.also_accept))
 
 
 @contextlib.contextmanager
-def _blamed(config: NodeConfig, key: str, what: str = "") -> Iterator[None]:
+def _attribute_errors(config: NodeConfig, key: str, what: str = "") -> Iterator[None]:
     """Turn an error in the block into a BadConfig that names `key` and the place where it was written."""
     prefix = f"{what}: " if what else ""
     try:
@@ -74,31 +74,31 @@ class Daemon:
         self.state = NodeStatus(config.name, VERSION)
         self._secrets = secrets
         self._undo = contextlib.ExitStack()
-        """Stops the parts that were started, the last one first; also those after one that fails to stop."""
+        """Stops the parts that were started, the last one first; one that fails does not prevent the others."""
 
     def start(self) -> LinkLog:
         """Start everything, and return the log of links. Raises BadConfig if the node cannot run here; then `close`
         stops the parts that were started.
         """
         config, state, undo, secrets = self.config, self.state, self._undo, self._secrets
-        with _blamed(config, "status"):
+        with _attribute_errors(config, "status"):
             server = HttpServer(config.status.host, config.status.port, routes(state))
         undo.callback(server.close)
         state.status = str(ListenAddress(*server.address))
         policy = self._open_policy()
         link_log = LinkLog(policy.communication.events)
-        undo.callback(link_log.turn)
+        undo.callback(link_log.flush)
         replicas = undo.enter_context(contextlib.ExitStack())  # they serve until the policy is closed
         undo.callback(policy.close, grace=config.grace)
         maintenance = undo.enter_context(contextlib.ExitStack())
         self._open_pools(policy)
         state.replicas = tuple(self._serve_replicas(policy, replicas))
-        with _blamed(config, "access"):
+        with _attribute_errors(config, "access"):
             policy.communication.access.add(*config.access)
         self._offer_volumes(policy)
         connection = self._listen(policy)
         state.policy = policy
-        state.directories = tuple(_written(config))
+        state.directories = tuple(_data_directories(config))
         state.listen = str(ListenAddress(config.listen.host, connection.port))
         state.advertise = connection.advertise if config.advertise or not config.listen.wildcard else None
         dial = partial(policy.communication.maintain, secret=secrets[0], also_accept=secrets[1:])
@@ -113,7 +113,7 @@ class Daemon:
             survey = partial(survey_peers, served.name, served.service.trust, policy, discovery)
             served.maintain(partial(self._open_store, policy, served), self._secrets, survey)
         state.phase = "ready"
-        log.info("ready", extra=self._facts(policy))
+        log.info("ready", extra=self._log_fields(policy))
         return link_log
 
     def close(self) -> None:
@@ -124,16 +124,16 @@ class Daemon:
     def _open_policy(self) -> Policy:
         state_dir = self.config.state_dir
         if state_dir is not None:
-            with _blamed(self.config, "state_dir", f"{state_dir} cannot be written"):
+            with _attribute_errors(self.config, "state_dir", f"{state_dir} cannot be written"):
                 _check_writable(state_dir)
-        with _blamed(self.config, "state_dir"):
+        with _attribute_errors(self.config, "state_dir"):
             return Policy(name=self.config.name, identity_dir=state_dir, limits=self.config.limits)
 
     def _open_pools(self, policy: Policy) -> None:
-        limit = room(self.config.pools)
+        limit = default_max_bytes(self.config.pools)
         policy.memory.alpha_pool = MemoryPool(max_bytes=limit)
         for pool in self.config.pools:
-            with _blamed(self.config, "pools", f"pool {pool.name!r} cannot be opened"):
+            with _attribute_errors(self.config, "pools", f"pool {pool.name!r} cannot be opened"):
                 opened = open_pool(pool, limit)
                 if pool.name == ALPHA:
                     policy.memory.alpha_pool = opened
@@ -151,7 +151,7 @@ class Daemon:
         addresses = partial(ReplicaAddresses, trust, policy, self._secrets[0])
         cache = None if self.config.state_dir is None else self.config.state_dir / "cache"
         for replica in self.config.replicas:
-            with _blamed(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
+            with _attribute_errors(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
                 opened = open_replica(replica, trust, policy, cache)
                 probe = partial(probe_members, opened, addresses)
                 service = ReplicaService(
@@ -182,7 +182,7 @@ class Daemon:
     def _offer_volumes(self, policy: Policy) -> None:
         volumes = self.config.volumes
         for volume in volumes:
-            with _blamed(self.config, "volumes", f"{volume} cannot be used"):
+            with _attribute_errors(self.config, "volumes", f"{volume} cannot be used"):
                 os.scandir(volume).close()
         if volumes:
             from laila.volumecheck.service import VolumeService  # few nodes need it
@@ -193,7 +193,7 @@ class Daemon:
 
     def _listen(self, policy: Policy) -> Listener:
         listen, advertise = self.config.listen, self.config.advertise
-        with _blamed(self.config, "listen"):
+        with _attribute_errors(self.config, "listen"):
             connection = Listener(
                 host=listen.host,
                 port=listen.port,
@@ -205,14 +205,14 @@ class Daemon:
             policy.communication.add_connection(connection)
         return connection
 
-    def _facts(self, policy: Policy) -> dict[str, Any]:
+    def _log_fields(self, policy: Policy) -> dict[str, Any]:
         state = {name: getattr(self.state, name) for name in ("version", "listen", "advertise", "status")}
         summary = self.config.summary()
         given = {name: summary[name] for name in ("state_dir", "pools", "peers", "volumes", "replicas")}
         return {"id": policy.global_id, **state, **given}
 
 
-def run(config: NodeConfig, asked: threading.Event) -> None:
+def run(config: NodeConfig, stop: threading.Event) -> None:
     """Run a node until `asked` is set.
 
     Raises BadConfig if the node cannot run, and StorageError if it has stopped with versions only in a write-ahead log.
@@ -225,8 +225,8 @@ def run(config: NodeConfig, asked: threading.Event) -> None:
     try:
         link_log = node.start()
         startup.end()
-        while not asked.wait(WATCH_EVERY):
-            link_log.turn()
+        while not stop.wait(LOG_INTERVAL):
+            link_log.flush()
         log.info("draining", extra={"grace": config.grace})
     finally:
         node.close()
@@ -253,7 +253,7 @@ def _require_checkpointed(replicas: Iterable[ServedReplica]) -> None:
 
 
 def _warnings(config: NodeConfig) -> Iterator[str]:
-    yield from strangers(os.environ)
+    yield from misspelled_variables(os.environ)
     for file in (config.secret_file, *config.also_accept):
         exposed = exposure(file)
         if exposed is not None:
@@ -262,7 +262,7 @@ def _warnings(config: NodeConfig) -> Iterator[str]:
         yield "no state_dir is set: this node has a new identity at every start"
 
 
-def _written(config: NodeConfig) -> Iterator[Path]:
+def _data_directories(config: NodeConfig) -> Iterator[Path]:
     """The local directories where the node stores data."""
     if config.state_dir is not None:
         yield config.state_dir
@@ -288,10 +288,10 @@ def _advice(error: OSError) -> str:
     """The system's error text, and what to do."""
     reason = error.strerror or str(error)
     advice = {
-        errno.EACCES: "give this user the right, or choose another",
-        errno.EROFS: "choose a place on a file system that can be written",
-        errno.ENOSPC: "free some space, or choose another place",
+        errno.EACCES: "grant this user permission, or choose another path",
+        errno.EROFS: "choose a path on a writable file system",
+        errno.ENOSPC: "free some space, or choose another path",
         errno.ENOTDIR: "choose a directory",
         errno.EEXIST: "choose a directory",
-    }.get(error.errno or 0, "choose another")
+    }.get(error.errno or 0, "choose another path")
     return f"{reason}; {advice}"

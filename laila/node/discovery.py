@@ -20,7 +20,7 @@ from laila.peering.dialer import Dialer, DialerState
 log = logging.getLogger("laila.node.discovery")
 
 MAX_ADDRESSES = 256
-"""Most addresses of one name that are dialed; further ones are ignored, with a warning."""
+"""Maximum number of addresses to dial per name; any more are ignored, with a warning."""
 
 
 Resolve = Callable[[str, int], Sequence[str]]
@@ -79,18 +79,20 @@ class Discovery:
             # The system's resolver cannot be interrupted; the thread ends after its answer.
             self._thread.join(1.0)
 
-    def lacking(self) -> list[str]:
+    def unresolved_reasons(self) -> list[str]:
         """One reason for each name that was never found since the start."""
         names = [source for source in self._sources if source.dns and source not in self._found]
         with self._lock:
-            return [self._unresolved.get(one, f"{one.address.host} was not looked up yet") for one in names]
+            return [
+                self._unresolved.get(one, f"{one.address.host} has not been resolved yet") for one in names
+            ]
 
     def dialers(self) -> list[Dialer]:
         """The dialers of all known peers, without those that lead to this node itself."""
         with self._lock:
             return [dialer for dialer in self._targets.values() if dialer.state is not DialerState.SELF]
 
-    def refusals(self) -> list[str]:
+    def authentication_errors(self) -> list[str]:
         """The authentication errors of the dialed peers, such as a different secret or a wrong clock. Empty while any
         link is up, and while no peer answers.
         """
@@ -123,10 +125,10 @@ class Discovery:
 
     def _run(self) -> None:
         while not self._stop.is_set():
-            self.turn()
+            self.resolve_all()
             self._stop.wait(self._every)
 
-    def turn(self) -> None:
+    def resolve_all(self) -> None:
         """Look up every name once and adjust the dialers."""
         for source in self._sources:
             if source.dns and not self._stop.is_set():
@@ -136,7 +138,7 @@ class Discovery:
         try:
             hosts = self._resolve(source.address.host, source.address.port)
         except (OSError, UnicodeError) as error:
-            self._lost(source, f"{source.address.host} cannot be looked up: {error}")
+            self._lost(source, f"{source.address.host} cannot be resolved: {error}")
             return
         self._unresolved.pop(source, None)
         if self._logged.pop(source, None):

@@ -122,7 +122,7 @@ class HttpServer:
             task = self._loop.create_task(self._connected(client, sock))
             task.add_done_callback(partial(self._ended, sock))
             self._clients[task] = client
-            await asyncio.sleep(0)  # in a crowd, a client whose request has arrived gets its answer first
+            await asyncio.sleep(0)  # under load, a client whose request has arrived gets its answer first
 
     def _ended(self, sock: socket.socket, task: asyncio.Task[None]) -> None:
         self._clients.pop(task, None)
@@ -142,7 +142,7 @@ class HttpServer:
             async with asyncio.timeout(1.0):
                 while await reader.read(4096):
                     pass
-        except (OSError, EOFError):  # the client is away or too slow
+        except (OSError, EOFError):  # the client has disconnected, or is too slow
             pass
         finally:
             writer.transport.abort()
@@ -154,19 +154,19 @@ class HttpServer:
         except TimeoutError:
             return _text(408, "the request did not arrive in time")
         except asyncio.LimitOverrunError:
-            return _text(431, f"a request has at most {self._limits.request_bytes} bytes")
+            return _text(431, f"a request may have at most {self._limits.request_bytes} bytes")
         found = _REQUEST_LINE.fullmatch(head.partition(b"\r\n")[0])
         if not found:
-            return _text(400, "this is no HTTP/1 request")
+            return _text(400, "not a valid HTTP/1 request")
         method, path = found[1].decode(), found[2].decode().partition("?")[0]
         client.head_only = method == "HEAD"
         route = self._routes.get(path)
         if method not in ("GET", "HEAD"):
-            return _text(405, "only GET and HEAD", {"Allow": "GET, HEAD"})
+            return _text(405, "only GET and HEAD are allowed", {"Allow": "GET, HEAD"})
         if route is None:
-            return _text(404, f"known are {' '.join(sorted(self._routes))}")
+            return _text(404, f"available paths: {' '.join(sorted(self._routes))}")
         if not route.slow:
-            return _guarded(path, route)
+            return _safe_response(path, route)
         client.state = "waiting"
         return await self._computed(path, route)
 
@@ -185,20 +185,20 @@ class HttpServer:
         await asyncio.wait([answer], timeout=self._limits.slow_seconds)
         if answer.done():
             return answer.result()
-        return _text(503, f"{path} has not been answered in {self._limits.slow_seconds:g} s")
+        return _text(503, f"{path} timed out after {self._limits.slow_seconds:g} s")
 
     def _compute(self, path: str, route: Route) -> None:
-        response = _guarded(path, route)
+        response = _safe_response(path, route)
         with contextlib.suppress(RuntimeError):  # the server was closed in the meantime
             self._loop.call_soon_threadsafe(lambda: self._running.pop(path)[1].set_result(response))
 
 
-def _guarded(path: str, route: Route) -> Response:
+def _safe_response(path: str, route: Route) -> Response:
     try:
         return route.answer()
     except Exception:  # an error in one page must not stop the status port
         log.exception("a status page failed", extra={"path": path})
-        return _text(500, "this page failed; the log says why")
+        return _text(500, "internal error; see the node's log")
 
 
 def _text(status: int, sentence: str, headers: Mapping[str, str] | None = None) -> Response:

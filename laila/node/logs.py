@@ -19,36 +19,36 @@ from laila.peering.peer import Events
 
 log = logging.getLogger("laila.node.links")
 
-MAX_NOTED = 1000
-"""Most events kept between two calls of `turn`; the oldest are dropped."""
-_ABOUT = ("peer_name", "peer_id", "address", "direction")
+MAX_PENDING = 1000
+"""Maximum number of events kept between calls of `flush`; the oldest are dropped."""
+_LINK_FIELDS = ("peer_name", "peer_id", "address", "direction")
 
 
 class LinkLog:
-    """Writes a node's link events to the log. Call `turn` regularly."""
+    """Writes a node's link events to the log. Call `flush` regularly."""
 
     def __init__(self, events: Events) -> None:
-        self._noted: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=MAX_NOTED)
+        self._pending: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=MAX_PENDING)
         self._lock = threading.Lock()
         self._refused: Counter[str] = Counter()
         self._failures: dict[str, str] = {}
-        events.subscribe(self._note)
+        events.subscribe(self._record)
 
-    def _note(self, kind: str, fields: dict[str, Any]) -> None:
+    def _record(self, kind: str, fields: dict[str, Any]) -> None:
         with self._lock:
             if kind == "refused":
                 self._refused[fields["reason"]] += 1
                 if self._refused[fields["reason"]] > 1:
                     return
-            self._noted.append((time.time(), kind, fields))
+            self._pending.append((time.time(), kind, fields))
 
-    def turn(self) -> None:
+    def flush(self) -> None:
         """Log the events since the last call."""
         with self._lock:
-            noted, refused = list(self._noted), self._refused
-            self._noted.clear()
+            pending, refused = list(self._pending), self._refused
+            self._pending.clear()
             self._refused = Counter()
-        for at, kind, fields in noted:
+        for at, kind, fields in pending:
             if kind == "refused":
                 fields = {**fields, "count": refused[fields["reason"]]}
             line = self._line(kind, fields)
@@ -64,10 +64,10 @@ class LinkLog:
         """The level, event and fields of a log line; None when the same failure was logged already."""
         if kind == "link_up":
             self._failures.pop(fields["address"], None)
-            return logging.INFO, "link up", {name: fields[name] for name in _ABOUT}
+            return logging.INFO, "link up", {name: fields[name] for name in _LINK_FIELDS}
         if kind == "link_lost":
             level = logging.INFO if fields.get("reason") == "goodbye" else logging.WARNING
-            return level, "link lost", {name: fields[name] for name in (*_ABOUT, "error")}
+            return level, "link lost", {name: fields[name] for name in (*_LINK_FIELDS, "error")}
         if kind == "refused":
             level = logging.DEBUG if fields["reason"] == "SelfPeer" else logging.WARNING
             return level, "refused", fields
@@ -77,12 +77,12 @@ class LinkLog:
             return None
         self._failures[fields["address"]] = fields["error"]
         if fields["kind"] == "SelfPeer":
-            return logging.INFO, "that peer is this node", {"address": fields["address"]}
+            return logging.INFO, "peer address is this node", {"address": fields["address"]}
         return logging.WARNING, "cannot link yet", fields
 
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
-STRUCK = "[secret]"
+REDACTED = "[secret]"
 MAX_FIELD = 4096
 
 
@@ -114,15 +114,15 @@ class LineFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         fields = _fields(record)
         created = datetime.fromtimestamp(record.created, UTC)
-        stamp = created.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        timestamp = created.isoformat(timespec="milliseconds").replace("+00:00", "Z")
         if self._text:
             trace = fields.pop("trace", "")
             tail = "".join(f"  {key}={value}" for key, value in fields.items())
-            line = f"{stamp[11:23]} {record.levelname:<7} {record.getMessage()}{tail}"
+            line = f"{timestamp[11:23]} {record.levelname:<7} {record.getMessage()}{tail}"
             line += f"\n{trace.rstrip()}" if trace else ""
         else:
             own = {
-                "time": stamp,
+                "time": timestamp,
                 "level": record.levelname.lower(),
                 "event": record.getMessage(),
                 "node": self._node,
@@ -130,7 +130,7 @@ class LineFormatter(logging.Formatter):
             }
             line = json.dumps(own | fields | own, default=str)
         for secret in self._secrets:
-            line = line.replace(secret, STRUCK)
+            line = line.replace(secret, REDACTED)
         return line
 
 

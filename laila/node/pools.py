@@ -18,7 +18,17 @@ from laila.common.limits import memory
 from laila.common.secret import exposure, read_text
 from laila.common.servers.server_address import quoted
 from laila.errors import BadConfig
-from laila.node.settings import checked_name, distinct, kind_of, named, path, size, text_of, within, words
+from laila.node.settings import (
+    alternatives,
+    checked_name,
+    distinct,
+    kind_of,
+    named,
+    path,
+    size,
+    text_of,
+    within,
+)
 from laila.pools.pool_registry import ALPHA
 
 if TYPE_CHECKING:
@@ -58,34 +68,34 @@ class PoolConfig:
 
     def _problem(self) -> str | None:
         if self.kind not in POOL_KINDS:
-            return f"has the unknown kind {self.kind!r}; use one of {words(POOL_KINDS)}"
+            return f"has the unknown kind {self.kind!r}; use one of {alternatives(POOL_KINDS)}"
         if self.kind != "memory" and (self.max_entries is not None or self.max_bytes is not None):
             return f"is {self.kind}; only memory pools have max_entries and max_bytes"
         if self.kind in SERVED_KINDS:
             return self._address_problem()
         if self.kind == "memory" and self.path is not None:
-            return 'lives in memory and takes no path; drop it, or use kind "sqlite"'
+            return 'is in memory and takes no path; remove the path, or use kind "sqlite"'
         if self.url is not None or self.url_file is not None:
-            return f"is {self.kind} and has no address; drop url and url_file"
+            return f"is {self.kind} and takes no address; remove url and url_file"
         if self.kind != "memory" and self.path is None:
-            return f"of kind {self.kind!r} needs a path; write one like /var/lib/laila/{self.name}"
+            return f"of kind {self.kind!r} needs a path, such as /var/lib/laila/{self.name}"
         return None
 
     def _address_problem(self) -> str | None:
         example = _EXAMPLES[self.kind]
         if self.path is not None:
-            return "is in a server and takes no path; give url_file, a file that holds its address"
+            return "is on a server and takes no path; set url_file, a file that holds its address"
         if (self.url is None) == (self.url_file is None):
             return (
                 f"of kind {self.kind!r} needs either url, like {example}, or url_file, a file that holds such an "
                 "address, with its password"
             )
         if self.url is not None and "://" not in self.url:
-            return f"has a url that is no address; write one like {example}"
+            return f"has an invalid url; expected one like {example}"
         if self.url is not None and _holds_secret(self.url):
             return (
-                "has a url that holds a password, which other users could read here; write the address into a file "
-                "that only the node may read, and name that as url_file"
+                "has a url that holds a password, which other users could read; put the address in a file "
+                "that only the node can read, and set url_file"
             )
         return None
 
@@ -95,11 +105,11 @@ class PoolConfig:
 
 
 def pools(value: Any, base: Path) -> tuple[PoolConfig, ...]:
-    what = 'tables like [pools.scratch], or text like "scratch=memory,kept=sqlite:/data/kept.sqlite"'
-    form = "pool; write NAME=KIND[:PATH], like 'kept=sqlite:/data/kept.sqlite'"
+    what = 'tables like [pools.scratch], or a string like "scratch=memory,kept=sqlite:/data/kept.sqlite"'
+    form = "pool; expected NAME=KIND[:PATH], like 'kept=sqlite:/data/kept.sqlite'"
     tables = isinstance(value, dict)
     found = named(value, what, form, lambda name, part: _pool(name, part if tables else _table(part), base))
-    distinct((pool.name for pool in found), "the pool {!r} is named twice; give each its own name")
+    distinct((pool.name for pool in found), "the pool {!r} is defined twice; use unique names")
     distinct(
         (place for pool in found if (place := pool.url or pool.url_file) is not None),
         "two pools use the address {}; give each its own, for example with ?pool=NAME",
@@ -121,7 +131,7 @@ def _pool(name: str, table: Any, base: Path) -> PoolConfig:
 
 def _field(name: str, key: str, value: Any, base: Path) -> Any:
     if key not in _POOL_KEYS:
-        raise BadConfig(f"pool {name!r} has the unknown key {key!r}; known are {words(_POOL_KEYS)}")
+        raise BadConfig(f"pool {name!r} has the unknown key {key!r}; expected {alternatives(_POOL_KEYS)}")
     if key in ("path", "url_file"):
         return path(value, base)
     if key in ("kind", "url"):
@@ -131,7 +141,7 @@ def _field(name: str, key: str, value: Any, base: Path) -> Any:
     except BadConfig as error:
         raise BadConfig(f"pool {name!r}, {key}: {error}") from error
     if isinstance(number, bool) or not isinstance(number, int) or number < 1:
-        raise BadConfig(f'pool {name!r}: {key} must be a whole number above 0, or a size like "64MiB"')
+        raise BadConfig(f'pool {name!r}: {key} must be a positive integer, or a size like "64MiB"')
     return number
 
 
@@ -155,18 +165,18 @@ def _holds_secret(url: str) -> bool:
         return True  # it may hold one
 
 
-def room(configs: Sequence[PoolConfig]) -> int:
+def default_max_bytes(configs: Sequence[PoolConfig]) -> int:
     """The limit of each memory pool without `max_bytes`: together they take a quarter of the memory."""
-    unlimited = [one for one in configs if one.kind == "memory" and one.max_bytes is None]
-    return memory() // 4 // max(1, len(unlimited) + all(one.name != ALPHA for one in configs))
+    unlimited = [pool for pool in configs if pool.kind == "memory" and pool.max_bytes is None]
+    return memory() // 4 // max(1, len(unlimited) + all(pool.name != ALPHA for pool in configs))
 
 
-def open_pool(config: PoolConfig, room: int | None = None) -> Pool:
-    """Open the pool. `room`: the limit of a memory pool that has none. Raises StorageError or another LailaError."""
+def open_pool(config: PoolConfig, default_max_bytes: int | None = None) -> Pool:
+    """Open the pool. `default_max_bytes` limits a memory pool that has no limit of its own. Raises a LailaError."""
     from laila.pools import FilesystemPool, MemoryPool, PostgresPool, RedisPool, S3Pool, SqlitePool
 
     if config.kind == "memory":
-        return MemoryPool(max_entries=config.max_entries, max_bytes=config.max_bytes or room)
+        return MemoryPool(max_entries=config.max_entries, max_bytes=config.max_bytes or default_max_bytes)
     if config.kind in SERVED_KINDS:
         kinds: dict[str, Callable[[str], Pool]] = {"redis": RedisPool, "postgres": PostgresPool, "s3": S3Pool}
         return kinds[config.kind](config.url or _read_address(config))
@@ -183,6 +193,6 @@ def _read_address(config: PoolConfig) -> str:
         log.warning(exposed)
     if len(address.split()) != 1:
         raise BadConfig(
-            f"{file} holds no address; write one into it, one line like {_EXAMPLES[config.kind]}, with its password"
+            f"{file} does not contain an address; expected one line like {_EXAMPLES[config.kind]}, with its password"
         )
     return address

@@ -56,18 +56,16 @@ _POOL = "pool:"
 _WAS_MEMBER = (
     "it belongs to a store: it is rebuilt while a majority counts, or else by `laila replicas recover`"
 )
-EVERY = 1.0
+POLL_INTERVAL = 1.0
 """Seconds between two checks of a replica that belongs to no store."""
-COMPARED = 4.0
-"""Seconds between two comparisons, at least. Slow comparisons are rarer (see `Pace`)."""
-PATIENCE = 5.0
+COMPARE_INTERVAL = 4.0
+"""Minimum interval between comparisons, in seconds. Slow comparisons run less often (see `Pace`)."""
+PEER_TIMEOUT = 5.0
 """Seconds after which a replica without an answer counts as unreachable."""
-RENEWED = 10.0
-"""Seconds between two runs of `renew`, at least, while the cluster changes its secret. Slow runs are rarer,
-as above.
-"""
-LONGEST = 30.0
-"""Seconds between two attempts to open or compare a store while a member does not answer, at most."""
+RENEW_INTERVAL = 10.0
+"""Minimum interval between renewals while the secret is being rotated, in seconds."""
+MAX_RETRY_INTERVAL = 30.0
+"""Maximum interval between attempts to open or compare a store while a member is unreachable, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +77,7 @@ class ReplicaConfig:
     pool: str | None = None
 
     def __post_init__(self) -> None:
-        checked_name(self.name, "name of a replica")
+        checked_name(self.name, "replica name")
 
     @property
     def where(self) -> str:
@@ -90,10 +88,10 @@ class ReplicaConfig:
 
 
 def replicas(value: Any, base: Path) -> tuple[ReplicaConfig, ...]:
-    what = 'a table like [replicas], or text like "store=/var/lib/laila/replica"'
-    form = "replica; write NAME=PATH, like 'store=/var/lib/laila/replica', or NAME=pool:NICKNAME"
-    found = named(value, what, form, lambda name, place: _replica(name, place, base))
-    distinct((replica.name for replica in found), "the replica {!r} is named twice; give each its own name")
+    what = 'a table like [replicas], or a string like "store=/var/lib/laila/replica"'
+    form = "replica; expected NAME=PATH, like 'store=/var/lib/laila/replica', or NAME=pool:NICKNAME"
+    found = named(value, what, form, lambda name, location: _replica(name, location, base))
+    distinct((replica.name for replica in found), "the replica {!r} is defined twice; use unique names")
     distinct(
         (str(replica.path.absolute()) for replica in found if replica.path is not None),
         "two replicas use the path {}; give each its own, or they fail together",
@@ -101,15 +99,15 @@ def replicas(value: Any, base: Path) -> tuple[ReplicaConfig, ...]:
     return found
 
 
-def _replica(name: str, place: Any, base: Path) -> ReplicaConfig:
-    if not isinstance(place, str):
-        raise BadConfig(f"replica {name!r} is {kind_of(place)}; write a path or pool:NICKNAME in quotes")
-    place = place.strip()
-    if not place:
-        raise BadConfig(f"replica {name!r} has no place; write {name}=PATH, or {name}=pool:NICKNAME")
-    if place.startswith(_POOL):
-        return ReplicaConfig(name, pool=place.removeprefix(_POOL))
-    return ReplicaConfig(name, path=path(place, base))
+def _replica(name: str, location: Any, base: Path) -> ReplicaConfig:
+    if not isinstance(location, str):
+        raise BadConfig(f"replica {name!r} is {kind_of(location)}; write a path or pool:NICKNAME in quotes")
+    location = location.strip()
+    if not location:
+        raise BadConfig(f"replica {name!r} has no location; use {name}=PATH, or {name}=pool:NICKNAME")
+    if location.startswith(_POOL):
+        return ReplicaConfig(name, pool=location.removeprefix(_POOL))
+    return ReplicaConfig(name, path=path(location, base))
 
 
 def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> None:
@@ -122,12 +120,12 @@ def check_pools(found: Sequence[ReplicaConfig], pools: Sequence[PoolConfig]) -> 
         if kind is None:
             known = ", ".join(sorted(kinds)) or "none"
             raise BadConfig(
-                f"replica {replica.name!r} is to be kept in pool {replica.pool!r}, which `pools` does not name "
-                f"(it names {known}); add it there"
+                f"replica {replica.name!r} uses pool {replica.pool!r}, which is not in `pools` "
+                f"(defined: {known}); add it there"
             )
         if kind == "memory":
             raise BadConfig(
-                f"replica {replica.name!r} is to be kept in pool {replica.pool!r}, which is lost when the node "
+                f"replica {replica.name!r} uses pool {replica.pool!r}, which is lost when the node "
                 "stops; use a durable pool, or a path"
             )
 
@@ -162,7 +160,7 @@ class PeerSurvey:
     holder: str | None = None
     """The address of a peer whose replica belongs to a store."""
     unanswered: Sequence[str] = ()
-    """Why it is not known of some peers."""
+    """For each peer that did not answer, the reason."""
 
     @property
     def objection(self) -> str | None:
@@ -176,18 +174,20 @@ class PeerSurvey:
 
 
 def survey_peers(name: str, trust: TrustSet, policy: Policy, discovery: Discovery) -> PeerSurvey:
-    """Ask the configured peers for their replica `name`. Waits up to `PATIENCE` seconds for each one that is linked."""
+    """Ask the configured peers about their replica `name`. Waits up to `PEER_TIMEOUT` for each connected peer."""
     from laila.stores.replicated.remote.peer_replica import PeerReplica
 
     def has_store(address: str, peer: Peer) -> bool:
         try:
-            return bool(PeerReplica(address, lambda: peer, f"{SERVICE}{name}", trust, PATIENCE).stamp().store)
+            return bool(
+                PeerReplica(address, lambda: peer, f"{SERVICE}{name}", trust, PEER_TIMEOUT).stamp().store
+            )
         except StorageError as error:
             if error.reason == "UnknownService":
                 return False
             raise
 
-    unanswered = discovery.lacking()
+    unanswered = discovery.unresolved_reasons()
     for dialer in discovery.dialers():
         peer = policy.communication.peers.get(dialer.peer_id) if dialer.peer_id else None
         try:
@@ -212,13 +212,13 @@ class ServedReplica:
         self._secrets: Sequence[str] = ()
         self._renew_at = 0.0
         self._renewals, self._comparisons = Pace(), Pace()
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._lock = threading.Lock()
         self._store: ReplicatedStore | None = None
-        self._trouble: str | None = None
-        self._own = ""
-        self._found: dict[str, Any] | None = None
-        self._reached: dict[str, float] = {}
+        self._last_error: str | None = None
+        self._member_id = ""
+        self._last_status: dict[str, Any] | None = None
+        self._last_contact: dict[str, float] = {}
         self._thread: threading.Thread | None = None
         self._survey: Callable[[], PeerSurvey] = PeerSurvey
         self._blank_reason: str | None = None
@@ -240,9 +240,9 @@ class ServedReplica:
         self._blank_reason = survey().objection
         self.service.peer_with_store = lambda: survey().holder
         self._secrets = tuple(dict.fromkeys(secrets))
-        self.service.taken = self._took
+        self.service.taken = self._record_hints
         self._thread = threading.Thread(
-            target=self._run, args=(open_store,), name=f"laila-caretaker-{self.name}", daemon=True
+            target=self._run, args=(open_store,), name=f"laila-maintenance-{self.name}", daemon=True
         )
         self._thread.start()
 
@@ -289,18 +289,20 @@ class ServedReplica:
             }
         except (LailaError, OSError) as error:
             view["error"] = str(error)
-        store, found = self._store, self._found
+        store, found = self._store, self._last_status
         if store is None or found is None:
-            return view | {"error": view["error"] or self._trouble}
+            return view | {"error": view["error"] or self._last_error}
         here = {
-            one["id"] for one in found["replicas"] if one["id"] == self._own or one["where"] == self.where
+            entry["id"]
+            for entry in found["replicas"]
+            if entry["id"] == self._member_id or entry["where"] == self.where
         }
-        return completed(view, found, store.anti_entropy.status(), here, dict(self._reached))
+        return completed(view, found, store.anti_entropy.status(), here, dict(self._last_contact))
 
     def end(self) -> None:
         """Stop the maintenance thread. Waits at most about 10 seconds for it. Idempotent."""
         with self._lock:
-            self._over.set()
+            self._stopped.set()
         if self._store is not None:
             self._store.close()  # this also ends a running comparison
         if self._thread is not None:
@@ -311,22 +313,22 @@ class ServedReplica:
         self.service.close()
         self.replica.close()
 
-    def _took(self, name: str) -> None:
+    def _record_hints(self, name: str) -> None:
         """Record a hint for each unreachable member: it missed the version that the local replica just took.
 
-        Hints are in the node's state directory. So they are delivered also after a restart, and when the client that
-        saved the version has ended.
+        Hints are in the node's state directory. So they are still delivered after a restart, or after the client that
+        saved the version has exited.
         """
-        store, found = self._store, self._found
+        store, found = self._store, self._last_status
         if store is None or found is None:
             return
-        for one in found["replicas"]:
-            if one["state"] == UNREACHABLE and one["id"] != self._own:
-                store.anti_entropy.record_hint(one["id"], name)
+        for entry in found["replicas"]:
+            if entry["state"] == UNREACHABLE and entry["id"] != self._member_id:
+                store.anti_entropy.record_hint(entry["id"], name)
 
     def _run(self, open_store: Callable[[str], ReplicatedStore]) -> None:
-        pause = EVERY
-        while not self._over.is_set():
+        pause = POLL_INTERVAL
+        while not self._stopped.is_set():
             try:
                 if self._store is not None:
                     pause = self._compare(self._store)
@@ -336,15 +338,17 @@ class ServedReplica:
                     pause = 0.0
                 else:
                     self._blank_reason = self._survey().objection
-                    pause = EVERY
-                self._trouble = None
+                    pause = POLL_INTERVAL
+                self._last_error = None
             except Exception as error:  # the thread must survive every error
-                if self._over.is_set():
+                if self._stopped.is_set():
                     return
-                if self._trouble is None:
-                    log.warning("cannot care for it", extra={"replica": self.name, "reason": str(error)})
-                self._trouble, pause = str(error), min(2 * max(pause, EVERY), LONGEST)
-            self._over.wait(pause)
+                if self._last_error is None:
+                    log.warning(
+                        "replica maintenance failed", extra={"replica": self.name, "reason": str(error)}
+                    )
+                self._last_error, pause = str(error), min(2 * max(pause, POLL_INTERVAL), MAX_RETRY_INTERVAL)
+            self._stopped.wait(pause)
 
     def _open(self, open_store: Callable[[str], ReplicatedStore]) -> None:
         from laila.stores.replicated.members.bootstrap import MembershipDiffers
@@ -352,11 +356,11 @@ class ServedReplica:
         # The store is opened with only the local replica, under another address than peers use; the membership document
         # names the others.
         warnings.simplefilter("ignore", MembershipDiffers)
-        self._own = self.replica.stamp().replica
-        store = open_store(self._own)
+        self._member_id = self.replica.stamp().replica
+        store = open_store(self._member_id)
         store.anti_entropy.wake()
         with self._lock:
-            if not self._over.is_set():
+            if not self._stopped.is_set():
                 self._store = store
         if self._store is None:
             store.close()
@@ -375,29 +379,36 @@ class ServedReplica:
         if len(self._secrets) > 1 and started >= self._renew_at:
             try:
                 if keys := renew(self.replica, self.service.trust, self._secrets, store.view.number):
-                    words = {"replica": self.name, "keys": keys}
-                    log.info("certified signers under every secret", extra=words)
-            except LailaError as error:  # the comparison must run also when this fails
+                    fields = {"replica": self.name, "keys": keys}
+                    log.info("certified signers under every secret", extra=fields)
+            except LailaError as error:  # the comparison must run even when this fails
                 log.warning("could not certify signers", extra={"replica": self.name, "reason": str(error)})
-            self._renew_at = started + max(RENEWED, self._renewals.pause(time.monotonic() - started))
-        found = store.status(timeout=PATIENCE, between_nodes=False)
-        own = next((one for one in found["replicas"] if one["id"] == self._own), None)
-        if (own is None or own["state"] == FOREIGN) and self.replica.stamp().replica not in ("", self._own):
+            self._renew_at = started + max(RENEW_INTERVAL, self._renewals.pause(time.monotonic() - started))
+        found = store.status(timeout=PEER_TIMEOUT, between_nodes=False)
+        own = next((entry for entry in found["replicas"] if entry["id"] == self._member_id), None)
+        unlisted = own is None or own["state"] == FOREIGN
+        if unlisted and self.replica.stamp().replica not in ("", self._member_id):
             # The store was opened with another member id: a new replica gets its stamp after the membership, and an
             # emptied one can join again.
-            self._store = self._found = None
+            self._store = self._last_status = None
             store.close()
             return 0.0
         if not found["quorum"]:
             store.anti_entropy.note_quorum_lost()
         now = time.time()
-        self._reached.update({one["id"]: now for one in found["replicas"] if one["behind"] is not None})
-        self._found = found
+        self._last_contact.update(
+            {entry["id"]: now for entry in found["replicas"] if entry["behind"] is not None}
+        )
+        self._last_status = found
         if own is not None and own["state"] in (BEHIND, REBUILDING):
-            store.anti_entropy.wake(self._own)
-        pause = max(COMPARED, self._comparisons.pause(time.monotonic() - started))
-        # Waiting for a member that hangs is no work.
-        return min(pause, LONGEST) if any(one["state"] == UNREACHABLE for one in found["replicas"]) else pause
+            store.anti_entropy.wake(self._member_id)
+        pause = max(COMPARE_INTERVAL, self._comparisons.pause(time.monotonic() - started))
+        # Time spent waiting for a hung member does not count as work.
+        return (
+            min(pause, MAX_RETRY_INTERVAL)
+            if any(entry["state"] == UNREACHABLE for entry in found["replicas"])
+            else pause
+        )
 
 
 def replica_counts(replica: Replica) -> dict[str, Any]:
@@ -418,7 +429,7 @@ def replica_counts(replica: Replica) -> dict[str, Any]:
 def completed(
     view: Mapping[str, Any],
     found: Mapping[str, Any],
-    kept: Mapping[str, Any],
+    anti_entropy: Mapping[str, Any],
     here: Collection[str],
     reached: Mapping[str, float],
 ) -> dict[str, Any]:
@@ -428,24 +439,28 @@ def completed(
     member ids of the replicas that this node serves; `reached`: time of each replica's last answer, seconds of the
     epoch.
     """
-    owed = {one["id"]: one["owed"] for one in kept["replicas"]}
+    owed = {entry["id"]: entry["owed"] for entry in anti_entropy["replicas"]}
     members = []
-    for one in found["replicas"]:
-        id, missed = one["id"], owed.get(one["id"], 0)
-        member = {name: one[name] for name in ("id", "where", "state", "behind")}
-        member |= {"here": id in here, "error": one["error"] or None, "compared": reached.get(id)}
+    for entry in found["replicas"]:
+        id, missed = entry["id"], owed.get(entry["id"], 0)
+        member = {name: entry[name] for name in ("id", "where", "state", "behind")}
+        member |= {"here": id in here, "error": entry["error"] or None, "compared": reached.get(id)}
         if id in here and view["state"] not in COUNTING:  # the local state is newer than the last comparison
             member |= {"state": view["state"], "error": view["error"] or member["error"]}
         # "everything": the number of local names is the best estimate
         members.append(member | {"owed": missed if isinstance(missed, int) else view["names"] or 1})
-    well = all(one["state"] in COUNTING for one in members)  # errors of one member are shown with that member
+    healthy = all(
+        entry["state"] in COUNTING for entry in members
+    )  # errors of one member are shown with that member
     return {
         **view,
         **{name: found[name] for name in ("number", "changing", "quorum")},
-        **{name: kept[name] for name in ("repairs", "quorum_failures")},
-        "error": view["error"] or (kept["trouble"] if well else None),
-        "lag": next((one["behind"] for one in members if one["here"]), None),
-        "owed": sum(one["owed"] for one in members if not one["here"]),
-        "compared": max((one["compared"] for one in members if one["compared"] is not None), default=None),
+        **{name: anti_entropy[name] for name in ("repairs", "quorum_failures")},
+        "error": view["error"] or (anti_entropy["trouble"] if healthy else None),
+        "lag": next((entry["behind"] for entry in members if entry["here"]), None),
+        "owed": sum(entry["owed"] for entry in members if not entry["here"]),
+        "compared": max(
+            (entry["compared"] for entry in members if entry["compared"] is not None), default=None
+        ),
         "members": members,
     }

@@ -1,7 +1,7 @@
-"""Values of settings: text from the environment or a flag, or a TOML value from a file, becomes a typed value.
+"""Parsers for settings: each converts a string from the environment or a flag, or a TOML value, to a typed value.
 
 A parser takes the value and the directory for relative paths. It returns the typed value, or raises `BadConfig`
-with half a sentence: what is wrong, and what to write instead. Addresses are only text here. No name is resolved, so
+with half a sentence: what is wrong, and what to write instead. Host names are not resolved, so
 that a configuration can be read on any machine.
 """
 
@@ -73,7 +73,9 @@ class ListenAddress:
             raise BadConfig(f"{text!r} is ambiguous; write an IPv6 address in brackets, like '[::1]:7400'")
         host, port = split_address(text, example, any_port=any_port)
         if any(c.isspace() or not c.isprintable() or c in "/,;@" for c in host):
-            raise BadConfig(f"{host!r} is no host; write a name, an IPv4 or an [IPv6] address")
+            raise BadConfig(
+                f"{host!r} is not a valid host; expected a host name, an IPv4 or an [IPv6] address"
+            )
         return cls(host, port)
 
     def reachable(self) -> ListenAddress:
@@ -114,13 +116,13 @@ class PeerSource:
 Parser = Callable[[Any, Path], Any]
 
 
-def words(items: tuple[str, ...]) -> str:
+def alternatives(items: tuple[str, ...]) -> str:
     return ", ".join(items[:-1]) + " or " + items[-1]
 
 
 def text_of(value: Any, what: str) -> str:
     if not isinstance(value, str):
-        raise BadConfig(f"it is {kind_of(value)} where {what} belongs; write it in quotes")
+        raise BadConfig(f"expected {what}, not {kind_of(value)}; put it in quotes")
     return value.strip()
 
 
@@ -129,7 +131,7 @@ def kind_of(value: Any) -> str:
         bool: "a boolean",
         int: "a number",
         float: "a number",
-        str: "text",
+        str: "a string",
         list: "a list",
         dict: "a table",
     }
@@ -138,7 +140,7 @@ def kind_of(value: Any) -> str:
 
 def checked_name(text: str, what: str) -> str:
     if not _NAME.fullmatch(text):
-        raise BadConfig(f"{text!r} is no {what}; use up to 63 letters, digits, '.', '_' and '-'")
+        raise BadConfig(f"{text!r} is not a valid {what}; use up to 63 letters, digits, '.', '_' and '-'")
     return text
 
 
@@ -157,7 +159,7 @@ def address(example: str, *, any_port: bool) -> Parser:
 def path(value: Any, base: Path) -> Path:
     text = text_of(value, "a path")
     if not text or "\0" in text:
-        raise BadConfig("it is no path; write the path of a file or directory")
+        raise BadConfig("not a valid path; expected the path of a file or directory")
     return base / expanded(text)
 
 
@@ -170,7 +172,7 @@ def absolute_paths(value: Any, base: Path) -> tuple[Path, ...]:
     found = items(value, 'a list of absolute paths, such as ["/mnt/shared"]')
     for text in found:
         if not text.startswith("/") or "\0" in text:
-            raise BadConfig(f"{text!r} is no absolute path; write volumes from the root, like '/mnt/shared'")
+            raise BadConfig(f"{text!r} is not an absolute path; expected one like '/mnt/shared'")
     return tuple(dict.fromkeys(map(Path, found)))
 
 
@@ -179,15 +181,15 @@ def node_ids(value: Any, base: Path) -> tuple[str, ...]:
     found = items(value, "a list of node ids, as `laila status` shows them")
     for text in found:
         if not _NODE_ID.fullmatch(text.lower()):
-            raise BadConfig(f"{text!r} is no node id; write ids as `laila status` shows them")
+            raise BadConfig(f"{text!r} is not a valid node id; use the ids as `laila status` shows them")
     return tuple(text.lower() for text in found)
 
 
 def choice(allowed: tuple[str, ...]) -> Parser:
     def parse(value: Any, base: Path) -> str:
-        text = text_of(value, words(allowed)).lower()
+        text = text_of(value, alternatives(allowed)).lower()
         if text not in allowed:
-            raise BadConfig(f"{text!r} is not known; use {words(allowed)}")
+            raise BadConfig(f"{text!r} is not a valid choice; use {alternatives(allowed)}")
         return text
 
     return parse
@@ -201,28 +203,28 @@ def seconds(low: float, high: float) -> Parser:
                 number = float(value.strip())
             except ValueError:
                 raise BadConfig(
-                    f"{value!r} is no number of seconds; write one from {low:g} to {high:g}"
+                    f"{value!r} is not a number of seconds; expected one from {low:g} to {high:g}"
                 ) from None
         if isinstance(number, bool) or not isinstance(number, int | float):
-            raise BadConfig(f"it is {kind_of(value)}; write a number of seconds from {low:g} to {high:g}")
+            raise BadConfig(f"expected a number of seconds from {low:g} to {high:g}, not {kind_of(value)}")
         if not (math.isfinite(number) and low <= number <= high):
-            raise BadConfig(f"{number:g} seconds is out of range; write {low:g} to {high:g}")
+            raise BadConfig(f"{number:g} seconds is out of range; expected {low:g} to {high:g}")
         return float(number)
 
     return parse
 
 
 def items(value: Any, what: str, separator: str = ",") -> list[str]:
-    """Read a list of texts: a TOML list, or text with separators. Empty items are dropped."""
+    """Parse a TOML list of strings, or one string with separators. Empty items are dropped."""
     if isinstance(value, str):
         value = value.split(separator)
     if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
-        raise BadConfig(f"it must be {what}")
+        raise BadConfig(f"expected {what}")
     return [item.strip() for item in value if item.strip()]
 
 
 def named(value: Any, what: str, form: str, parse: Callable[[str, Any], T]) -> tuple[T, ...]:
-    """Read a table, or a list of texts `NAME=VALUE`, by `parse(name, value)`. `form` describes one such text."""
+    """Read a table, or a list of `NAME=VALUE` strings, with `parse(name, value)`. `form` describes one such string."""
     pairs = value.items() if isinstance(value, dict) else [_pair(text, form) for text in items(value, what)]
     found = []
     for key, part in pairs:
@@ -235,7 +237,7 @@ def _pair(text: str, form: str) -> tuple[str, str]:
     key, equals, part = text.partition("=")
     if not equals:
         shown = "part of it" if "@" in text else repr(text)  # the text may be the end of a password
-        raise BadConfig(f"{shown} is no {form}")
+        raise BadConfig(f"{shown} is not a valid {form}")
     return key.strip(), part.strip()
 
 
@@ -253,14 +255,14 @@ def size(text: str) -> int:
     """The number of bytes in `64MiB`, `10 KB` or `4096`. Raises BadConfig for other text."""
     found = _SIZE.fullmatch(text.strip())
     if not found:
-        raise BadConfig(f"{text!r} is no number or size; write one like 64MiB or 4096")
+        raise BadConfig(f"{text!r} is not a number or a size; expected one like 64MiB or 4096")
     return int(found[1]) * _UNITS[found[2]]
 
 
 def limits(value: Any, base: Path) -> Limits:
     """The library's default limits, with the given ones changed: numbers, or sizes as text."""
-    what = 'a table like [limits], or text like "max_links=100,max_body=64MiB"'
-    return Limits(**dict(named(value, what, "limit; write NAME=VALUE, like 'max_links=100'", _limit)))
+    what = 'a table like [limits], or a string like "max_links=100,max_body=64MiB"'
+    return Limits(**dict(named(value, what, "limit; expected NAME=VALUE, like 'max_links=100'", _limit)))
 
 
 def _limit(limit: str, amount: Any) -> tuple[str, Any]:
@@ -270,15 +272,15 @@ def _limit(limit: str, amount: Any) -> tuple[str, Any]:
         raise BadConfig(f"limit {limit!r}: {error}") from error
     except (TypeError, ValueError):
         raise BadConfig(
-            f"limit {limit!r} is {kind_of(amount)}; write a number or a size like 64MiB"
+            f"limit {limit!r} is {kind_of(amount)}; expected a number or a size like 64MiB"
         ) from None
     if isinstance(amount, bool) or not math.isfinite(number) or number < 0:
-        raise BadConfig(f"limit {limit!r} is {amount!r}; write a number above 0")
+        raise BadConfig(f"limit {limit!r} is {amount!r}; expected a positive number")
     defaults = dataclasses.asdict(Limits())
     if limit not in defaults:
-        raise BadConfig(f"no limit is called {limit!r}; {nearest(limit, defaults)}")
+        raise BadConfig(f"unknown limit {limit!r}; {nearest(limit, defaults)}")
     if isinstance(defaults[limit], int) and number != int(number):
-        raise BadConfig(f"limit {limit!r} is a whole number, not {number:g}; round it")
+        raise BadConfig(f"limit {limit!r} must be an integer, not {number:g}")
     return limit, type(defaults[limit])(number)
 
 
@@ -287,11 +289,11 @@ def nearest(wrong: str, known: Collection[str], otherwise: str = "") -> str:
     import difflib  # imported only after a mistake
 
     near = difflib.get_close_matches(wrong, known, n=1)
-    return f"did you mean {near[0]!r}?" if near else otherwise or f"known are {', '.join(known)}"
+    return f"did you mean {near[0]!r}?" if near else otherwise or f"expected one of {', '.join(known)}"
 
 
-def distinct(found: Iterable[Any], complaint: str) -> None:
-    """Raise BadConfig when one value is there twice; `complaint` has {} for it."""
+def distinct(found: Iterable[Any], message: str) -> None:
+    """Raise BadConfig if a value occurs twice. `message` has a {} placeholder for the value."""
     for value, count in Counter(found).items():
         if count > 1:
-            raise BadConfig(complaint.format(value))
+            raise BadConfig(message.format(value))

@@ -39,8 +39,8 @@ _PAGE_HEADERS = {
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
     "connect-src 'self'; img-src data:"
 }
-LEAST = 1 << 20
-"""Bytes. With less free space, storing an entry of a peer may fail."""
+MIN_FREE_SPACE = 1 << 20
+"""In bytes. With less free space than this, storing an entry may fail."""
 
 
 def pool_usage(name: str, pool: Pool, gauge: CachedGauge) -> dict[str, Any]:
@@ -57,7 +57,7 @@ def pool_usage(name: str, pool: Pool, gauge: CachedGauge) -> dict[str, Any]:
     return usage
 
 
-def complaints(pools: Mapping[str, Pool]) -> list[str]:
+def pool_problems(pools: Mapping[str, Pool]) -> list[str]:
     """One sentence per pool that cannot be used now. May wait for disks."""
     found = []
     for name, pool in pools.items():
@@ -68,28 +68,28 @@ def complaints(pools: Mapping[str, Pool]) -> list[str]:
     return found
 
 
-def lacking(directories: Iterable[Path]) -> list[str]:
+def disk_problems(directories: Iterable[Path]) -> list[str]:
     """One sentence for each file system that is full or read-only. Directories that cannot be checked are skipped;
     their errors are reported elsewhere.
     """
     found: dict[int, str] = {}
     for directory in directories:
         try:
-            device, room = directory.stat().st_dev, os.statvfs(directory)
+            device, usage = directory.stat().st_dev, os.statvfs(directory)
         except OSError:
             continue
-        free = room.f_bavail * room.f_frsize
-        if room.f_flag & os.ST_RDONLY:
+        free = usage.f_bavail * usage.f_frsize
+        if usage.f_flag & os.ST_RDONLY:
             found.setdefault(device, f"{directory} is mounted read-only: nothing can be stored there")
-        elif free < LEAST:
-            total = room.f_blocks * room.f_frsize
+        elif free < MIN_FREE_SPACE:
+            total = usage.f_blocks * usage.f_frsize
             found.setdefault(
                 device,
-                f"No space left on the disk of {directory}: {free >> 10} KiB of {total >> 20} MiB are free; make room "
-                "there, or a larger disk",
+                f"No space left on the disk of {directory}: {free >> 10} KiB of {total >> 20} MiB are free; free some "
+                "space, or use a larger disk",
             )
-        elif room.f_files and not room.f_favail:
-            found.setdefault(device, f"No space left on the disk of {directory}: it takes no more files")
+        elif usage.f_files and not usage.f_favail:
+            found.setdefault(device, f"No space left on the disk of {directory}: it has no free inodes")
     return list(found.values())
 
 
@@ -112,19 +112,19 @@ class NodeStatus:
     """Whether the node becomes ready only after every `dns:` name of its peers was found once."""
     directories: tuple[Path, ...] = ()
     """The directories where this node stores data."""
-    _told: tuple[str, ...] = ()
+    _logged_reasons: tuple[str, ...] = ()
 
     def reasons(self) -> list[str]:
         """The reasons why this node is not ready; empty when it is. May wait for the disks of its pools."""
         if self.policy is None or self.phase != "ready":
             return [f"the node is {self.phase}"]
-        found = [*complaints(self.policy.memory.pools), *lacking(self.directories)]
+        found = [*pool_problems(self.policy.memory.pools), *disk_problems(self.directories)]
         found += filter(None, (served.not_ready_reason() for served in self.replicas))
         if self.discovery is not None:
-            found += self.discovery.refusals()
-            found += self.discovery.lacking() if self.await_names else []
-        before, self._told = self._told, tuple(found)  # only changes are logged
-        if found and self._told != before:
+            found += self.discovery.authentication_errors()
+            found += self.discovery.unresolved_reasons() if self.await_names else []
+        before, self._logged_reasons = self._logged_reasons, tuple(found)  # only changes are logged
+        if found and self._logged_reasons != before:
             log.warning("not ready", extra={"reasons": found})
         elif before and not found:
             log.info("ready again")
@@ -182,17 +182,17 @@ _LINKS = tuple((state, direction) for state in ("up", "lost") for direction in (
 
 # metric -> (its field in each replica of the status document, help)
 _REPLICA = {
-    "names": ("names", "Names that the replica here has."),
-    "lag": ("lag", "Names of which the replica here lacks the newest version, by the last comparison."),
-    "owed": ("owed", "Hints kept here: names of which other replicas missed a version."),
-    "suspect": ("suspect", "Names that do not count here until they are repaired."),
-    "quarantined": ("quarantined", "Names with damaged bytes in quarantine here, and damaged logs there."),
-    "membership": ("number", "Number of the membership; rises with each change."),
-    "quorum": ("quorum", "1 if enough replicas count, 0 if not."),
-    "compared_timestamp_seconds": ("compared", "When replicas were compared last (epoch)."),
+    "names": ("names", "Names stored in the local replica."),
+    "lag": ("lag", "Names that were out of date in the local replica at the last comparison."),
+    "owed": ("owed", "Pending hints: names for which other replicas missed a version."),
+    "suspect": ("suspect", "Local names that are excluded from quorums until they are repaired."),
+    "quarantined": ("quarantined", "Damaged names and write-ahead logs in the local quarantine."),
+    "membership": ("number", "Membership number; increases with each change."),
+    "quorum": ("quorum", "1 if the store has a quorum, otherwise 0."),
+    "compared_timestamp_seconds": ("compared", "Unix time of the last comparison of the replicas."),
     "puts_total": ("puts", "Versions stored for peers."),
     "fetches_total": ("fetches", "Versions served to peers."),
-    "repairs_total": ("repairs", "Versions that this node brought to replicas that lacked them."),
+    "repairs_total": ("repairs", "Versions that this node copied to replicas that lacked them."),
     "quorum_failures_total": ("quorum_failures", "Times that too few replicas answered this node."),
 }
 
@@ -223,7 +223,9 @@ class Metrics:
         node, policy = self.state.document(), self.state.policy
         build = {"version": node["version"], "python": platform.python_version()}
         yield InfoMetricFamily("laila_build", "Versions of laila and Python.", value=build)
-        yield _metric("start_time_seconds", "When this node started (epoch).", (), {(): node["started"]})
+        yield _metric(
+            "start_time_seconds", "Unix time at which this node started.", (), {(): node["started"]}
+        )
         text = "1 if the node listens, its pools are usable and its replicas count."
         yield _metric("ready", text, (), {(): node["ready"]})
         if policy is not None:
@@ -249,12 +251,14 @@ def _links(links: list[dict[str, Any]], stats: Stats) -> Iterator[Metric]:
     counts = dict.fromkeys(_LINKS, 0) | Counter((link["state"], link["direction"]) for link in links)
     yield _metric("links", "Links to peers.", ("state", "direction"), counts)
     changes = {("opened",): stats.links_opened, ("lost",): stats.links_lost}
-    yield _metric("link_changes_total", "Links that came up or went away.", ("change",), changes)
+    yield _metric("link_changes_total", "Links that were opened or lost.", ("change",), changes)
     moved = {
         ("in",): stats.bytes_in + sum(link["bytes_in"] for link in links),
         ("out",): stats.bytes_out + sum(link["bytes_out"] for link in links),
     }
-    yield _metric("bytes_total", "Bytes over all links, ended ones too.", ("direction",), moved)
+    yield _metric(
+        "bytes_total", "Bytes transferred over all links, including closed ones.", ("direction",), moved
+    )
     refused = {(reason,): count for reason, count in dict(stats.refused).items()}
     yield _metric("refused_handshakes_total", "Handshakes refused, by reason.", ("reason",), refused)
 
@@ -288,7 +292,7 @@ def _replicas(views: list[dict[str, Any]]) -> Iterator[Metric]:
         "replica_members", "Replicas of the store, as this node sees them.", ("store", "state"), members
     )
     moved = {(view["store"], way): view[f"bytes_{way}"] for view in views for way in ("in", "out")}
-    text = "Bytes of versions taken and served."
+    text = "Bytes of versions received and served."
     yield _metric("replica_bytes_total", text, ("store", "direction"), moved)
 
 

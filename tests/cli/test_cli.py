@@ -161,18 +161,18 @@ def test_wrong_use_is_exit_code_2(shell: Shell, nodes: Nodes) -> None:
     """Wrong usage is one sentence that says what to do, and exit code 2."""
     weak = str(nodes.file("weak", "password"))
     for sentence, *arguments in (
-        ("the value is no JSON", "memorize", "hello"),
-        ("give the value either as an argument or with --file", "memorize"),
+        ("the value is not valid JSON", "memorize", "hello"),
+        ("pass the value either as an argument or with --file", "memorize"),
         ("/no/file cannot be read: No such file", "memorize", "--file", "/no/file"),
-        ("say which entry", "remember"),
-        ("say which entry", "forget", "x", "--nickname", "y"),
+        ("specify the entry", "remember"),
+        ("specify the entry", "forget", "x", "--nickname", "y"),
         ("node (--node): 'n1' has no port; write it like 'node1:7400'", "ls", "--node", "n1"),
         ("status (--status): 'n1' has no port", "status", "--status", "n1"),
         ("--timeout -1 is out of range", "ls", "--timeout=-1"),
         ("secret_file (--secret-file): /no/file cannot be read", "ls", "--secret-file", "/no/file"),
         ("too weak", "ls", "--secret-file", weak),
-        ("'--pol' is not understood; see `laila ls --help`", "ls", "--pol"),
-        ("no command is called 'remembr'; did you mean 'remember'?", "remembr"),
+        ("unrecognized argument '--pol'; see `laila ls --help`", "ls", "--pol"),
+        ("unknown command 'remembr'; did you mean 'remember'?", "remembr"),
         ("the following arguments are required: ACTION", "secret"),
     ):
         assert sentence in shell.fails(2, *arguments)

@@ -107,7 +107,7 @@ def test_agents_for_machines(shop: Shop) -> None:
     shop.second.heartbeat()
     active = json.loads(shop.run("agents", "--json", "--active", "--capability", "crop"))
     assert [one["agent_id"] for one in active["agents"]] == ["worker-1"]
-    assert shop.run("agents", "--capability", "fly") == "no agent\n"
+    assert shop.run("agents", "--capability", "fly") == "no agents\n"
 
 
 def test_results_for_people(shop: Shop) -> None:
@@ -151,7 +151,7 @@ def test_what_does_not_work(shop: Shop, tmp_path: Path) -> None:
     assert "'task-9' has no result" in shop.run("results", "task-9", code=1)
     assert "waited 0.3 s" in shop.run("results", "task-9", "--wait", "0.3", code=1)
     assert "cannot name a task" in shop.run("results", "../task", code=1)
-    assert "--all and --wait are about one task" in shop.run("results", "--all", code=2)
+    assert "--all and --wait apply to one task" in shop.run("results", "--all", code=2)
     assert "out of range" in shop.run("results", "task-1", "--wait", "-1", code=2)
     assert "64 hex digits" in shop.run("agents", "--trust", "xyz", code=2)
     done = laila(

@@ -119,7 +119,7 @@ def test_what_is_no_artifact_is_bad(
 
 def test_asked_wrongly(path: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["artifact", "verify", str(tmp_path / "absent")]) == 1
-    assert "there is no file" in capsys.readouterr().err
+    assert "does not exist" in capsys.readouterr().err
     assert main(["artifact", "verify", str(path), "--trust", "xyz"]) == 2
     assert main(["artifact"]) == 2
     assert main(["artifact", "verify"]) == 2

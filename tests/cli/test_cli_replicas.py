@@ -178,14 +178,14 @@ def test_verify_all_shows_those_that_differ(trio: Trio) -> None:
     assert trio.run("verify") == "all replicas that answer agree on 2 names, by digests\n"
     found = trio.json("verify")
     assert (found["ok"], found["names"], found["exchanges"]) == (True, 2, 1)
-    assert "NAME…, or --all" in trio.fails("verify", "plan", "--all", code=2)
+    assert "either names or --all" in trio.fails("verify", "plan", "--all", code=2)
 
 
 def test_accept_what_a_majority_lost(trio: Trio) -> None:
     for place in (0, 1):
         trio.file("plan", place).write_bytes(b"damaged")
     assert "needed" in trio.fails("history", "plan", code=2)
-    assert trio.run("accept", "plan") == "version 2 of plan counts again\n"
+    assert trio.run("accept", "plan") == "version 2 of plan is current again\n"
     assert trio.run("verify", "plan")
     assert trio.json("accept", "plan") == {"name": "plan", "version": 2}
     assert trio.json("accept", "never", code=1) == {"name": "never", "version": None}
@@ -272,14 +272,14 @@ def test_members(trio: Trio) -> None:
 
 def test_members_asked_wrongly(trio: Trio) -> None:
     for words in (["add"], ["add", "/a", "/b"], ["replace", "/a"], ["drop", "/a"], ["resume", "/a"]):
-        assert "is no change; write add WHERE" in trio.fails("members", *words, code=2)
+        assert "is not a valid change; expected add WHERE" in trio.fails("members", *words, code=2)
     assert str(trio.folder / "nobody") in trio.fails("members", "remove", str(trio.folder / "nobody"), code=2)
 
 
 def test_what_cannot_be_a_replica(trio: Trio) -> None:
     """Said in one sentence, with exit code 2."""
-    assert "no replica is named" in trio.fails("status", code=2, at=[])
-    assert "which a command does not have" in trio.fails("status", code=2, at=["pool:cold"])
+    assert "no replicas were specified" in trio.fails("status", code=2, at=[])
+    assert "which a command cannot open" in trio.fails("status", code=2, at=["pool:cold"])
     assert "s3://" in trio.fails("status", code=2, at=["s3://bucket"])
     assert "HOST:PORT" in trio.fails("status", code=2, at=["laila://node2/store"])
     assert "--rate" in trio.fails("repair", "--rate", "fast", code=2)

@@ -140,9 +140,9 @@ def test_a_name_that_nobody_knows_yet(deployment: Deployment) -> None:
     """As when the cluster's DNS is not ready, or the Service is missing: the nodes wait, and go on by themselves."""
     deployment.apply(only=lambda thing: thing["kind"] != "Service")
     for name in THREE:
-        deployment.until(lambda name=name: "cannot be looked up" in deployment.log(name), "a word", 120)  # type: ignore[misc]
+        deployment.until(lambda name=name: "cannot be resolved" in deployment.log(name), "a word", 120)  # type: ignore[misc]
     said = deployment.exec("laila-0", "python3", "-c", ASK).stdout.decode()
-    assert "laila-peers cannot be looked up" in said, said
+    assert "laila-peers cannot be resolved" in said, said
     assert not any(deployment.ready(name) for name in THREE)
     deployment.apply()
     deployment.wait_rolled_out()

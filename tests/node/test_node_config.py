@@ -11,7 +11,7 @@ import pytest
 
 from laila.common.limits import Limits
 from laila.errors import BadConfig
-from laila.node.config import KEYS, NodeConfig, load, strangers
+from laila.node.config import KEYS, NodeConfig, load, misspelled_variables
 from laila.node.pools import PoolConfig
 from laila.node.settings import ListenAddress, PeerSource
 
@@ -121,34 +121,37 @@ def test_flag_wins_over_environment_over_file_over_default(tmp_path: Path) -> No
 
 
 WRONG_FILES = [
-    ('nam = "x"', r"nam \(.*node.toml:1\): this key is not known; did you mean 'name'\?"),
-    ("\n\nzzz = 1", r"zzz \(.*node.toml:3\): this key is not known; known are name, listen, "),
-    ("listen = 7400", r"listen \(.*:1\): it is a number where an address like '0.0.0.0:7400' belongs"),
-    ('name = "a b"', r"name \(.*:1\): 'a b' is no node name"),
+    ('nam = "x"', r"nam \(.*node.toml:1\): unknown setting; did you mean 'name'\?"),
+    ("\n\nzzz = 1", r"zzz \(.*node.toml:3\): unknown setting; expected one of name, listen, "),
+    ("listen = 7400", r"listen \(.*:1\): expected an address like '0.0.0.0:7400', not a number"),
+    ('name = "a b"', r"name \(.*:1\): 'a b' is not a valid node name"),
     ('peers = "n2"', r"peers \(.*:1\): 'n2' has no port; write it like 'node2:7400'"),
     ('peers = ["dns:n2"]', r"peers \(.*:1\): 'n2' has no port; write it like 'dns:nodes:7400'"),
-    ('volumes = "data"', r"volumes \(.*:1\): 'data' is no absolute path; write volumes from the root"),
-    ("peers = [1]", r"peers \(.*:1\): it must be a list of addresses"),
-    ("grace = true", r"grace \(.*:1\): it is a boolean; write a number of seconds"),
+    ('volumes = "data"', r"volumes \(.*:1\): 'data' is not an absolute path; expected one like"),
+    ("peers = [1]", r"peers \(.*:1\): expected a list of addresses"),
+    ("grace = true", r"grace \(.*:1\): expected a number of seconds .*, not a boolean"),
     ("grace = nan", r"grace \(.*:1\): nan seconds is out of range"),
-    ('log_level = "loud"', r"log_level \(.*:1\): 'loud' is not known; use debug, info, warning or error"),
+    (
+        'log_level = "loud"',
+        r"log_level \(.*:1\): 'loud' is not a valid choice; use debug, info, warning or error",
+    ),
     ("[pools]\nkept = 3", r"pools \(.*:2\): pool 'kept' is a number"),
     ('[pools.kept]\nkind = "sqlite"', r"pools \(.*:2\): pool 'kept' of kind 'sqlite' needs a path"),
     ('[pools.a]\nkind = "tape"', r"pools \(.*:2\): .*unknown kind 'tape'; use one of memory, "),
     ('[pools.a]\nkind = "memory"\npth = "x"', r"pools \(.*:3\): .*unknown key 'pth'"),
     (
         '[pools.a]\nkind = "memory"\nmax_bytes = "5 apples"',
-        r"pools \(.*:3\): .*'5 apples' is no number or size",
+        r"pools \(.*:3\): .*'5 apples' is not a number or a size",
     ),
     ('[pools.a]\nkind = "memory"\npath = "x"', r"pools \(.*:2\): .*takes no path"),
     (
         '[pools.a]\nkind="sqlite"\npath="x"\n[pools.b]\nkind="sqlite"\npath="x"',
         r"two pools use the path .*x; give each its own",
     ),
-    ("[limits]\nmax_link = 3", r"limits \(.*:2\): no limit is called 'max_link'; did you mean 'max_links'\?"),
-    ("[limits]\nmax_links = 1.5", r"limits \(.*:2\): limit 'max_links' is a whole number, not 1.5"),
-    ("[limits]\nmax_links = -1", r"limits \(.*:2\): limit 'max_links' is -1; write a number above 0"),
-    ('[limits]\nmax_links = "many"', r"limits \(.*:2\): limit 'max_links': 'many' is no number"),
+    ("[limits]\nmax_link = 3", r"limits \(.*:2\): unknown limit 'max_link'; did you mean 'max_links'\?"),
+    ("[limits]\nmax_links = 1.5", r"limits \(.*:2\): limit 'max_links' must be an integer, not 1.5"),
+    ("[limits]\nmax_links = -1", r"limits \(.*:2\): limit 'max_links' is -1; expected a positive number"),
+    ('[limits]\nmax_links = "many"', r"limits \(.*:2\): limit 'max_links': 'many' is not a number"),
     ("[limits]\nping_interval = 60", r"limits \(.*:1\): limit dead_after .* must be above ping_interval"),
     ("name = \n", r"node.toml:1: not valid TOML at column 8: invalid value; correct that line"),
     ('name = "a"\nname = "b"', r"node.toml: not valid TOML at its end: cannot overwrite a value; correct"),
@@ -170,14 +173,18 @@ WRONG_TEXTS: list[tuple[dict[str, Any], dict[str, str], str]] = [
     ({"listen": "::1:5"}, {}, r"listen \(--listen\): '::1:5' is ambiguous; .*brackets"),
     ({"listen": "a:99999"}, {}, r"listen \(--listen\): port 99999 is outside 0..65535"),
     ({"advertise": "a:0"}, {}, r"advertise \(--advertise\): port 0 in 'a:0' cannot be dialed"),
-    ({"grace": "soon"}, {}, r"grace \(--grace\): 'soon' is no number of seconds"),
-    ({}, {"LAILA_POOLS": "kept"}, r"pools \(LAILA_POOLS\): 'kept' is no pool; write NAME=KIND"),
-    ({}, {"LAILA_POOLS": "a=memory,a=memory"}, r"pools \(LAILA_POOLS\): the pool 'a' is named twice"),
-    ({}, {"LAILA_LIMITS": "max_links=no"}, r"limits \(LAILA_LIMITS\): limit 'max_links': 'no' is no number"),
+    ({"grace": "soon"}, {}, r"grace \(--grace\): 'soon' is not a number of seconds"),
+    ({}, {"LAILA_POOLS": "kept"}, r"pools \(LAILA_POOLS\): 'kept' is not a valid pool; expected NAME=KIND"),
+    ({}, {"LAILA_POOLS": "a=memory,a=memory"}, r"pools \(LAILA_POOLS\): the pool 'a' is defined twice"),
+    (
+        {},
+        {"LAILA_LIMITS": "max_links=no"},
+        r"limits \(LAILA_LIMITS\): limit 'max_links': 'no' is not a number",
+    ),
     (
         {},
         {"LAILA_VOLUMES": "data"},
-        r"volumes \(LAILA_VOLUMES\): 'data' is no absolute path; write volumes from",
+        r"volumes \(LAILA_VOLUMES\): 'data' is not an absolute path; expected one like",
     ),
     ({}, {"LAILA_SECRET_FILE": ""}, r"secret_file is not set; run `laila secret new"),
     ({}, {"LAILA_CONFIG": "/no/such.toml"}, r"config file /no/such.toml cannot be read: No such file"),
@@ -196,8 +203,8 @@ def test_wrong_text_names_key_and_source(
 def test_misspelt_variable_is_noticed() -> None:
     """A variable that nearly is a setting gets a hint; what an orchestrator injects does not."""
     environ = {"LAILA_SECRETFILE": "x", "LAILA_PORT_7400_TCP": "x", "LAILA_LAB_SEED": "1", "LAILA_NAME": "a"}
-    assert strangers(environ) == [
-        "LAILA_SECRETFILE is set but is no setting; did you mean LAILA_SECRET_FILE?"
+    assert misspelled_variables(environ) == [
+        "LAILA_SECRETFILE is set, but is not a known setting; did you mean LAILA_SECRET_FILE?"
     ]
 
 

@@ -105,7 +105,7 @@ WRONG: dict[str, tuple[Make, str]] = {
     ),
     "unknown flag": (
         lambda n: ["--lissten", "a:1"],
-        "'--lissten' is not understood; see `laila node --help`",
+        "unrecognized argument '--lissten'; see `laila node --help`",
     ),
     "config file missing": (
         lambda n: ["--config", "/no/node.toml"],
@@ -113,7 +113,7 @@ WRONG: dict[str, tuple[Make, str]] = {
     ),
     "config file wrong": (
         lambda n: ["--config", str(n.file("node.toml", "[node]\nname = 'x'"))],
-        "node.toml:1): this key is not known; ",
+        "node.toml:1): unknown setting; ",
     ),
 }
 
@@ -278,12 +278,10 @@ def test_name_that_does_not_resolve_yet_is_no_reason_to_stop(nodes: Nodes) -> No
 def test_a_node_that_awaits_names_is_not_ready_before_they_were_found(nodes: Nodes) -> None:
     """It says so in one line of its log, and on /readyz."""
     waits = nodes.node("n1", "--await-names", "yes", "--peers", "dns:no-such-host.invalid:7400").start()
-    wait_until(
-        lambda: "no-such-host.invalid cannot be looked up" in waits.log_text(), "a word about the name"
-    )
+    wait_until(lambda: "no-such-host.invalid cannot be resolved" in waits.log_text(), "a word about the name")
     wait_until(lambda: waits.get("/readyz").status == 503, "not ready")
     (reason,) = waits.get("/readyz").json()["reasons"]
-    assert reason.startswith("no-such-host.invalid cannot be looked up: ")
+    assert reason.startswith("no-such-host.invalid cannot be resolved: ")
     assert waits.get("/healthz").status == 200
     told = [one for one in waits.events() if "no-such-host.invalid" in one.get("reason", "")]
     assert len(told) == 1

@@ -53,7 +53,7 @@ def test_static_peer_is_dialed_by_name_and_kept() -> None:
     """A static peer is the dialer's business from the start, whether its name resolves or not."""
     world = World("n2:7400")
     world.discovery.start()
-    world.discovery.turn()
+    world.discovery.resolve_all()
     assert world.open() == ["n2:7400"]
     world.discovery.close()
     assert world.open() == []
@@ -63,11 +63,11 @@ def test_name_is_dialed_at_every_address_that_it_has_now() -> None:
     """New addresses are dialed, vanished ones dropped, known ones left alone."""
     world = World("dns:nodes:7400")
     world.names["nodes"] = ["10.0.0.1", "fd00::1"]
-    world.discovery.turn()
-    world.discovery.turn()
+    world.discovery.resolve_all()
+    world.discovery.resolve_all()
     assert world.open() == ["10.0.0.1:7400", "fd00::1:7400"]
     world.names["nodes"] = ["fd00::1", "10.0.0.2"]
-    world.discovery.turn()
+    world.discovery.resolve_all()
     assert world.open() == ["fd00::1:7400", "10.0.0.2:7400"]
     assert len(world.dialers) == 3
 
@@ -76,13 +76,13 @@ def test_vanished_address_is_kept_while_its_link_is_up() -> None:
     """A name that forgets a node does not cut a healthy link; when the link is lost, the address goes."""
     world = World("dns:nodes:7400")
     world.names["nodes"] = ["10.0.0.1"]
-    world.discovery.turn()
+    world.discovery.resolve_all()
     world.dialers[0].state = DialerState.UP
     world.names["nodes"] = []
-    world.discovery.turn()
+    world.discovery.resolve_all()
     assert world.open() == ["10.0.0.1:7400"]
     world.dialers[0].state = DialerState.WAITING
-    world.discovery.turn()
+    world.discovery.resolve_all()
     assert world.open() == []
 
 
@@ -91,10 +91,10 @@ def test_own_address_is_not_listed_but_keeps_its_dialer(peer: str) -> None:
     """All nodes may have the same list of peers, and a load balancer may lead to another node the next time."""
     world = World(peer)
     world.names["nodes"] = ["10.0.0.1"]
-    world.discovery.turn()
+    world.discovery.resolve_all()
     world.discovery.start()
     world.dialers[0].state = DialerState.SELF
-    world.discovery.turn()
+    world.discovery.resolve_all()
     assert (world.open(), world.discovery.view()) == (["10.0.0.1:7400"], [])
     world.dialers[0].state = DialerState.UP
     assert [one["state"] for one in world.discovery.view()] == ["up"]
@@ -104,20 +104,20 @@ def test_own_address_is_not_listed_but_keeps_its_dialer(peer: str) -> None:
 def test_failing_lookup_changes_nothing_and_is_shown() -> None:
     """A name service that is down costs no link; a name without an answer yet shows up with the reason."""
     world = World("dns:nodes:7400")
-    world.discovery.turn()
+    world.discovery.resolve_all()
     assert world.discovery.view() == [
         {
             "peer": "dns:nodes:7400",
             "address": None,
             "state": "unresolved",
-            "last_error": "nodes cannot be looked up: no such name",
+            "last_error": "nodes cannot be resolved: no such name",
         }
     ]
     world.names["nodes"] = ["10.0.0.1"]
-    world.discovery.turn()
+    world.discovery.resolve_all()
     world.dialers[0].last_error = Unreachable("nobody there")
     world.names["nodes"] = OSError("server failure")
-    world.discovery.turn()
+    world.discovery.resolve_all()
     assert world.open() == ["10.0.0.1:7400"]
     assert world.discovery.view() == [
         {
@@ -132,10 +132,10 @@ def test_failing_lookup_changes_nothing_and_is_shown() -> None:
 def test_a_name_that_stops_resolving_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     world = World("dns:nodes:7400")
     world.names["nodes"] = ["10.0.0.1"]
-    world.discovery.turn()
+    world.discovery.resolve_all()
     del world.names["nodes"]
     for _ in range(3):
-        world.discovery.turn()
+        world.discovery.resolve_all()
     assert caplog.messages.count("name does not resolve") == 1
 
 
@@ -154,12 +154,12 @@ def test_who_is_refused_by_all_says_so_and_who_has_a_peer_does_not() -> None:
     world = World("n1:7400", "n2:7400")
     world.discovery.start()
     first, second = world.dialers
-    assert world.discovery.refusals() == [], "nobody has answered yet"
+    assert world.discovery.authentication_errors() == [], "nobody has answered yet"
     first.last_error = Unreachable("n1:7400 cannot be reached")
-    assert world.discovery.refusals() == []
+    assert world.discovery.authentication_errors() == []
     second.last_error = AuthenticationFailed("n2:7400 does not share this secret")
-    assert world.discovery.refusals() == ["no peer: n2:7400 does not share this secret"]
+    assert world.discovery.authentication_errors() == ["no peer: n2:7400 does not share this secret"]
     first.state = DialerState.UP
-    assert world.discovery.refusals() == [], "one that differs is not this node's fault"
+    assert world.discovery.authentication_errors() == [], "one that differs is not this node's fault"
     world.discovery.close()
-    assert world.discovery.refusals() == []
+    assert world.discovery.authentication_errors() == []

@@ -12,7 +12,7 @@ import pytest
 
 from laila import ReplicatedStore
 from laila.maif import create_maif, load_maif
-from laila.node.status import lacking
+from laila.node.status import disk_problems
 from tests.support import running_nodes as running
 from tests.support.running_nodes import Nodes
 from tests.support.waiting import wait_until
@@ -43,15 +43,15 @@ def fill(place: Path) -> Path:
 def test_room_and_no_room(small: Path, tmp_path: Path) -> None:
     (small / "state").mkdir()
     both = (small / "state", small)
-    assert lacking(both) == []
+    assert disk_problems(both) == []
     file = fill(small)
-    (found,) = lacking(both)
+    (found,) = disk_problems(both)
     assert found.startswith(f"No space left on the disk of {small}/state: 0 KiB of 4 MiB are free")
     file.unlink()
-    assert lacking(both) == []
+    assert disk_problems(both) == []
     subprocess.run(["mount", "-o", "remount,ro", small], check=True, timeout=60)
-    assert lacking(both) == [f"{small}/state is mounted read-only: nothing can be stored there"]
-    assert lacking([tmp_path / "not there"]) == []
+    assert disk_problems(both) == [f"{small}/state is mounted read-only: nothing can be stored there"]
+    assert disk_problems([tmp_path / "not there"]) == []
 
 
 def test_a_node_without_room_is_not_ready_and_says_so_once(nodes: Nodes, small: Path) -> None:
@@ -75,7 +75,8 @@ def test_a_node_that_stops_with_versions_only_in_its_log_says_so_and_fails(
     nodes: Nodes, small: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     always_busy = (
-        "from laila.stores.replicated import logged_replica as it; it.BUSY = 0; it.QUIET = it.DELAY = 600\n"
+        "from laila.stores.replicated.storage import logged_replica as it\n"
+        "it.BUSY = 0; it.QUIET = it.DELAY = 600\n"
         "from laila.cli.main import program; program()"
     )
     monkeypatch.setattr(running, "LAILA", (sys.executable, "-c", always_busy))

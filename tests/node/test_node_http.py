@@ -194,7 +194,7 @@ def test_page_whose_disk_hangs_answers_503(server: HttpServer, slow: Slow) -> No
     for _ in range(3):
         status, body = ask(server, "/slow")
         assert status == 503
-        assert b"/slow has not been answered in 0.5 s" in body
+        assert b"/slow timed out after 0.5 s" in body
     assert slow.calls == 1
 
 

@@ -74,8 +74,8 @@ def test_thousand_refusals_are_one_line(stream: io.StringIO) -> None:
     for number in range(1000):
         events.emit("refused", address=f"10.0.0.1:{number}", reason="crowded", error="too many")
     events.emit("refused", address="10.0.0.1:1", reason="SelfPeer", error="me")
-    watch.turn()
-    watch.turn()
+    watch.flush()
+    watch.flush()
     (line,) = lines(stream)
     assert (line["event"], line["reason"], line["count"], line["address"]) == (
         "refused",
@@ -92,11 +92,11 @@ def test_dialer_that_fails_again_for_the_same_reason_is_silent(stream: io.String
     for reason in ("refused", "refused", "no route", "no route", "refused"):
         events.emit("dial_failed", address="n2:7400", kind="Unreachable", error=reason)
     events.emit("dial_failed", address="n1:7400", kind="SelfPeer", error="this is me")
-    watch.turn()
+    watch.flush()
     told = [(line["event"], line.get("error")) for line in lines(stream)]
     assert told == [
         ("cannot link yet", "refused"),
         ("cannot link yet", "no route"),
         ("cannot link yet", "refused"),
-        ("that peer is this node", None),
+        ("peer address is this node", None),
     ]

@@ -33,7 +33,7 @@ def test_page_shows_the_node_and_follows_it(nodes: Nodes, browser: Browser, tmp_
     assert browser.text("h1") == "n1"
     assert browser.run("return document.title") == "n1 · laila"
     assert node.address in browser.text("#facts")
-    assert browser.text("#links") == "No peer yet."
+    assert browser.text("#links") == "No peers yet."
     assert other.address in browser.text("#dialers")
     good = colour(browser, "#dot")
 

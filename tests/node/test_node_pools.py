@@ -15,7 +15,7 @@ from laila import constant
 from laila.errors import BadConfig
 from laila.macros.defaults import DefaultPolicy
 from laila.node.config import load
-from laila.node.pools import PoolConfig, open_pool, room
+from laila.node.pools import PoolConfig, default_max_bytes, open_pool
 from laila.selfcheck.steps.links import array_size
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.selfcheck.topologies import replicated
@@ -55,12 +55,12 @@ def test_the_largest_value_of_the_lab_fits_into_its_nodes(monkeypatch: pytest.Mo
     shape = replicated()
     monkeypatch.setattr("laila.node.pools.memory", lambda: shape.resources.memory_mib << 20)
     configs = pools("scratch=memory,durable=sqlite:/srv/durable")
-    assert array_size(shape, LailaThresholds()) < room(configs) * 3 // 4
+    assert array_size(shape, LailaThresholds()) < default_max_bytes(configs) * 3 // 4
 
 
 def test_a_node_without_a_memory_pool_starts() -> None:
     """Its default pool is on a disk."""
-    assert room(pools("alpha=filesystem:/srv/alpha")) > 0
+    assert default_max_bytes(pools("alpha=filesystem:/srv/alpha")) > 0
 
 
 def test_an_address_or_the_file_with_it_as_tables(tmp_path: Path) -> None:
@@ -84,9 +84,9 @@ def test_an_address_or_the_file_with_it_as_tables(tmp_path: Path) -> None:
         (f"a=postgres:postgresql://u:{PASSWORD}@h/d", "holds a password"),
         (f"a=postgres:postgresql://h/d?user=u&password={PASSWORD}", "holds a password"),
         (f"a=s3://KEY:{PASSWORD}@bucket", "holds a password"),
-        (f"a=redis://:x,{PASSWORD}@h/0", "part of it is no pool|holds a password"),
+        (f"a=redis://:x,{PASSWORD}@h/0", "part of it is not a valid pool|holds a password"),
         (f"a=redis://:{PASSWORD}@[h/0", "holds a password"),
-        ("a=memory:redis://h/0", "is memory and has no address; drop url and url_file"),
+        ("a=memory:redis://h/0", "is memory and takes no address; remove url and url_file"),
     ],
 )  # fmt: skip
 def test_what_cannot_be_used_is_one_sentence_without_the_password(text: str, sentence: str) -> None:
@@ -107,12 +107,12 @@ def test_a_list_of_hosts_with_an_ipv6_address_is_no_password(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("keys", "sentence"),
     [
-        ('kind = "redis"\npath = "x"', "is in a server and takes no path; give url_file"),
+        ('kind = "redis"\npath = "x"', "is on a server and takes no path; set url_file"),
         ('kind = "redis"\nurl = "redis://h"\nurl_file = "x"', "either url.* or url_file"),
-        ('kind = "redis"\nurl = "h:6379"', "is no address; write one like redis://"),
-        ('kind = "sqlite"\nurl = "redis://h"', "is sqlite and has no address"),
+        ('kind = "redis"\nurl = "h:6379"', "has an invalid url; expected one like redis://"),
+        ('kind = "sqlite"\nurl = "redis://h"', "is sqlite and takes no address"),
         ('kind = "s3"\nurl = "s3://b"\nmax_bytes = 3', "only memory pools have max_entries"),
-        ('kind = "s3"\nurl = 3', "it is a number where the address of a pool belongs"),
+        ('kind = "s3"\nurl = 3', "expected the address of a pool, not a number"),
     ],
 )
 def test_wrong_tables(tmp_path: Path, keys: str, sentence: str) -> None:

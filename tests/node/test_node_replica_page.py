@@ -204,7 +204,7 @@ def test_a_node_maintains_its_replica_under_the_id_that_it_has_now(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
     """Under another id it would never scrub the replica."""
-    monkeypatch.setattr("laila.node.replicas.COMPARED", 0.05)
+    monkeypatch.setattr("laila.node.replicas.COMPARE_INTERVAL", 0.05)
     identity, (own, *others) = Identity.ephemeral(), [tmp_path / name for name in "abc"]
     ids: list[str] = []
 

@@ -51,15 +51,18 @@ def test_the_setting_is_read_from_everywhere(tmp_path: Path) -> None:
 
 
 WRONG = [
-    ('replicas = ["store"]', r"replicas \(.*node.toml:1\): 'store' is no replica; write NAME=PATH"),
-    ("replicas = 3", r"replicas \(.*:1\): it must be a table like \[replicas\]"),
-    ('replicas = ["store="]', r"replicas \(.*:1\): replica 'store' has no place; write store=PATH"),
-    ('replicas = ["a b=/x"]', r"replicas \(.*:1\): 'a b' is no name of a replica; use up to 63 letters"),
-    ('replicas = ["a=/x", "a=/y"]', r"replicas \(.*:1\): the replica 'a' is named twice"),
+    (
+        'replicas = ["store"]',
+        r"replicas \(.*node.toml:1\): 'store' is not a valid replica; expected NAME=PATH",
+    ),
+    ("replicas = 3", r"replicas \(.*:1\): expected a table like \[replicas\]"),
+    ('replicas = ["store="]', r"replicas \(.*:1\): replica 'store' has no location; use store=PATH"),
+    ('replicas = ["a b=/x"]', r"replicas \(.*:1\): 'a b' is not a valid replica name; use up to 63 letters"),
+    ('replicas = ["a=/x", "a=/y"]', r"replicas \(.*:1\): the replica 'a' is defined twice"),
     ('replicas = ["a=/x", "b=/x"]', r"replicas \(.*:1\): two replicas use the path /x; give each its own"),
     ("[replicas]\nstore = 3", r"replicas \(.*:2\): replica 'store' is a number; write a path or pool:NICK"),
-    ('[replicas]\n"a/b" = "/x"', r"replicas \(.*\): 'a/b' is no name of a replica"),
-    ('replicas = ["a=pool:x"]', r"replicas \(.*:1\): .* pool 'x', which `pools` does not name .*names none"),
+    ('[replicas]\n"a/b" = "/x"', r"replicas \(.*\): 'a/b' is not a valid replica name"),
+    ('replicas = ["a=pool:x"]', r"replicas \(.*:1\): .* pool 'x', which is not in `pools` .*defined: none"),
     (
         'replicas = ["a=pool:quick"]\n' + POOLS,
         r"replicas \(.*:1\): .* pool 'quick', which is lost when the node stops.* use a durable pool",
@@ -204,7 +207,7 @@ def test_a_node_cares_for_its_replica_also_where_its_group_may_write_its_state(
             store.save("report", artifact)
             wait_until(lambda: any((node.state / "care").glob("replicas-*")), "its keeper to begin")
     assert node.stop() == 0
-    assert "cannot care for it" not in node.log.read_text()
+    assert "replica maintenance failed" not in node.log.read_text()
 
 
 def test_a_node_does_not_start_on_the_directory_of_a_newer_build(nodes: Nodes, tmp_path: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from laila.common.clock import CachedGauge
 from laila.entries import constant
-from laila.node.status import complaints, pool_usage
+from laila.node.status import pool_problems, pool_usage
 from laila.pools import MemoryPool
 from tests.support.clock import ManualClock
 
@@ -60,10 +60,10 @@ def test_closed_pool_is_unusable_even_while_its_count_is_known() -> None:
     clock = ManualClock()
     pool, good, gauge = Counted(clock, 2.0), MemoryPool(), CachedGauge(clock)
     pools = {"p": pool, "good": good}
-    assert complaints(pools) == []
+    assert pool_problems(pools) == []
     for _ in range(2):
         pool_usage("p", pool, gauge)
     pool.close()
-    assert complaints(pools) == [f"pool p: {pool!r} was closed"]
+    assert pool_problems(pools) == [f"pool p: {pool!r} was closed"]
     errors = [pool_usage(name, one, gauge)["error"] for name, one in pools.items()]
     assert errors == [f"{pool!r} was closed", None]

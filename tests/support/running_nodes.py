@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from laila.cli.status import HttpAnswer, get
+from laila.cli.status import HttpResponse, get
 from laila.common.secret import new_secret
 from laila.errors import LailaError
 from laila.node.settings import ListenAddress
@@ -79,7 +79,7 @@ class Running:
         except LailaError:
             return False
 
-    def get(self, path: str, timeout: float = 60.0) -> HttpAnswer:
+    def get(self, path: str, timeout: float = 60.0) -> HttpResponse:
         return get(ListenAddress("127.0.0.1", self.status_port), path, timeout=timeout)
 
     def status(self) -> dict[str, Any]:

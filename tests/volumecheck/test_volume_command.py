@@ -77,7 +77,7 @@ def test_nodes_elsewhere_only(tmp_path: Path) -> None:
 WRONG = [
     (
         ("check", "/not/here"),
-        "/not/here is no directory here; with --not-here only the nodes of --with take part",
+        "/not/here is not a directory on this machine; to use only the nodes of --with",
     ),
     (("check", "rel", "--not-here"), "rel is no absolute path"),
     (("check", "/", "--with", "node2"), "--with 'node2' is no node; write docker:CONTAINER"),

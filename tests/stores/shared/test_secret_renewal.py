@@ -161,4 +161,4 @@ def test_a_mistake_is_one_sentence(tmp_path: Path, arguments: list[str], named: 
 def test_one_secret_alone_renews_nothing(tmp_path: Path) -> None:
     told = secret("renew", str(tmp_path), LAILA_SECRET_FILE=files(tmp_path)["LAILA_SECRET_FILE"])
     assert told.returncode == 2
-    assert "give the old one by --also-accept" in told.stderr
+    assert "pass the old one with --also-accept" in told.stderr
