@@ -2,6 +2,7 @@
 
 With a client that answers from an old copy, with a server that forgets and with a client that keeps dying it is another
 verdict. The checks run side by side, because they wait more than they work.
+The project is tests/support/redis_project.
 """
 
 from __future__ import annotations

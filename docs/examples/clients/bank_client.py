@@ -17,7 +17,7 @@ class Client:
     def invoke(self, op):  # an exception is an unknown outcome
         url = f"postgresql://{self.node.address(5432)}/postgres?connect_timeout=2"
         try:
-            with psycopg.connect(url, options="-c lock_timeout=1000") as db:  # it commits at its end
+            with psycopg.connect(url, options="-c lock_timeout=1000") as db:  # commits on exit
                 db.execute(f"set transaction isolation level {self.level}")
                 return ok(self.work(db, op.op, op.key, op.value))
         except (psycopg.errors.SerializationFailure, psycopg.errors.LockNotAvailable) as error:

@@ -8,7 +8,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 host, port = sys.argv[1].rsplit(":", 1)
-# Without this, redis-py 6 and later repeat a command after a broken connection: that enqueues a message twice.
+# Without this, redis-py 6 and later retry a command after a broken connection: that enqueues a message twice.
 server = redis.Redis(host, int(port), socket_timeout=2, retry=Retry(NoBackoff(), 0))
 
 for asked in map(json.loads, sys.stdin):
@@ -16,7 +16,7 @@ for asked in map(json.loads, sys.stdin):
     try:
         if asked["op"] not in ("enqueue", "dequeue"):
             raise ValueError(f"no operation {asked['op']}")
-        server.ping()  # a server that is down gives a certain failure: an unknown dequeue excuses a lost message
+        server.ping()  # make a down server a definite failure: an unknown dequeue excuses a lost message
         executed = "maybe"
         if asked["op"] == "enqueue":
             server.rpush(asked["key"], json.dumps(asked["value"]))

@@ -1,4 +1,4 @@
-# Three nodes of MariaDB with Galera, from Debian's packages. Make the image with:
+# Three nodes of MariaDB with Galera, from Debian's packages. Build the image with:
 #   mmdebstrap --variant=essential --include=mariadb-server,rsync,lsof,iproute2,procps bookworm | docker import - galera
 x-node: &node
   image: ${GALERA_IMAGE:-galera}

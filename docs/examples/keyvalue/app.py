@@ -38,7 +38,7 @@ class Handler(BaseHTTPRequestHandler):
             try:
                 ask("PUT", node, f"/copy{self.path}", body)
             except OSError:
-                pass  # it will be told of the next one
+                pass  # the follower will get the next write
         self.say(b"{}")
 
     def pass_on(self, method: str, body: bytes) -> None:

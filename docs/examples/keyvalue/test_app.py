@@ -1,4 +1,4 @@
-"""The application in compose.yaml, tested with partitions: does it answer as one register would?"""
+"""The application in compose.yaml, tested with partitions: does it behave like a single register?"""
 
 import json
 import urllib.request
@@ -14,7 +14,7 @@ class Client:
     def __init__(self, node):
         self.node = node
 
-    def invoke(self, op):  # what it raises is an outcome that nobody knows
+    def invoke(self, op):  # an exception means that the outcome is unknown
         method, body = ("PUT", json.dumps(op.value).encode()) if op.op == "write" else ("GET", None)
         request = urllib.request.Request(f"http://{self.node.address(8000)}/{op.key}", body, method=method)
         with urllib.request.urlopen(request, timeout=2) as answer:
