@@ -65,8 +65,8 @@ class Artifact(ItemList, Versioned):
         self._next: Version | None = None
         self._findings: list[Finding] | None = None
         self._unusual: list[Finding] = []
-        self._written_sound = False
-        """Whether this object made its document in memory while it was `sound`."""
+        self._written_valid = False
+        """Whether this object made its document in memory while it was `known_valid`."""
         private = (
             secret is not ... if enable_privacy is None else check_switch("enable_privacy", enable_privacy)
         )
@@ -188,14 +188,14 @@ class Artifact(ItemList, Versioned):
         return self._parsed("its provenance", partial(provenance.parse, self._document.provenance))
 
     @property
-    def sound(self) -> bool:
+    def known_valid(self) -> bool:
         """Whether a signed save of it is sure to pass verification.
 
         False if its file was not verified yet, or if it has bytes in a mapped file, which may change meanwhile.
         """
         old = self._document
         return (
-            (old is None or ((self._written_sound or self._findings == []) and not old.source.mapped))
+            (old is None or ((self._written_valid or self._findings == []) and not old.source.mapped))
             and all(draft.source is None for draft in self._drafts)
             and provenance.plain(self.agent_id)
         )
@@ -220,14 +220,14 @@ class Artifact(ItemList, Versioned):
     # ---- versions and copies ----
 
     def name_as(
-        self, name: str, *, sequence: int, parent: str = "", fence: int = 0, gone: bool = False
+        self, name: str, *, sequence: int, parent: str = "", fence: int = 0, tombstone: bool = False
     ) -> None:
         """Make the next save version `sequence` of `name`, after the version with Merkle root `parent` (hex).
 
-        With `gone` the version is a tombstone: it records that the name was forgotten.
+        With `tombstone` the version is a tombstone: it records that the name was forgotten.
         Without this call, saving a changed artifact that has a lineage continues it. Raises: BadName, BadValue.
         """
-        version = Version(name, sequence, parent, fence, gone=gone)
+        version = Version(name, sequence, parent, fence, tombstone=tombstone)
         with self._lock:
             self._next = version
 
@@ -375,9 +375,9 @@ class Artifact(ItemList, Versioned):
             if writing is None:
                 assert self._document is not None
                 return self._document.source.read(0, self._document.source.size)
-            sound, data = self.sound and signer is not None, writing.to_bytes()
+            known_valid, data = self.known_valid and signer is not None, writing.to_bytes()
             self._become(read(InputBuffer(data, self.path or "")), added, asked)
-            self._written_sound = sound
+            self._written_valid = known_valid
             return data
 
     def _signer(self, sign: bool, key: Key | None, stacklevel: int = 3) -> Signer | None:
@@ -434,9 +434,9 @@ class Artifact(ItemList, Versioned):
                 f"version {version.sequence} of {version.name!r} does not follow version {before.sequence} of "
                 f"{before.name!r}, which this artifact is; to go on under another name, copy() it"
             )
-        voucher = "" if signer is None or signer.voucher is None else signer.voucher.hex()
+        certificate = "" if signer is None or signer.certificate is None else signer.certificate.hex()
         facts = version.name, version.sequence, version.parent, version.fence
-        return Version(*facts, time.time(), voucher, gone=version.gone)
+        return Version(*facts, time.time(), certificate, tombstone=version.tombstone)
 
     def _become(self, written: ParsedFile, added: int, asked: Version | None) -> None:
         """Continue from the file that was just written. It is not trusted: it is verified when it is used.
@@ -447,7 +447,7 @@ class Artifact(ItemList, Versioned):
         self._document = written
         self._drafts = self._drafts[added:]
         self._next = None if self._next is asked else self._next
-        self._findings, self._written_sound = None, False
+        self._findings, self._written_valid = None, False
 
 
 def require_artifact(method: str, value: object) -> None:

@@ -26,7 +26,7 @@ from laila.artifacts.layout import (
     Versioned,
 )
 from laila.artifacts.reading import MAX_PROVENANCE, MAX_SECURITY, check_header, public_key_of
-from laila.artifacts.signing import holds
+from laila.artifacts.signing import verify_signature
 from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import Finding, raise_for, untrusted
 from laila.errors import ArtifactCorrupt
@@ -77,14 +77,14 @@ class Head(Versioned):
 
     def _signed(self, key: bytes) -> bool:
         raw = layout.raw_signature(self.header[SIGNED_PART : SIGNED_PART + layout.SIGNATURE_FIELD])
-        if raw is None or not holds(key, raw, self.header[:SIGNED_PART]):
+        if raw is None or not verify_signature(key, raw, self.header[:SIGNED_PART]):
             return False
         if not self.meta:
             return True
         block = layout.unpack_block(0, self.meta)
         raw = layout.raw_signature(block.signature)
         message = block.signed_header + self.meta[BLOCK_HEADER:]
-        return raw is not None and holds(key, raw, message) and self._bound(key, block)
+        return raw is not None and verify_signature(key, raw, message) and self._bound(key, block)
 
     def _bound(self, key: bytes, block: layout.Block) -> bool:
         """Whether the lineage block is the last block of the version that the header describes."""

@@ -87,7 +87,7 @@ class ItemList(ABC):
         return None if self._document is None else self._document.path or None
 
     @property
-    def weight(self) -> int:
+    def estimated_size(self) -> int:
         """The bytes that a save would write, without the few hundred that each version adds."""
         kept = 0 if self._document is None else self._document.source.size
         return kept + sum(draft.size for draft in self._drafts)

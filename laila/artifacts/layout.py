@@ -187,7 +187,7 @@ SCHEME = 1
 MAX_LINEAGE = 4096
 _MOST = 1 << 63
 _HASH = re.compile("(?:[0-9a-f]{64})?")
-_VOUCHER = re.compile("(?:[0-9a-f]{128})?")
+_CERTIFICATE = re.compile("(?:[0-9a-f]{128})?")
 _FIELDS = {"name": str, "sequence": int, "parent": str, "fence": int, "at": int, "voucher": str}
 """The fields of a version in a lineage block, where `at` is microseconds."""
 
@@ -196,7 +196,7 @@ _FIELDS = {"name": str, "sequence": int, "parent": str, "fence": int, "at": int,
 class Version:
     """One version. Hashes are hex, empty for none; `at` is seconds of the epoch by its writer's clock.
 
-    `voucher`: the certificate of the signer's key, in hex.
+    `certificate_hex`: the certificate of the signer's key, in hex.
     """
 
     name: str
@@ -204,10 +204,10 @@ class Version:
     parent: str
     fence: int = 0
     at: float = 0.0
-    voucher: str = ""
+    certificate_hex: str = ""
     root: str = ""
     """The version's Merkle root; set only when it was read from a file."""
-    gone: bool = False
+    tombstone: bool = False
     """Whether this version is a tombstone: the name was forgotten, and there is no content."""
 
     def __post_init__(self) -> None:
@@ -223,15 +223,15 @@ class Version:
     @property
     def certificate(self) -> bytes | None:
         """The certificate of the signer's key."""
-        return bytes.fromhex(self.voucher) or None
+        return bytes.fromhex(self.certificate_hex) or None
 
     def encode(self) -> bytes:
         """The block's data: only integers and texts, so that programs in every language compute the same hash."""
-        gone = '"gone": 1, ' if self.gone else ""
+        tombstone = '"gone": 1, ' if self.tombstone else ""
         return (
-            f'{{"at": {int(self.at * 1e6)}, "fence": {self.fence}, {gone}"name": {_quoted(self.name)}, '
+            f'{{"at": {int(self.at * 1e6)}, "fence": {self.fence}, {tombstone}"name": {_quoted(self.name)}, '
             f'"parent": "{self.parent}", "scheme": {SCHEME}, "sequence": {self.sequence}, '
-            f'"voucher": {_quoted(self.voucher)}}}'
+            f'"voucher": {_quoted(self.certificate_hex)}}}'
         ).encode("ascii")
 
 
@@ -269,11 +269,11 @@ def decode_version(data: bytes, root: str = "") -> Version:
     if type(value) is not dict or value.get("scheme") != SCHEME:
         raise ValueError(f"it is no lineage of scheme {SCHEME}")
     fields: list[Any] = list(map(value.get, _FIELDS))
-    name, sequence, parent, fence, at, voucher = fields
+    name, sequence, parent, fence, at, certificate_hex = fields
     if list(map(type, fields)) != list(_FIELDS.values()):
         raise ValueError("a field is missing or of the wrong type")
     if value.get("gone", 1) != 1:
         raise ValueError("its field 'gone' is not 1")
-    if not 0 <= at < _MOST or not _VOUCHER.fullmatch(voucher):
+    if not 0 <= at < _MOST or not _CERTIFICATE.fullmatch(certificate_hex):
         raise ValueError("its time or its certificate is not valid")
-    return Version(name, sequence, parent, fence, at / 1e6, voucher, root, "gone" in value)
+    return Version(name, sequence, parent, fence, at / 1e6, certificate_hex, root, "gone" in value)

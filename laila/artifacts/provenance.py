@@ -15,7 +15,7 @@ from typing import Any
 from laila.artifacts.canonical import MerkleTree, canonical, load_json
 from laila.artifacts.layout import Block, FileHeader, word_of
 from laila.artifacts.reading import ParsedFile
-from laila.artifacts.signing import SIGNATURE, WORTH_IT, did_of, holds, in_parallel, shares
+from laila.artifacts.signing import SIGNATURE, WORTH_IT, did_of, in_parallel, shares, verify_signature
 
 FORMAT_VERSION = "2.1"
 _FIELDS = {
@@ -194,7 +194,7 @@ def signed_by(entry: dict[str, Any], key: bytes) -> bool:
         signature = bytes.fromhex(entry["signature"])
     except ValueError:
         return False
-    return holds(key, signature, entry["entry_hash"].encode("utf-8", "replace"))
+    return verify_signature(key, signature, entry["entry_hash"].encode("utf-8", "replace"))
 
 
 def faults(entries: list[dict[str, Any]], document: ParsedFile) -> Iterator[tuple[int, str]]:

@@ -26,24 +26,24 @@ from laila.errors import BadName, BadValue
 from laila.peering.transport.identity import Identity
 
 T = TypeVar("T")
-VOUCHER_SCHEME = b"laila signer, version 1\0"
+CERTIFICATE_SCHEME = b"laila signer, version 1\0"
 """To certify a key, an authority signs this text followed by the 32 raw bytes of the public key."""
 
 
 class Signer:
     """A private key and the agent that uses it. `agent_id` None: the agent that the artifact belongs to.
 
-    `voucher`: the key's certificate from the cluster's authority.
+    `certificate`: the key's certificate from the cluster's authority.
     """
 
-    __slots__ = ("_key", "agent_id", "public_key", "sign_once", "voucher")
+    __slots__ = ("_key", "agent_id", "certificate", "public_key", "sign_once")
 
     def __init__(
         self,
         key: Identity | Ed25519PrivateKey,
         *,
         agent_id: str | None = None,
-        voucher: bytes | None = None,
+        certificate: bytes | None = None,
     ) -> None:
         if isinstance(key, Identity):
             key = key.key
@@ -54,7 +54,7 @@ class Signer:
         self._key = key
         self.public_key = key.public_key().public_bytes_raw()
         self.agent_id = None if agent_id is None else check_agent_id(agent_id)
-        self.voucher = voucher
+        self.certificate = certificate
         self.sign_once: Callable[[bytes], bytes] = functools.lru_cache(maxsize=8)(key.sign)
         """As `sign`, for a short message that is signed again and again."""
 
@@ -65,7 +65,7 @@ class Signer:
         """The signer with this key. With the cluster's `secret` the key is certified by the cluster's authority."""
         signer = cls(key, agent_id=agent_id)
         if secret is not None:
-            signer.voucher = certify(secret, signer.public_key)
+            signer.certificate = certify(secret, signer.public_key)
         return signer
 
     def sign(self, message: Any) -> bytes:
@@ -73,7 +73,9 @@ class Signer:
         return self._key.sign(message)
 
     def __repr__(self) -> str:
-        return f"Signer({self.public_key.hex()[:16]}…, {'certified' if self.voucher else 'no certificate'})"
+        return (
+            f"Signer({self.public_key.hex()[:16]}…, {'certified' if self.certificate else 'no certificate'})"
+        )
 
 
 def check_agent_id(agent_id: object) -> str:
@@ -103,7 +105,7 @@ def certify(secret: str, public_key: bytes) -> bytes:
     """The certificate of a public key, 64 bytes, by the authority whose key is derived from `secret`."""
     from laila.peering.transport.tls import authority_key  # loads TLS, which few signers need
 
-    return authority_key(secret).sign(VOUCHER_SCHEME + public_key)
+    return authority_key(secret).sign(CERTIFICATE_SCHEME + public_key)
 
 
 def default_identity() -> Identity:
@@ -127,7 +129,7 @@ _valid: set[bytes] = set()
 its old blocks again. Only successful verifications are kept."""
 
 
-def holds(public_key: bytes, signature: bytes, message: Any) -> bool:
+def verify_signature(public_key: bytes, signature: bytes, message: Any) -> bool:
     """Whether this key made the signature for this message."""
     mark = b""
     if len(message) <= _REMEMBERED_UP_TO:

@@ -23,7 +23,7 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from laila.artifacts.signing import VOUCHER_SCHEME, Signer, default_identity, holds
+from laila.artifacts.signing import CERTIFICATE_SCHEME, Signer, default_identity, verify_signature
 from laila.common.ids import node_id
 from laila.common.secret import SECRETS_DIR, check_secret
 from laila.common.system.forks import unlocked_in_child
@@ -32,12 +32,12 @@ from laila.peering.transport.identity import Identity
 
 Key = str | bytes | Ed25519PublicKey | Identity | Signer
 NodeIds = Container[str] | Callable[[], Container[str]]
-KEY = 32
-RECORD = KEY + 64
+KEY_SIZE = 32
+CERTIFIED_KEY_SIZE = KEY_SIZE + 64
 """Bytes of a public key and its certificate."""
-MOST = 1 << 16
+MAX_CERTIFICATES = 1 << 16
 """The most certificates in one collection."""
-Pair = tuple[bytes, bytes]
+CertifiedKey = tuple[bytes, bytes]
 """A public key, 32 bytes, and its certificate, 64 bytes."""
 
 
@@ -55,43 +55,46 @@ class KeyCertificates:
     def __len__(self) -> int:
         return self._count
 
-    def __contains__(self, pair: Pair) -> bool:
+    def __contains__(self, pair: CertifiedKey) -> bool:
         return pair[1] in self._pairs.get(pair[0], ())
 
-    def add(self, pairs: Iterable[Pair]) -> None:
-        """Add certificates, up to `MOST` in all."""
-        for key, voucher in pairs:
+    def add(self, pairs: Iterable[CertifiedKey]) -> None:
+        """Add certificates, up to `MAX_CERTIFICATES` in all."""
+        for key, certificate in pairs:
             with self._lock:
                 known = self._pairs.get(key, ())
-                if voucher not in known and self._count < MOST:
-                    self._pairs[key] = (*known, voucher)
+                if certificate not in known and self._count < MAX_CERTIFICATES:
+                    self._pairs[key] = (*known, certificate)
                     self._count += 1
 
     def of(self, key: bytes) -> tuple[bytes, ...]:
         """The certificates of a key."""
         return self._pairs.get(key, ())
 
-    def pairs(self) -> list[Pair]:
+    def pairs(self) -> list[CertifiedKey]:
         """All keys with their certificates, sorted."""
         with self._lock:
-            return sorted((key, voucher) for key, known in self._pairs.items() for voucher in known)
+            return sorted((key, certificate) for key, known in self._pairs.items() for certificate in known)
 
 
-def packed(pairs: Iterable[Pair]) -> bytes:
+def pack_certificates(pairs: Iterable[CertifiedKey]) -> bytes:
     """The pairs as bytes, 96 for each."""
-    return b"".join(key + voucher for key, voucher in pairs)
+    return b"".join(key + certificate for key, certificate in pairs)
 
 
-def digest(pairs: Iterable[Pair]) -> str:
+def digest_certificates(pairs: Iterable[CertifiedKey]) -> str:
     """A hash of a collection, 32 hex digits; empty for an empty one."""
-    data = packed(sorted(pairs))
+    data = pack_certificates(sorted(pairs))
     return hashlib.sha256(data).hexdigest()[:32] if data else ""
 
 
-def unpacked(data: bytes) -> list[Pair]:
-    """The pairs that `packed` encoded. An incomplete one at the end is left out. The certificates are not verified."""
-    whole = len(data) - len(data) % RECORD
-    return [(data[at : at + KEY], data[at + KEY : at + RECORD]) for at in range(0, whole, RECORD)]
+def unpack_certificates(data: bytes) -> list[CertifiedKey]:
+    """Split the output of `pack_certificates`, dropping an incomplete last pair. Nothing is verified."""
+    whole = len(data) - len(data) % CERTIFIED_KEY_SIZE
+    return [
+        (data[at : at + KEY_SIZE], data[at + KEY_SIZE : at + CERTIFIED_KEY_SIZE])
+        for at in range(0, whole, CERTIFIED_KEY_SIZE)
+    ]
 
 
 class TrustSet:
@@ -121,8 +124,8 @@ class TrustSet:
         self._authorities = tuple(dict.fromkeys(_authority_of(check_secret(one)) for one in secrets))
         self.learned = KeyCertificates()
         """The certificates that `learn` added. None is ever removed."""
-        self._source: Callable[[], Iterable[Pair]] | None = None
-        self.vouches = functools.lru_cache(maxsize=4096)(self._vouches)
+        self._source: Callable[[], Iterable[CertifiedKey]] | None = None
+        self.certifies = functools.lru_cache(maxsize=4096)(self._certifies)
 
     @classmethod
     def default(cls, identity: Identity | None = None, secret: str | None = None) -> TrustSet:
@@ -132,27 +135,29 @@ class TrustSet:
         LAILA_ALSO_ACCEPT names.
         """
         return cls(
-            [identity or default_identity()], secret=secret or known_secret(), also_accept=further_secrets()
+            [identity or default_identity()],
+            secret=secret or known_secret(),
+            also_accept=additional_secrets(),
         )
 
-    def trusts(self, public_key: bytes, voucher: bytes | None = None) -> str | None:
-        """Why this key is trusted, in words; None when it is not. `voucher`: the certificate that came with it."""
+    def trusts(self, public_key: bytes, certificate: bytes | None = None) -> str | None:
+        """Why this key is trusted, in words; None when it is not. `certificate`: the certificate that came with it."""
         if public_key in self._keys:
             return "a pinned key"
         ids = self._node_ids() if callable(self._node_ids) else self._node_ids
         if (node := _node_id(public_key)) in ids:
             return f"the key of peer {node}"
-        if voucher is not None and self.vouches(public_key, voucher):
+        if certificate is not None and self.certifies(public_key, certificate):
             return "a key that the cluster's authority certified"
         if self._source is not None and not self.learned.of(public_key):
             self.learn(self._source())
-        if any(self.vouches(public_key, renewed) for renewed in self.learned.of(public_key)):
+        if any(self.certifies(public_key, renewed) for renewed in self.learned.of(public_key)):
             return "a key that the cluster's authority certified again"
         return None
 
-    def advice(self, voucher: bytes | None) -> str:
+    def advice(self, certificate: bytes | None) -> str:
         """Why a signer with this certificate is not trusted, and what to do about it."""
-        if voucher is None:
+        if certificate is None:
             if self._authorities:
                 return (
                     "it was signed without the cluster's secret: give its writer the secret (LAILA_SECRET_FILE) and "
@@ -177,12 +182,12 @@ class TrustSet:
         named = os.environ.get("LAILA_SECRET_FILE")
         return f" (LAILA_SECRET_FILE names {named}, which is not there or empty)" if named else ""
 
-    def learn(self, vouchers: Iterable[Pair]) -> None:
+    def learn(self, certificates: Iterable[CertifiedKey]) -> None:
         """Add renewed certificates (see above), which may come from any source.
 
         Those that no authority of this set made are ignored.
         """
-        self.learned.add(pair for pair in vouchers if pair not in self.learned and self.vouches(*pair))
+        self.learned.add(pair for pair in certificates if pair not in self.learned and self.certifies(*pair))
 
     def with_keys(self, *keys: Key) -> TrustSet:
         """A trust set with these keys added."""
@@ -190,16 +195,16 @@ class TrustSet:
         more._keys = self._keys | {raw_key(key) for key in keys}
         return more
 
-    def reading(self, vouchers: Callable[[], Iterable[Pair]]) -> TrustSet:
-        """A copy that calls `vouchers` for renewed certificates before it rejects a key."""
+    def with_certificate_source(self, source: Callable[[], Iterable[CertifiedKey]]) -> TrustSet:
+        """A copy that calls `source` for renewed certificates before it rejects a key."""
         more = copy.copy(self)
-        more._source = vouchers
+        more._source = source
         return more
 
-    def _vouches(self, public_key: bytes, voucher: bytes) -> bool:
+    def _certifies(self, public_key: bytes, certificate: bytes) -> bool:
         """Whether an authority of this set made this certificate for this key."""
-        message = VOUCHER_SCHEME + public_key
-        return any(holds(authority, voucher, message) for authority in self._authorities)
+        message = CERTIFICATE_SCHEME + public_key
+        return any(verify_signature(authority, certificate, message) for authority in self._authorities)
 
     def __repr__(self) -> str:
         parts = [f"{len(self._keys)} pinned", "the cluster's authority" if self._authorities else ""]
@@ -233,7 +238,7 @@ def known_secret() -> str | None:
     return _secret_in(path) if path else None
 
 
-def further_secrets() -> list[str]:
+def additional_secrets() -> list[str]:
     """Further accepted secrets, while the cluster's secret changes, from the files that LAILA_ALSO_ACCEPT names."""
     paths = os.environ.get("LAILA_ALSO_ACCEPT", "").split(",")
     found = (_secret_in(path.strip()) for path in paths if path.strip())

@@ -20,7 +20,7 @@ from laila.artifacts.canonical import MerkleTree, content_hash, parse_metadata
 from laila.artifacts.input_buffer import JOINED_UP_TO
 from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, SIGNED_PART, TYPES, Version
 from laila.artifacts.reading import ParsedFile
-from laila.artifacts.signing import SIGNATURE, did_of, holds, in_parallel, shares
+from laila.artifacts.signing import SIGNATURE, did_of, in_parallel, shares, verify_signature
 from laila.artifacts.trust import TrustSet
 from laila.errors import ArtifactCorrupt, Unsigned, UntrustedSigner
 
@@ -150,7 +150,7 @@ class Verification:
         raw = layout.raw_signature(field)
         if raw is None:
             self._find("signature", where, "has a signature field of another form", at)
-        elif self._key is not None and not holds(self._key, raw, message):
+        elif self._key is not None and not verify_signature(self._key, raw, message):
             self._find("signature", where, "was not signed by the key that the file names", at)
 
     def _check_security(self) -> None:

@@ -39,7 +39,7 @@ def _action(name: str, text: str, view: Callable[[Artifact, bool, str], View]) -
 def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namespace) -> int:
     trust = trust_set(arguments)
     if trust is not None:
-        trust = trust.reading(CertificateFile(Path(arguments.file).parent).read)
+        trust = trust.with_certificate_source(CertificateFile(Path(arguments.file).parent).read)
     try:
         artifact = load_maif(arguments.file)
         findings = artifact.check(trust)

@@ -259,7 +259,7 @@ def history(arguments: argparse.Namespace) -> None:
     with _open_store(arguments) as store:
         versions = store.history(arguments.name)
     rows = [
-        {"version": v.sequence, "at": v.at, "gone": v.gone, "root": v.root, "parent": v.parent}
+        {"version": v.sequence, "at": v.at, "gone": v.tombstone, "root": v.root, "parent": v.parent}
         for v in versions
     ]
     tell(arguments, {"name": arguments.name, "versions": rows}, lambda _: version_lines(rows))

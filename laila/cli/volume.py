@@ -86,7 +86,7 @@ def check(arguments: argparse.Namespace) -> int:
     with NodeLinks(lambda: command_secret(arguments.secret_file)) as nodes:
         links = [nodes.open(spec) for spec in (*here, *specs)]
         return _print_verdict(
-            arguments, run(str(path.absolute()), links, seconds=arguments.time, tell=_progress)
+            arguments, run(str(path.absolute()), links, seconds=arguments.time, progress=_progress)
         )
 
 

@@ -25,9 +25,9 @@ from laila.common.closable import Closable
 from laila.common.name_rules import check_name
 from laila.common.system import forks
 from laila.errors import BadValue, LockError, LockLost, LockReentered, LockTimeout, LockUnavailable
-from laila.locks.callers import Deadline, Holder, current_owner, in_thread, node_name, plain, shares_thread
+from laila.locks.callers import Deadline, Holder, current_owner, in_thread, node_name, shares_thread
 
-__all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name", "plain"]
+__all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name"]
 
 
 @dataclass(frozen=True, slots=True)

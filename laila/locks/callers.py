@@ -51,15 +51,15 @@ class Holder:
 
 def told(node: str, since: float, purpose: str) -> tuple[str, str, int, float, str]:
     """Return the record of this process as a holder: all fields of Holder but the token."""
-    return node, socket.gethostname(), os.getpid(), since, plain(purpose)
+    return node, socket.gethostname(), os.getpid(), since, printable_line(purpose)
 
 
 def node_name(node: str = "") -> str:
     """Return this process's name in records: as given, else from LAILA_NAME, else the host's name."""
-    return plain(node or os.environ.get("LAILA_NAME", "") or socket.gethostname())
+    return printable_line(node or os.environ.get("LAILA_NAME", "") or socket.gethostname())
 
 
-def plain(text: str) -> str:
+def printable_line(text: str) -> str:
     """Return one printable line of at most MAX_PURPOSE characters, because people read the records."""
     if len(text) <= MAX_PURPOSE and text.isprintable():
         return text

@@ -33,7 +33,7 @@ from laila.common.system import forks
 from laila.common.system.durable_files import drop_cached, identity, open_or_create, share
 from laila.common.system.mounts import mount_of
 from laila.errors import LockUnavailable, StorageError
-from laila.locks.callers import Holder, plain
+from laila.locks.callers import Holder, printable_line
 
 READ_ONLY = (errno.EROFS, errno.EACCES, errno.EPERM)
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
@@ -159,7 +159,7 @@ class LockFile:
 def record_template(own: Holder) -> bytes:
     """Return the record of a holder with three numbers missing; `template % (token, since_us, token)` fills them in."""
     told = (
-        f'"purpose":{_quoted(plain(own.purpose))},"pid":{own.pid},'
+        f'"purpose":{_quoted(printable_line(own.purpose))},"pid":{own.pid},'
         f'"host":{_quoted(own.host)},"node":{_quoted(own.node)}'
     )
     text = f'{_HEAD.decode()}{_NUMBER} by\n{{"since_us":{_NUMBER},{told.replace("%", "%%")}}}'.encode()

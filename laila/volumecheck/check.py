@@ -15,7 +15,7 @@ from laila.common.system.mounts import Mount
 from laila.errors import BadValue, LailaError
 from laila.volumecheck.locking import FCNTL, FLOCK
 from laila.volumecheck.nodes import NodeLink
-from laila.volumecheck.participants import PATIENCE, NodeFailed, Participants, Tell
+from laila.volumecheck.participants import PATIENCE, NodeFailed, Participants, Progress
 from laila.volumecheck.probe_directory import LAILA
 from laila.volumecheck.verdict import (
     BAD,
@@ -46,13 +46,13 @@ def run(
     nodes: Sequence[NodeLink],
     *,
     seconds: float = 10.0,
-    tell: Tell = lambda line: None,
-    patience: float = PATIENCE,
+    progress: Progress = lambda line: None,
+    grace: float = PATIENCE,
 ) -> VolumeVerdict:
     """Let the nodes test the volume at `path` (absolute; a node's own `path` takes precedence), and return the verdict.
 
-    `seconds`: for all trials that are repeated for some time; the rest takes a few more. `tell`: gets lines of
-    progress. `patience`: seconds beyond a step's own limit after which its node counts as hanging. Raises BadValue for
+    `seconds`: for all trials that are repeated for some time; the rest takes a few more. `progress`: gets lines of
+    progress. `grace`: seconds beyond a step's own limit after which its node counts as hanging. Raises BadValue for
     arguments out of range; all failures on the nodes are evidence. The verdict is stored on the volume, unless it is
     UNKNOWN.
     """
@@ -60,13 +60,13 @@ def run(
         raise BadValue(
             f"a check of {seconds:g} s is out of range; give {LEAST_SECONDS:g} to {MOST_SECONDS:g} seconds"
         )
-    party = Participants(nodes, path, tell, patience)
+    party = Participants(nodes, path, progress, grace)
     try:
         evidence = _introduced(party)
         if evidence[0].outcome == OK and len(party.members) > 1:
             for line in _conduct(party, seconds):
                 evidence.append(line)
-                tell(f"  {line.outcome}: {line.text}")
+                progress(f"  {line.outcome}: {line.text}")
     finally:
         problems = party.disperse()
     evidence += [Evidence("clean up", NOTE, problem) for problem in problems]

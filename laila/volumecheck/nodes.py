@@ -51,7 +51,7 @@ _KEPT = 4096
 """Characters of an agent's stderr that a message may quote."""
 
 
-def failure(kind: str, message: str, reason: str = "") -> LailaError:
+def step_error(kind: str, message: str, reason: str = "") -> LailaError:
     """Return the error of a step, from the name of its class."""
     if kind == "StorageError":
         return StorageError(message, reason=reason)
@@ -111,7 +111,7 @@ class AgentNode(NodeLink):
             raise ProtocolError(
                 f"{self.name} answered neither a result nor an error; does it run another laila?"
             )
-        raise failure(str(error.get("kind")), error["message"], str(error.get("reason", "")))
+        raise step_error(str(error.get("kind")), error["message"], str(error.get("reason", "")))
 
     def _parse(self, line: bytes) -> dict[str, Any]:
         with suppress(ValueError, RecursionError):

@@ -28,7 +28,7 @@ LEAD = 0.1
 _PINGS = 5
 _LONGEST_NAME = 24
 
-Tell = Callable[[str], None]
+Progress = Callable[[str], None]
 
 
 class NodeFailed(Exception):
@@ -79,14 +79,14 @@ Request = tuple[Participant, str, Mapping[str, Any]]
 class Participants:
     """The nodes of a check. Call `gather` first; `disperse` removes the files of the check, also after a failure."""
 
-    def __init__(self, links: Sequence[NodeLink], path: str, tell: Tell, patience: float) -> None:
+    def __init__(self, links: Sequence[NodeLink], path: str, progress: Progress, grace: float) -> None:
         self.links = tuple(links)
         self.members: list[Participant] = []
-        self.tell = tell
+        self.progress = progress
         self._gone: set[NodeLink] = set()
         self._path = path
         self._probe = secrets.token_hex(8)
-        self._patience = patience
+        self._grace = grace
 
     @property
     def pairs(self) -> list[tuple[Participant, Participant]]:
@@ -116,12 +116,12 @@ class Participants:
 
     def _welcome(self, link: NodeLink) -> None:
         path = link.path or self._path
-        hello = self._of(link, {"do": "hello"}, self._patience)
+        hello = self._of(link, {"do": "hello"}, self._grace)
         process = (str(hello["boot"]), str(hello["space"]), int(hello["pid"]))
         for member in self.members:
             if member.process == process:
                 raise BadValue(f"{link.name} and {member.name} are one process; name two nodes")
-        begun = self._of(link, {"do": "begin", "path": path, "probe": self._probe}, self._patience)
+        begun = self._of(link, {"do": "begin", "path": path, "probe": self._probe}, self._grace)
         mount = build(Mount, begun["mount"], "its answer", others=True, defaults=False)
         host, device = str(hello["host"]), int(begun["device"])
         # the short name for evidence: a whole command would make the text hard to read
@@ -145,7 +145,7 @@ class Participants:
     def disperse(self) -> list[str]:
         """Let all nodes release their locks, then remove the directory. Return the failures, as sentences."""
         problems: dict[NodeLink, str] = {}
-        for step, bound in (("end", MAX_WAIT + self._patience), ("remove", self._patience)):
+        for step, bound in (("end", MAX_WAIT + self._grace), ("remove", self._grace)):
             for link in self.links:
                 if link not in problems and link not in self._gone:
                     try:
@@ -163,7 +163,7 @@ class Participants:
     def ask(self, member: Participant, do: str, **words: Any) -> StepAnswer:
         """Return the answer to one step. Raises NodeFailed."""
         bound = sum(float(words.get(name, 0)) for name in ("wait", "seconds")) + MAX_START
-        return self._of(member.link, {"do": do, **words}, self._patience + bound)
+        return self._of(member.link, {"do": do, **words}, self._grace + bound)
 
     def together(self, steps: Sequence[Request], seconds: float = 0.0) -> list[StepAnswer]:
         """Return the answers to several steps, sent at the same time. Raises NodeFailed once all have answered.

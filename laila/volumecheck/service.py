@@ -60,7 +60,7 @@ def answer(runner: StepRunner, line: bytes) -> dict[str, Any]:
     try:
         asked = _asked(line)
         number = asked.get("id")
-        return {"id": number, "ok": True, "answer": runner.carry_out(asked["step"])}
+        return {"id": number, "ok": True, "answer": runner.run(asked["step"])}
     except LailaError as error:
         return {"id": number, "ok": False, "error": {"kind": type(error).__name__, **error.fields()}}
     except Exception as error:  # the coordinator gets the error, and the next step may succeed
@@ -114,7 +114,7 @@ class VolumeService:
         """Carry out one step. Raises Denied, BadValue, Busy, StorageError."""
         who = (asker.node_id, asker.origin[0] if asker.origin is not None else "")
         if step.get("do") in ("hello", "time", "keep"):  # these need no check
-            return StepRunner(roots=self._roots).carry_out(step)
+            return StepRunner(roots=self._roots).run(step)
         check = self._begin(who) if step.get("do") == "begin" else self._checks.get(who)
         if check is None:
             if step.get("do") in ("end", "remove"):
@@ -124,7 +124,7 @@ class VolumeService:
             raise Busy("another step of this check is still being carried out; ask again later")
         try:
             check.last = time.monotonic()
-            return check.runner.carry_out(step)
+            return check.runner.run(step)
         finally:
             check.last = time.monotonic()
             check.busy.release()

@@ -104,7 +104,7 @@ class StepRunner:
         self._held: dict[str, Callable[[], None]] = {}
         """How each lock that is held here is released, by file."""
 
-    def carry_out(self, step: Mapping[str, Any]) -> Answer:
+    def run(self, step: Mapping[str, Any]) -> Answer:
         """Do one step. Raises BadValue for an invalid step, StorageError when the volume fails, Denied."""
         action = STEPS.get(str(step.get("do")))
         if action is None:

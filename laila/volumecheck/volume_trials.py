@@ -112,7 +112,7 @@ def turns(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
 
     Also tests shared locks, alone and against exclusive ones.
     """
-    party.tell(f"{how}: one node holds, the others are refused; it releases, the others get it")
+    party.progress(f"{how}: one node holds, the others are refused; it releases, the others get it")
     done = {"refused": 0, "granted": 0}
     lock = _Lock(party, how, f"{how}.lock", how, done)
     for holder in party.members:
@@ -158,7 +158,7 @@ def _shared(lock: _Lock) -> Evidence:
 
 def killed(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Kill a process that holds the lock with SIGKILL: another node must get the lock."""
-    party.tell(f"{how}: a holder is killed")
+    party.progress(f"{how}: a holder is killed")
     name, file, slowest = f"{how} holder killed", f"{how}.killed", 0.0
     for holder, other in party.pairs:
         lock = _Lock(party, how, file, name, {})
@@ -221,7 +221,7 @@ def lost(holds: Sequence[HeldSpan], final: int | None) -> int:
 
 def hammer(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Let all nodes lock, count and unlock as fast as they can: no two holds may overlap, and no count may be lost."""
-    party.tell(f"{how}: all nodes lock, count and unlock for {seconds:.1f} s")
+    party.progress(f"{how}: all nodes lock, count and unlock for {seconds:.1f} s")
     words = {"how": how, "lock": f"{how}.hammer", "file": f"{how}.counter"}
     first, *others = party.members
     zero = {"file": words["file"], "text": "0" * SPACE}
@@ -295,7 +295,7 @@ def judged(
 
 def memory(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
     """Check that data written in place under the lock is read by the other nodes under the lock."""
-    party.tell(f"{how}: reads under the lock show earlier writes under it")
+    party.progress(f"{how}: reads under the lock show earlier writes under it")
     rounds = stale = 0
     until = time.monotonic() + seconds
     while rounds < LEAST_ROUNDS or (rounds < MOST_ROUNDS and time.monotonic() < until):
@@ -318,7 +318,7 @@ def memory(party: Participants, how: str, seconds: float) -> Iterator[Evidence]:
 
 def sight(party: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
     """Check that every node sees what another has just written."""
-    party.tell("every node reads the writes of the others")
+    party.progress("every node reads the writes of the others")
     slowest = 0.0
     for number, member in enumerate(party.members):
         words, others = {"file": f"mark-{number}", "text": secrets.token_hex(8)}, party.others(member)
@@ -360,7 +360,7 @@ def clock(party: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
 
 def winners(party: Participants, name: str, seconds: float) -> Iterator[Evidence]:
     """Let all nodes create the same names at the same moments: exactly one must create each."""
-    party.tell(f"{name}: all nodes make the same names for {seconds:.1f} s")
+    party.progress(f"{name}: all nodes make the same names for {seconds:.1f} s")
     kind = "link" if name == "link" else "create"
     numbers = {"rounds": 0, "doubles": 0, "nobody": 0}
     won, errors = Counter[str](), Counter[str]()
@@ -398,7 +398,7 @@ def winners(party: Participants, name: str, seconds: float) -> Iterator[Evidence
 
 def renames(party: Participants, kind: str, seconds: float) -> Iterator[Evidence]:
     """Let one node rename a new version in: the next open of all others must show it. In turns, then without pause."""
-    party.tell("rename: new versions are seen by the next open")
+    party.progress("rename: new versions are seen by the next open")
     version, stale, slowest, gone = 0, 0, 0.0, 0
     until = time.monotonic() + seconds / 2
     while version < LEAST_ROUNDS or (version < MOST_ROUNDS and time.monotonic() < until):
@@ -428,7 +428,7 @@ def renames(party: Participants, kind: str, seconds: float) -> Iterator[Evidence
 
 def _replaced(party: Participants, version: int, seconds: float) -> Evidence:
     """Let all other nodes read while one replaces the file without pause."""
-    party.tell(f"rename: a file is replaced without pause and read for {seconds:.1f} s")
+    party.progress(f"rename: a file is replaced without pause and read for {seconds:.1f} s")
     writer, *readers = party.members
     total, longest = Counter(replaced=0, looks=0, torn=0, back=0, gone=0, versions=0), 0.0
     for length in _lengths(seconds, lambda: total["versions"] >= SEVERAL):

@@ -195,7 +195,7 @@ def test_the_lineage_must_follow(me: Identity, monkeypatch: pytest.MonkeyPatch) 
 def test_the_trust_set(me: Identity, stranger: Identity) -> None:
     key = Signer(me).public_key
     secret = new_secret()
-    voucher = Signer.of(me, secret).voucher
+    certificate = Signer.of(me, secret).certificate
     for trust, why in (
         (TrustSet([me]), "pinned"),
         (TrustSet([key]), "pinned"),
@@ -205,10 +205,10 @@ def test_the_trust_set(me: Identity, stranger: Identity) -> None:
         (TrustSet(node_ids=lambda: {node_id(key): object()}), "peer"),
         (TrustSet(secret=secret), "authority"),
     ):
-        assert why in (trust.trusts(key, voucher) or "")
-        assert trust.trusts(Signer(stranger).public_key, voucher) is None
+        assert why in (trust.trusts(key, certificate) or "")
+        assert trust.trusts(Signer(stranger).public_key, certificate) is None
     assert TrustSet(secret=secret).trusts(key) is None
-    assert TrustSet(secret=new_secret()).trusts(key, voucher) is None
+    assert TrustSet(secret=new_secret()).trusts(key, certificate) is None
     assert secret not in repr(TrustSet([me], secret=secret))
     for wrong in ("zz", b"short", "ab" * 31, 3):
         with pytest.raises(BadValue):

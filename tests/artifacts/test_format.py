@@ -75,7 +75,7 @@ def golden(monkeypatch: pytest.MonkeyPatch) -> bytes:
     artifact.add_json({"answer": 42})
     artifact.name_as("golden-name", sequence=7, parent="ab" * 32, fence=9)
     return artifact.to_bytes(
-        key=Signer(Ed25519PrivateKey.from_private_bytes(bytes(range(32))), voucher=bytes(64))
+        key=Signer(Ed25519PrivateKey.from_private_bytes(bytes(range(32))), certificate=bytes(64))
     )
 
 

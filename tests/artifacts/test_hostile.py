@@ -467,13 +467,13 @@ def test_a_forged_voucher_is_none(me: Identity, stranger: Identity) -> None:
     from laila.common.secret import new_secret
 
     secret, other = new_secret(), new_secret()
-    for voucher, believed in ((Signer.of(stranger, secret), True), (Signer.of(stranger, other), False)):
+    for certificate, believed in ((Signer.of(stranger, secret), True), (Signer.of(stranger, other), False)):
         artifact = create_maif("demo")
         artifact.add_text("x")
         artifact.name_as("doc", sequence=1)
-        data = artifact.to_bytes(key=voucher)
+        data = artifact.to_bytes(key=certificate)
         assert (refused(data, TrustSet(secret=secret)) is None) is believed
-    stolen = Signer(Ed25519PrivateKey.generate(), voucher=Signer.of(stranger, secret).voucher)
+    stolen = Signer(Ed25519PrivateKey.generate(), certificate=Signer.of(stranger, secret).certificate)
     artifact = create_maif("demo")
     artifact.name_as("doc", sequence=1)
     assert isinstance(refused(artifact.to_bytes(key=stolen), TrustSet(secret=secret)), UntrustedSigner)

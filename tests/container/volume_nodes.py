@@ -18,7 +18,7 @@ from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.process_id import ProcessId
 from laila.selfcheck.topologies import shared_volume
 from laila.volumecheck import check
-from laila.volumecheck.nodes import PROBE, NodeLink, failure
+from laila.volumecheck.nodes import PROBE, NodeLink, step_error
 from laila.volumecheck.verdict import VolumeVerdict
 from tests.support.fault_holder import is_ready
 from tests.support.waiting import wait_until
@@ -58,7 +58,7 @@ class DriverNode(NodeLink):
             if answer["ok"]:
                 return dict(answer["answer"])
             said = answer["error"]
-            raise failure(said["kind"], said["message"], said.get("reason", ""))
+            raise step_error(said["kind"], said["message"], said.get("reason", ""))
 
     def close(self) -> None:
         self._channel.close()

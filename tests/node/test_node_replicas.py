@@ -99,9 +99,9 @@ def test_whoever_any_of_the_secrets_vouches_for_is_believed() -> None:
     own, old = new_secret(), new_secret()
     trust = trust_of(me, (own, old))
     for signer in (Signer(me), Signer.of(other, own), Signer.of(other, old)):
-        assert trust.trusts(signer.public_key, signer.voucher), signer
+        assert trust.trusts(signer.public_key, signer.certificate), signer
     for signer in (Signer(stranger), Signer.of(stranger, new_secret())):
-        assert trust.trusts(signer.public_key, signer.voucher) is None
+        assert trust.trusts(signer.public_key, signer.certificate) is None
 
 
 @contextmanager

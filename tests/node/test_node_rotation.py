@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from laila.artifacts import Artifact, TrustSet, create_maif
-from laila.artifacts.trust import unpacked
+from laila.artifacts.trust import unpack_certificates
 from laila.common.secret import new_secret
 from laila.errors import LailaError, UntrustedSigner
 from laila.peering.transport.identity import Identity
@@ -40,7 +40,7 @@ def save(cluster: Sequence[Running], secret: str, name: str) -> None:
 def believed(place: Path, secret: str) -> bool:
     """Whether who knows the secret, and nothing else, believes every file in a replica's directory."""
     trust, book = TrustSet(secret=secret), place / ".laila" / "vouchers"
-    trust.learn(unpacked(book.read_bytes()) if book.exists() else [])
+    trust.learn(unpack_certificates(book.read_bytes()) if book.exists() else [])
     try:
         return bool([Artifact.load(path, trust=trust) for path in place.glob("*.maif")])
     except UntrustedSigner:

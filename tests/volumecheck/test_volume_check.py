@@ -72,7 +72,7 @@ def volume(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
 def test_a_local_file_system_is_safe_and_one_kernel(volume: Path) -> None:
     """Three processes exclude each other; it says that this is no evidence for a network volume."""
     lines: list[str] = []
-    verdict = checked(volume, agents(None, None, None), tell=lines.append)
+    verdict = checked(volume, agents(None, None, None), progress=lines.append)
     assert (verdict.answer, verdict.one_kernel) == ("SAFE", True), str(verdict)
     assert "one kernel, and no evidence for a network volume" in verdict.reason
     assert verdict.nodes == ("n1", "n2", "n3")
@@ -202,7 +202,7 @@ def test_a_node_that_fails_in_the_middle_leaves_it_unknown(
     monkeypatch.setattr("laila.volumecheck.nodes.PATIENCE", 0.3 if "sleep" in what else 60)
     monkeypatch.setattr("laila.volumecheck.participants.MAX_START", 0.5)
     links = [AgentNode(name="n1"), AgentNode((sys.executable, "-c", DYING.format(what=what)), name="n2")]
-    verdict = checked(tmp_path, links, patience=0.5)
+    verdict = checked(tmp_path, links, grace=0.5)
     assert verdict.answer == "UNKNOWN"
     assert words in verdict.reason
     assert outcomes(verdict)["flock"] == "ok", "what was found before stays"

@@ -94,6 +94,6 @@ def test_races_get_longer_while_a_slow_node_misses_them(late: float, outcome: st
         return [{"tried": tried, "won": [], "errors": {}} for tried in (100, 100 if seconds > late else 0)]
 
     members = [SimpleNamespace(name=name) for name in "ab"]
-    party: Any = SimpleNamespace(members=members, together=together, tell=lambda text: None)
+    party: Any = SimpleNamespace(members=members, together=together, progress=lambda text: None)
     (found,) = winners(party, "O_EXCL", 0.3)
     assert (found.outcome, len(lengths)) == (outcome, races)

@@ -26,7 +26,7 @@ PROBE = "0123456789abcdef"
 def hands(tmp_path: Path) -> Iterator[StepRunner]:
     """A node with a check that has begun in a directory of the test."""
     found = StepRunner()
-    found.carry_out({"do": "begin", "path": str(tmp_path), "probe": PROBE})
+    found.run({"do": "begin", "path": str(tmp_path), "probe": PROBE})
     yield found
     found.close()
 
@@ -49,18 +49,18 @@ def test_a_check_has_a_directory_of_its_own(tmp_path: Path) -> None:
     """Made by the first node, found by the others, usable for all users, removed by anybody."""
     first, second = StepRunner(), StepRunner()
     step = {"do": "begin", "path": str(tmp_path), "probe": PROBE}
-    assert first.carry_out(step)["mount"] == second.carry_out(step)["mount"]
+    assert first.run(step)["mount"] == second.run(step)["mount"]
     assert stat.S_IMODE(place(tmp_path).stat().st_mode) == 0o777
-    first.carry_out({"do": "write", "file": "x", "text": "hello"})
+    first.run({"do": "write", "file": "x", "text": "hello"})
     assert stat.S_IMODE((place(tmp_path) / "x").stat().st_mode) == 0o666
-    assert second.carry_out({"do": "read", "file": "x"})["text"] == "hello"
-    first.carry_out({"do": "remove"})
-    second.carry_out({"do": "remove"})
+    assert second.run({"do": "read", "file": "x"})["text"] == "hello"
+    first.run({"do": "remove"})
+    second.run({"do": "remove"})
     assert list((tmp_path / ".laila").iterdir()) == []
 
 
 def test_who_it_is(hands: StepRunner) -> None:
-    found = hands.carry_out({"do": "hello"})
+    found = hands.run({"do": "hello"})
     assert found["pid"] == os.getpid()
     assert found["boot"] == Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
@@ -69,21 +69,21 @@ def test_who_it_is(hands: StepRunner) -> None:
 @pytest.mark.parametrize("how", ["flock", "fcntl"])
 def test_a_lock_is_kept_until_it_is_let_go(how: str, hands: StepRunner, tmp_path: Path) -> None:
     """Another process holds it, in flock terms; within one process fcntl locks do not exclude."""
-    answer = hands.carry_out({"do": "hold", "file": "x", "how": how})
+    answer = hands.run({"do": "hold", "file": "x", "how": how})
     assert answer["held"] is True
     assert held(place(tmp_path) / "x", how)
     with pytest.raises(BadValue, match="locked here already"):
-        hands.carry_out({"do": "hold", "file": "x", "how": how})
+        hands.run({"do": "hold", "file": "x", "how": how})
     other, words = StepRunner(), {"do": "lock", "file": "x", "how": how, "mode": "exclusive"}
-    other.carry_out({"do": "begin", "path": str(tmp_path), "probe": PROBE})
-    refused = other.carry_out({**words, "wait": 0.05})
+    other.run({"do": "begin", "path": str(tmp_path), "probe": PROBE})
+    refused = other.run({**words, "wait": 0.05})
     assert (refused["held"], refused["error"]) == (False, None)
     assert refused["seconds"] >= 0.05
-    assert hands.carry_out({"do": "unlock", "file": "x"}) == {"had": True}
+    assert hands.run({"do": "unlock", "file": "x"}) == {"had": True}
     assert not Path("/proc", str(answer["pid"])).exists()
-    assert other.carry_out(words)["held"] is True
-    assert other.carry_out({"do": "unlock", "file": "x"}) == {"had": True}
-    assert other.carry_out({"do": "unlock", "file": "x"}) == {"had": False}
+    assert other.run(words)["held"] is True
+    assert other.run({"do": "unlock", "file": "x"}) == {"had": True}
+    assert other.run({"do": "unlock", "file": "x"}) == {"had": False}
     other.close()
 
 
@@ -93,15 +93,15 @@ def test_a_holder_that_does_not_start_in_time_says_nothing_about_the_volume(
 ) -> None:
     monkeypatch.setattr(steps, "HOLDER_START", 0.0)
     with pytest.raises(StorageError, match="did not start within"):
-        hands.carry_out({"do": "hold", "file": "x", "how": "flock"})
+        hands.run({"do": "hold", "file": "x", "how": "flock"})
 
 
 @pytest.mark.real
 def test_the_end_lets_go_of_everything(hands: StepRunner, tmp_path: Path) -> None:
-    hands.carry_out({"do": "lock", "file": "x", "how": "flock", "mode": "exclusive"})
-    pid = hands.carry_out({"do": "hold", "file": "y", "how": "flock"})["pid"]
+    hands.run({"do": "lock", "file": "x", "how": "flock", "mode": "exclusive"})
+    pid = hands.run({"do": "hold", "file": "y", "how": "flock"})["pid"]
     assert held(place(tmp_path) / "x")
-    hands.carry_out({"do": "end"})
+    hands.run({"do": "end"})
     assert not held(place(tmp_path) / "x")
     assert not held(place(tmp_path) / "y")
     assert not Path("/proc", str(pid)).exists()
@@ -110,10 +110,10 @@ def test_the_end_lets_go_of_everything(hands: StepRunner, tmp_path: Path) -> Non
 def test_what_was_stored_is_recalled(hands: StepRunner) -> None:
     """In place and whole, also when it was longer before."""
     words = {"how": "flock", "lock": "lock", "file": "x"}
-    assert hands.carry_out({"do": "read", **words})["text"] is None
+    assert hands.run({"do": "read", **words})["text"] is None
     for text in ("a long text", "short"):
-        hands.carry_out({"do": "write", "text": text, **words})
-        assert hands.carry_out({"do": "read", **words})["text"] == text
+        hands.run({"do": "write", "text": text, **words})
+        assert hands.run({"do": "read", **words})["text"] == text
 
 
 def test_versions_are_whole_or_no_versions() -> None:
@@ -131,10 +131,10 @@ def test_versions_are_whole_or_no_versions() -> None:
 
 
 def test_looking_says_what_was_seen_first(hands: StepRunner) -> None:
-    assert hands.carry_out({"do": "publish", "file": "v", "version": 3})["last"] == 3
-    seen = hands.carry_out({"do": "look", "file": "v", "version": 4, "seconds": 0.02})
+    assert hands.run({"do": "publish", "file": "v", "version": 3})["last"] == 3
+    seen = hands.run({"do": "look", "file": "v", "version": 4, "seconds": 0.02})
     assert (seen["first"], seen["seen"], seen["torn"], seen["gone"]) == (3, 3, 0, 0)
-    gone = hands.carry_out({"do": "look", "file": "w", "version": 1, "seconds": 1.0})
+    gone = hands.run({"do": "look", "file": "w", "version": 1, "seconds": 1.0})
     assert (gone["first"], gone["seen"]) == (None, None)
     assert gone["gone"] == gone["looks"] > 1
     assert gone["longest_gone"] > 0
@@ -142,7 +142,7 @@ def test_looking_says_what_was_seen_first(hands: StepRunner) -> None:
 
 def test_a_hammer_counts_alone_too(hands: StepRunner) -> None:
     """Each hold writes one more, and lies within the others' gaps."""
-    found = hands.carry_out({"do": "hammer", "how": "flock", "lock": "l", "file": "c", "seconds": 0.1})
+    found = hands.run({"do": "hammer", "how": "flock", "lock": "l", "file": "c", "seconds": 0.1})
     assert [number for _, _, number in found["holds"]] == list(range(1, len(found["holds"]) + 1))
     assert (found["refused"], found["rubbish"]) == (0, 1), "there was no counter at first"
     assert all(entered < left for entered, left, _ in found["holds"])
@@ -151,7 +151,7 @@ def test_a_hammer_counts_alone_too(hands: StepRunner) -> None:
 @pytest.mark.parametrize("kind", ["create", "link"])
 def test_a_race_against_oneself_is_won(kind: str, hands: StepRunner) -> None:
     words = {"do": "race", "kind": kind, "file": "r", "gap": 0.001, "seconds": 0.05}
-    first, second = hands.carry_out(words), hands.carry_out(words)
+    first, second = hands.run(words), hands.run(words)
     assert first["won"] == list(range(first["tried"]))
     assert first["tried"] > 0
     assert not [number for number in second["won"] if number < first["tried"]]
@@ -185,13 +185,13 @@ WRONG: list[tuple[dict[str, Any], str]] = [
 @pytest.mark.parametrize(("step", "words"), WRONG, ids=[str(step)[:60] for step, _ in WRONG])
 def test_what_is_no_step_is_refused(step: dict[str, Any], words: str, hands: StepRunner) -> None:
     with pytest.raises(BadValue, match=words.replace("(", r"\(")):
-        hands.carry_out(step)
+        hands.run(step)
 
 
 @pytest.mark.parametrize("probe", ["", "../../etc", PROBE.upper(), PROBE + "0", "/etc"])
 def test_a_check_is_named_by_digits(probe: str, tmp_path: Path) -> None:
     with pytest.raises(BadValue, match="16 hexadecimal digits"):
-        StepRunner().carry_out({"do": "begin", "path": str(tmp_path), "probe": probe})
+        StepRunner().run({"do": "begin", "path": str(tmp_path), "probe": probe})
 
 
 def test_a_step_before_the_beginning_is_refused() -> None:
@@ -206,15 +206,15 @@ def test_a_step_before_the_beginning_is_refused() -> None:
             "text": "",
         }
         with pytest.raises(BadValue, match="`begin`"):
-            StepRunner().carry_out({**step, "seconds": 0, "wait": 0, "gap": 0, "version": 0})
+            StepRunner().run({**step, "seconds": 0, "wait": 0, "gap": 0, "version": 0})
 
 
 def test_a_path_is_absolute_and_a_directory(tmp_path: Path) -> None:
     with pytest.raises(BadValue, match="no absolute path"):
-        StepRunner().carry_out({"do": "begin", "path": "here", "probe": PROBE})
+        StepRunner().run({"do": "begin", "path": "here", "probe": PROBE})
     (tmp_path / "file").touch()
     with pytest.raises(StorageError, match="Not a directory"):
-        StepRunner().carry_out({"do": "begin", "path": str(tmp_path / "file"), "probe": PROBE})
+        StepRunner().run({"do": "begin", "path": str(tmp_path / "file"), "probe": PROBE})
 
 
 def test_links_in_the_way_are_not_followed(hands: StepRunner, tmp_path: Path) -> None:
@@ -224,13 +224,13 @@ def test_links_in_the_way_are_not_followed(hands: StepRunner, tmp_path: Path) ->
     (outside / "file").write_text("mine")
     (place(tmp_path) / "x").symlink_to(outside / "file")
     with pytest.raises(StorageError, match="ELOOP"):
-        hands.carry_out({"do": "write", "file": "x", "text": "yours"})
+        hands.run({"do": "write", "file": "x", "text": "yours"})
     assert (outside / "file").read_text() == "mine"
     volume = tmp_path / "volume"
     volume.mkdir()
     (volume / ".laila").symlink_to(outside)
     with pytest.raises(StorageError, match="cannot write in"):
-        StepRunner().carry_out({"do": "begin", "path": str(volume), "probe": PROBE})
+        StepRunner().run({"do": "begin", "path": str(volume), "probe": PROBE})
     hands.close()
     assert (outside / "file").read_text() == "mine"
 
@@ -253,12 +253,12 @@ def test_a_place_outside_the_roots_is_denied(tmp_path: Path) -> None:
         root / "below" / ".." / "..",
     ):
         with pytest.raises(Denied, match="not below a volume that this node offers"):
-            StepRunner(roots=(root,)).carry_out({"do": "begin", "path": str(path), "probe": PROBE})
+            StepRunner(roots=(root,)).run({"do": "begin", "path": str(path), "probe": PROBE})
     assert not list(outside.iterdir())
     for path in (root, root / "below", tmp_path / "link-to-root" / "below"):
         for roots in ((root,), (tmp_path / "link-to-root",)):
             inside = StepRunner(roots=roots)
-            inside.carry_out({"do": "begin", "path": str(path), "probe": PROBE})
+            inside.run({"do": "begin", "path": str(path), "probe": PROBE})
             inside.close()
 
 

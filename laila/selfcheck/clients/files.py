@@ -181,7 +181,7 @@ class Files(ClientBase):
 
     def probe(self, words: Words, timeout: float) -> dict[str, Any]:
         """One step of a check of the volume, as `laila volume probe` does it."""
-        return dict(self._steps.carry_out(words["step"]))
+        return dict(self._steps.run(words["step"]))
 
 
 def _seen(path: Path) -> dict[str, Any]:

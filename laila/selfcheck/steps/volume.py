@@ -25,7 +25,7 @@ from laila.lab.run.steps import Unsupported
 from laila.lab.topology import VolumeSpec
 from laila.selfcheck.session import LailaSession
 from laila.volumecheck import check
-from laila.volumecheck.nodes import NodeLink, failure
+from laila.volumecheck.nodes import NodeLink, step_error
 from laila.volumecheck.verdict import BAD, SAFE, UNKNOWN
 
 STORE = "lab-check/store"
@@ -69,7 +69,7 @@ class ProgramNode(NodeLink):
             raise PeerLost(outcome.message)
         if outcome.error == "NoAnswer":
             raise DeadlineExceeded(outcome.message)
-        raise failure(outcome.error, outcome.message, outcome.reason)
+        raise step_error(outcome.error, outcome.message, outcome.reason)
 
 
 def locks_exclude(session: LailaSession) -> str:
@@ -80,7 +80,7 @@ def locks_exclude(session: LailaSession) -> str:
         session.driver.volume_path(session.names[0], spec.name),
         list(nodes.values()),
         seconds=session.thresholds.volume_for,
-        tell=lambda line: session.tell(line.strip()),
+        progress=lambda line: session.tell(line.strip()),
     )
     session.findings["volume"] = {"name": spec.name, "kind": spec.kind, **verdict.to_dict()}
     if verdict.answer == SAFE:

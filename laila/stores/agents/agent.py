@@ -30,7 +30,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.signing import agent_id_of
-from laila.artifacts.trust import further_secrets, known_secret
+from laila.artifacts.trust import additional_secrets, known_secret
 from laila.common.clock import SYSTEM, Clock
 from laila.common.closable import Closable
 from laila.common.name_rules import check_name
@@ -53,7 +53,7 @@ from laila.stores.agents.registry import AgentRegistry
 from laila.stores.agents.results import Results
 from laila.stores.agents.signed_files import AgentFiles
 from laila.stores.agents.summary import Summary
-from laila.stores.shared.store_directory import admit
+from laila.stores.shared.store_directory import check_volume
 from laila.stores.shared.store_locks import StoreLocks
 
 if TYPE_CHECKING:
@@ -231,11 +231,11 @@ class DistributedAgent(AgentDirectory, Closable):
         secret = secret or known_secret()
         if not isinstance(identity, Signer):
             identity = Signer.of(identity or default_identity(), secret, agent_id=agent_id_of(agent_id))
-        trust = (trust or TrustSet(secret=secret, also_accept=further_secrets())).with_keys(identity)
+        trust = (trust or TrustSet(secret=secret, also_accept=additional_secrets())).with_keys(identity)
         super().__init__(shared_path, trust, clock=clock, make=True)
         self.shared_path, self.node = str(self._files.root), node_name(node)
         example = 'DistributedAgent(id, path, locks="redis://HOST")'
-        admit(self._files.root, serviced=locks is not None, example=example)
+        check_volume(self._files.root, has_lock_service=locks is not None, example=example)
         locking = StoreLocks(self._files, locks, timeout=self.timeout, node=node)
         self._files.may_write(identity, locking, self._clock.now)
         self._registry.own_beat = weakref.WeakMethod(self._beat_if_registered)
@@ -302,10 +302,15 @@ class DistributedAgent(AgentDirectory, Closable):
         self._summary.bring_in_old()
 
     def start_heartbeat(self, interval: float | None = None) -> Self:
-        """Send heartbeats in the background every `interval` seconds (default: a third of the expiry).
+        """Send heartbeats from a background thread, registering the agent first if necessary.
 
-        `stop_heartbeat` and `close` end them. Registers the agent first if needed. `trouble` is the error of the last
-        heartbeat.
+        `stop_heartbeat` and `close` stop the thread. If a heartbeat fails, `heartbeat_error` holds the exception.
+
+        Args:
+            interval: Seconds between heartbeats. Defaults to a third of `expiry`.
+
+        Returns:
+            The agent itself.
         """
         every = self.expiry / BEATS if interval is None else _seconds("interval", interval, 0.01, self.expiry)
         self._require()
@@ -324,10 +329,10 @@ class DistributedAgent(AgentDirectory, Closable):
             heart.stop(self.timeout)
 
     @property
-    def trouble(self) -> Exception | None:
+    def heartbeat_error(self) -> Exception | None:
         """The error of the last heartbeat in the background; None when it succeeded."""
         heart = self._heart
-        return None if heart is None else heart.trouble
+        return None if heart is None else heart.last_error
 
     def deregister(self) -> None:
         """Remove the registration: any key may then register the id. Results stay. Idempotent.

@@ -202,15 +202,15 @@ def _kernel_time() -> int:
 
 
 class HeartbeatThread:
-    """Calls the method `beat` every `interval` seconds, in a thread of its own, without keeping its object alive.
+    """A thread that calls the bound method `beat` every `interval` seconds, without keeping its object alive.
 
-    `trouble`: the error of the last heartbeat; None after a successful one. The thread ends when the agent is no longer
-    registered under this key. After other errors (a full or absent volume) it tries again at the next heartbeat.
+    `last_error` is the error of the last heartbeat, or None if it succeeded. The thread exits when the agent is no
+    longer registered under this key. After any other error (a full or missing volume) it retries at the next interval.
     """
 
     def __init__(self, beat: Callable[[], None], interval: float, name: str) -> None:
         self.interval = interval
-        self.trouble: LailaError | None = None
+        self.last_error: LailaError | None = None
         self._beat = weakref.WeakMethod(beat)
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"laila-heart-{name}", daemon=True)
@@ -233,9 +233,9 @@ class HeartbeatThread:
                 return
             try:
                 beat()
-                self.trouble = None
+                self.last_error = None
             except LailaError as error:
-                self.trouble = error
+                self.last_error = error
                 if isinstance(error, Denied | ArtifactNotFound):
                     return
             del beat  # else this thread would keep the agent's object alive between heartbeats

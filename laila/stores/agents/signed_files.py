@@ -155,7 +155,7 @@ class AgentFiles(StoreDirectory):
             self.set_aside = self.root / ".laila" / "set-aside"
             refuse_links(self.agents, self.clock, self.pending, self.new)
             refuse_links(self.results, self.by_agent, self.set_aside)
-        self.trust = trust.reading(CertificateFile(self.root).read)
+        self.trust = trust.with_certificate_source(CertificateFile(self.root).read)
         self._known: dict[bytes, SignedFile] = {}
 
     def may_write(self, signer: Signer, locking: StoreLocks, now: Callable[[], int]) -> None:

@@ -180,10 +180,10 @@ class Cache:
 
     def _unchanged(self, path: Path, known: Fingerprint) -> Artifact | None:
         """The copy, if its fingerprint is unchanged both before and after it is opened; else None."""
-        if not known.proves(path.lstat()):
+        if not known.matches(path.lstat()):
             return None
         artifact = Artifact.load(path, read_up_to=_READ)
-        return artifact if known.proves(path.lstat()) else None
+        return artifact if known.matches(path.lstat()) else None
 
     def _checked(self, path: Path, head: Head, trust: TrustSet) -> Artifact | None:
         """The copy, verified in full; None when it is valid, but has another head than `head`.
@@ -196,7 +196,7 @@ class Cache:
             raise ArtifactCorrupt(f"{path} is another artifact than its name says", path=str(path))
         if read_head(path) != head:
             return None
-        if before.proves(path.lstat()):
+        if before.matches(path.lstat()):
             with self._mutex:
                 self._verified[head.digest] = head, before
                 self._verified.move_to_end(head.digest)

@@ -14,7 +14,13 @@ from pathlib import Path
 from laila.artifacts import TrustSet
 from laila.artifacts.head import read_head
 from laila.artifacts.signing import certify
-from laila.artifacts.trust import MOST, RECORD, Pair, packed, unpacked
+from laila.artifacts.trust import (
+    CERTIFIED_KEY_SIZE,
+    MAX_CERTIFICATES,
+    CertifiedKey,
+    pack_certificates,
+    unpack_certificates,
+)
 from laila.common.system.durable_files import make_directory, replace_durably, reported_unless_missing
 from laila.common.system.format_file import REPLICA, SHARED, FormatFile
 from laila.errors import ArtifactError
@@ -26,28 +32,28 @@ class CertificateFile:
 
     def __init__(self, directory: str | os.PathLike[str]) -> None:
         self._path = Path(directory) / ".laila" / "vouchers"
-        self._read: tuple[list[Pair], Fingerprint | None] = ([], None)
+        self._read: tuple[list[CertifiedKey], Fingerprint | None] = ([], None)
 
-    def read(self) -> list[Pair]:
+    def read(self) -> list[CertifiedKey]:
         """The certificates, unverified; an empty list when the file cannot be read. Cheap while it is unchanged."""
         pairs, known = self._read
         try:
             status = os.lstat(self._path)
-            if known is not None and known.proves(status):
+            if known is not None and known.matches(status):
                 return pairs
             fingerprint = Fingerprint.of(status)
             with self._path.open("rb") as file:
-                pairs = unpacked(file.read(MOST * RECORD))
+                pairs = unpack_certificates(file.read(MAX_CERTIFICATES * CERTIFIED_KEY_SIZE))
         except OSError:
             return []
         self._read = pairs, fingerprint
         return pairs
 
-    def write(self, pairs: Iterable[Pair]) -> None:
+    def write(self, pairs: Iterable[CertifiedKey]) -> None:
         """Replace all certificates, durably and atomically. Raises StorageError."""
         with reported_unless_missing(f"write {self._path}"):
             make_directory(self._path.parent, below=self._path.parent.parent)
-            replace_durably(self._path, packed(sorted(pairs)[:MOST]))
+            replace_durably(self._path, pack_certificates(sorted(pairs)[:MAX_CERTIFICATES]))
 
 
 @dataclass(frozen=True, slots=True)

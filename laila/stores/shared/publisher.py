@@ -162,7 +162,7 @@ class Publisher(VersionReader):
         note = create_maif(agent_id_of(name))
         note.add_text(f"{name} was removed", title="Removed")
         with reported_unless_missing(f"remove {self._place.artifact(name)}"):
-            self._place.make_housekeeping()
+            self._place.make_tombstone_directory()
             self._save(name, note, base, hold, tombstone=True)
 
     # -- parts -------------------------------------------------------------------------------------------

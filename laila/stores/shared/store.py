@@ -30,7 +30,7 @@ from laila.stores.shared.cache import Cache
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.stores.shared.publisher import Publisher
 from laila.stores.shared.rollback_guard import RollbackGuard
-from laila.stores.shared.store_directory import SUFFIX, StoreDirectory, admit, names_in
+from laila.stores.shared.store_directory import SUFFIX, StoreDirectory, check_volume, names_in
 from laila.stores.shared.store_locks import StoreLocks
 from laila.stores.shared.version_reader import RESTORED
 
@@ -77,13 +77,15 @@ class SharedArtifactStore(Publisher, Closable):
         home = Path(local_cache).absolute() if local_cache is not None else cache_home()
         self._place = place = StoreDirectory(shared_path, home)
         self.shared_path = str(place.root)
-        admit(place.root, serviced=locks is not None)
+        check_volume(place.root, has_lock_service=locks is not None)
         private = private_directory(home, place.cache_name)
         self.local_cache = str(private)
         self._cache = Cache(private, cache_bytes)
         self._seen = RollbackGuard(private_directory(private, "seen"))
         who = identity or default_identity()
-        self._trust = (trust or TrustSet.default(who, secret)).reading(CertificateFile(place.root).read)
+        self._trust = (trust or TrustSet.default(who, secret)).with_certificate_source(
+            CertificateFile(place.root).read
+        )
         self._locking = StoreLocks(place, locks, timeout=timeout, node=node)
         self._follow_restoration()
         self._signer = Signer.of(who, secret or known_secret())

@@ -35,8 +35,8 @@ from laila.errors import StorageError, UnsafeVolume
 
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
-HOUSEKEEPING = ".laila"
-FORMAT = f"{HOUSEKEEPING}/format"
+METADATA_DIR = ".laila"
+FORMAT = f"{METADATA_DIR}/format"
 _REMOVED = "removed"
 _VOLATILE = ("tmpfs", "ramfs")
 
@@ -52,8 +52,8 @@ class StoreDirectory:
                 require_mounted(self.root, home)
                 make_directory(self.root)
             self._opened = identity(self.root)
-            self.restored = self.root / HOUSEKEEPING / "restored.maif"
-            refuse_links(self.root / HOUSEKEEPING, self.root / HOUSEKEEPING / _REMOVED)
+            self.restored = self.root / METADATA_DIR / "restored.maif"
+            refuse_links(self.root / METADATA_DIR, self.root / METADATA_DIR / _REMOVED)
         self.format = FormatFile(self.root, self.root / FORMAT, SHARED)
         self.format.check()
         remember(self.root, home)
@@ -68,7 +68,7 @@ class StoreDirectory:
 
     def removed(self, name: str) -> Path:
         """The path of the version that records the removal of an artifact."""
-        return self.root / HOUSEKEEPING / _REMOVED / f"{check_name('artifact', name)}{SUFFIX}"
+        return self.root / METADATA_DIR / _REMOVED / f"{check_name('artifact', name)}{SUFFIX}"
 
     def unfinished(self) -> dict[str, list[Path]]:
         """The temporary files by artifact: of versions that are being written, and of writers that were killed."""
@@ -80,9 +80,9 @@ class StoreDirectory:
                     found.setdefault(match["name"], []).append(Path(entry.path))
         return found
 
-    def make_housekeeping(self) -> None:
+    def make_tombstone_directory(self) -> None:
         """Make the directory of `removed` durably. Symbolic links in its path are refused."""
-        removed = self.root / HOUSEKEEPING / _REMOVED
+        removed = self.root / METADATA_DIR / _REMOVED
         refuse_links(removed.parent, removed)
         make_directory(removed, below=self.root)
 
@@ -141,14 +141,14 @@ SETTLED = 0.05
 """Seconds: several steps of the clock that file times come from."""
 SETTLED_COARSE = 2.5
 """The same where file times are whole seconds, or pairs of them."""
-_facts = attrgetter("st_dev", "st_ino", "st_size", "st_mode", "st_ctime_ns", "st_mtime_ns")
+_stat_fields = attrgetter("st_dev", "st_ino", "st_size", "st_mode", "st_ctime_ns", "st_mtime_ns")
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
     """Identity, size and times of a file. `unsettled`: seconds until a change would show, 0 when it would now."""
 
-    facts: tuple[int, ...]
+    stat_fields: tuple[int, ...]
     unsettled: float = field(default=0.0, compare=False)
 
     @classmethod
@@ -157,11 +157,11 @@ class Fingerprint:
         age = (time.time() if now is None else now) - status.st_ctime
         coarse = status.st_ctime_ns % 1_000_000_000 == 0
         unsettled = min(max(0.0, (SETTLED_COARSE if coarse else SETTLED) - age), SETTLED_COARSE)
-        return cls(_facts(status), unsettled)
+        return cls(_stat_fields(status), unsettled)
 
-    def proves(self, later: os.stat_result) -> bool:
+    def matches(self, later: os.stat_result) -> bool:
         """Whether nothing changed from this fingerprint to a later `lstat` result."""
-        return not self.unsettled and self.facts == _facts(later)
+        return not self.unsettled and self.stat_fields == _stat_fields(later)
 
 
 _warned: set[tuple[str, ...]] = set()
@@ -172,14 +172,24 @@ class UnprobedVolume(UserWarning):
     """It was not checked whether locks work on this volume, and whether files of other nodes appear at once."""
 
 
-def admit(
-    path: Path, *, serviced: bool = False, example: str = 'SharedArtifactStore(path, locks="redis://HOST")'
+def check_volume(
+    path: Path,
+    *,
+    has_lock_service: bool = False,
+    example: str = 'SharedArtifactStore(path, locks="redis://HOST")',
 ) -> None:
-    """Check the volume of a store that locks there with flock, or, if `serviced`, with a lock service.
+    """Check that the volume at `path` is safe for a store.
 
-    Raises UnsafeVolume when locks are known not to exclude, unless `serviced`, and when nodes are known to read stale
-    files, where no lock helps. Warns once per process and volume when nothing is known. `example`: code for the error
-    message that opens the same store with a lock service.
+    Warns once per process and volume if it has never been checked.
+
+    Args:
+        path: The directory of the store.
+        has_lock_service: Whether the store uses a lock service instead of flock on the volume.
+        example: Code that opens the same store with a lock service, for the error message.
+
+    Raises:
+        UnsafeVolume: Nodes are known to read stale files there, or the store relies on flock and it is known not to
+            provide mutual exclusion.
     """
     from laila.volumecheck.verdict import UNKNOWN, UNSAFE, assess
 
@@ -190,7 +200,7 @@ def admit(
             f"{verdict.reason}",
             reason="UNSAFE",
         )
-    if verdict.answer == UNSAFE and not serviced:
+    if verdict.answer == UNSAFE and not has_lock_service:
         raise UnsafeVolume(
             f"{path} is a volume on which locks do not exclude ({verdict.reason}); keep the files there, but lock "
             f'elsewhere: {example}, or "etcd://HOST:2379", "postgresql://HOST/DB", "kubernetes://NAMESPACE"',
@@ -201,7 +211,7 @@ def admit(
             return
         _warned.add(verdict.mount.identity)
     warnings.warn(
-        f"it is not known whether {'' if serviced else 'locks exclude other nodes and '}files of other nodes "
+        f"it is not known whether {'' if has_lock_service else 'locks exclude other nodes and '}files of other nodes "
         f"appear at once on {path} ({verdict.mount}): run `laila volume check {path} --with NODE`",
         UnprobedVolume,
         stacklevel=3,

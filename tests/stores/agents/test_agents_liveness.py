@@ -108,7 +108,7 @@ def test_beats_in_the_background(make: Make) -> None:
         clock.advance(300)
         assert statuses(reader) == {"worker-1": "active"}
         wait_until(lambda: ages(reader)["worker-1"] < 150, "the next beat")
-    assert agent.trouble is None
+    assert agent.heartbeat_error is None
     agent.close()
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("laila-heart")]
     clock.advance(1000)
@@ -246,18 +246,18 @@ def test_trouble_is_told_and_passes(make: Make, shared: Path) -> None:
     with agent._mutex:  # a beat between the two would make the file again
         beat.unlink()
         beat.mkdir()
-    wait_until(lambda: agent.trouble is not None, "trouble")
-    assert "worker-1.beat" in str(agent.trouble)
+    wait_until(lambda: agent.heartbeat_error is not None, "trouble")
+    assert "worker-1.beat" in str(agent.heartbeat_error)
     beat.rmdir()
-    wait_until(lambda: agent.trouble is None, "no trouble")
+    wait_until(lambda: agent.heartbeat_error is None, "no trouble")
 
 
 def test_heart_stops_when_the_agent_is_gone(make: Make, nodes: object) -> None:
     """Deregistered by another program of the same node: the heart notices and ends."""
     agent = make("worker-1", expiry=0.6).start_heartbeat(0.05)
     make("worker-1").deregister()
-    wait_until(lambda: agent.trouble is not None, "the heart noticed")
-    assert isinstance(agent.trouble, ArtifactNotFound)
+    wait_until(lambda: agent.heartbeat_error is not None, "the heart noticed")
+    assert isinstance(agent.heartbeat_error, ArtifactNotFound)
     wait_until(lambda: "beating" not in repr(agent), "the heart ended")
     assert statuses(agent) == {"worker-1": "gone"}
 

@@ -93,7 +93,7 @@ class Cluster:
             artifact.add_text(f"{name} {sequence}")
             if size:
                 artifact.add_binary(random.Random(1).randbytes(size))  # noqa: S311  # not to be packed
-        artifact.name_as(name, sequence=sequence, gone=gone)
+        artifact.name_as(name, sequence=sequence, tombstone=gone)
         with VersionFile.encode(name, artifact, self.signer, self.trust) as copy:
             for id in ids:
                 self.replicas[id].replica.put(copy, 1)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import NoReturn
 
 from laila.artifacts import Artifact, TrustSet
-from laila.artifacts.trust import Pair
+from laila.artifacts.trust import CertifiedKey
 from laila.errors import MixedReplicas, StorageError
 from laila.stores.replicated.model.replica import Health, Listing, MerkleNode, Replica, ReplicaIdentity
 from laila.stores.replicated.model.version_file import VersionFile
@@ -64,10 +64,10 @@ class MemoryReplica(Replica):
             self.disk.stamp = stamp
             return True
 
-    def vouchers(self) -> list[Pair]:
+    def vouchers(self) -> list[CertifiedKey]:
         return []
 
-    def vouch(self, vouchers: Collection[Pair]) -> None: ...
+    def vouch(self, vouchers: Collection[CertifiedKey]) -> None: ...
 
     def membership(self) -> bytes | None:
         self._enter("membership")

@@ -670,11 +670,11 @@ class ReplicaConformance:
             after, trust = opened(NEW_SECRET)
             after.stamp()
             assert after.vouchers() == [good]
-            assert trust.trusts(writer.public_key, writer.voucher)
+            assert trust.trusts(writer.public_key, writer.certificate)
             stranger, mark_suspect = opened(new_secret())
             stranger.stamp()
             assert stranger.vouchers() == []
-            assert mark_suspect.trusts(writer.public_key, writer.voucher) is None
+            assert mark_suspect.trusts(writer.public_key, writer.certificate) is None
 
     # --- afterwards
 

@@ -42,7 +42,7 @@ def version(
     artifact = Artifact.create("writer")
     if not gone:
         artifact.add_binary(os.urandom(size))
-    artifact.name_as(name, sequence=sequence, gone=gone)
+    artifact.name_as(name, sequence=sequence, tombstone=gone)
     return VersionFile.encode(name, artifact, Signer(key), TrustSet([key]))
 
 

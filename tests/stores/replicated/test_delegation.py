@@ -170,5 +170,5 @@ def test_what_a_sound_artifact_writes_is_valid(agent: str, metadata: dict[str, f
     artifact = create_maif(agent)
     artifact.add_text("text", metadata=metadata)
     artifact.name_as("a", sequence=1)
-    if artifact.sound:
+    if artifact.known_valid:
         assert Artifact.from_bytes(artifact.to_bytes(key=SIGNER)).check(TRUST) == []

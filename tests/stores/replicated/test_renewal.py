@@ -8,7 +8,14 @@ from pathlib import Path
 import pytest
 
 from laila.artifacts import Artifact, Signer, TrustSet, create_maif
-from laila.artifacts.trust import MOST, RECORD, KeyCertificates, digest, packed, unpacked
+from laila.artifacts.trust import (
+    CERTIFIED_KEY_SIZE,
+    MAX_CERTIFICATES,
+    KeyCertificates,
+    digest_certificates,
+    pack_certificates,
+    unpack_certificates,
+)
 from laila.common.secret import new_secret
 from laila.errors import UntrustedSigner
 from laila.peering.transport.identity import Identity
@@ -50,7 +57,7 @@ def version(name: str, signer: Signer, sequence: int = 1, *, gone: bool = False)
     artifact = Artifact.create("writer")
     if not gone:
         artifact.add_text(f"version {sequence} of {name}")
-    artifact.name_as(name, sequence=sequence, gone=gone)
+    artifact.name_as(name, sequence=sequence, tombstone=gone)
     return VersionFile.encode(name, artifact, signer, TrustSet([signer]))
 
 
@@ -135,14 +142,16 @@ def test_without_it_nothing_is_believed_under_another_secret(tmp_path: Path) -> 
 
 def test_a_book_is_bounded_and_reads_back_what_is_whole() -> None:
     pairs = [(number.to_bytes(32, "big"), number.to_bytes(64, "big")) for number in range(3)]
-    assert unpacked(packed(pairs)) == pairs
-    assert unpacked(packed(pairs) + b"cut") == pairs
-    assert len(packed(pairs)) == 3 * RECORD
-    assert digest([]) == ""
-    assert digest(pairs) == digest(reversed(pairs)) != digest(pairs[:2])
+    assert unpack_certificates(pack_certificates(pairs)) == pairs
+    assert unpack_certificates(pack_certificates(pairs) + b"cut") == pairs
+    assert len(pack_certificates(pairs)) == 3 * CERTIFIED_KEY_SIZE
+    assert digest_certificates([]) == ""
+    assert (
+        digest_certificates(pairs) == digest_certificates(reversed(pairs)) != digest_certificates(pairs[:2])
+    )
     book = KeyCertificates()
-    book.add((number.to_bytes(32, "big"), b"v" * 64) for number in range(MOST + 5))
-    assert len(book) == len(book.pairs()) == MOST
+    book.add((number.to_bytes(32, "big"), b"v" * 64) for number in range(MAX_CERTIFICATES + 5))
+    assert len(book) == len(book.pairs()) == MAX_CERTIFICATES
     assert book.pairs()[3] in book
 
 

@@ -51,7 +51,7 @@ class Author:
             artifact.add_binary(b"".join(number.to_bytes(8, "big") for number in range(size // 8)))
         elif not gone:
             artifact.add_text(text or f"version {sequence} of {name}")
-        artifact.name_as(name, sequence=sequence, gone=gone)
+        artifact.name_as(name, sequence=sequence, tombstone=gone)
         return VersionFile.encode(name, artifact, self.signer, self.trust)
 
     def unnamed(self, text: str = "by the seed's program") -> bytes:

@@ -129,7 +129,7 @@ def test_a_damaged_book_is_nobodys_voucher(tmp_path: Path, data: bytes) -> None:
 
 def test_a_trust_set_of_ones_own_stays_what_it_is(tmp_path: Path) -> None:
     class Nobody(TrustSet):
-        def trusts(self, public_key: bytes, voucher: bytes | None = None) -> str | None:
+        def trusts(self, public_key: bytes, certificate: bytes | None = None) -> str | None:
             return None
 
     with store(tmp_path, OLD, "before") as before:

@@ -183,8 +183,8 @@ def test_a_fingerprint_taken_soon_after_a_change_proves_nothing(tmp_path: Path) 
         Fingerprint.of(path.lstat(), now=changed + after) for after in (SETTLED * 0.9, SETTLED * 1.1)
     )
     assert soon == later
-    assert not soon.proves(path.lstat())
-    assert later.proves(path.lstat())
+    assert not soon.matches(path.lstat())
+    assert later.matches(path.lstat())
 
 
 def test_coarse_times_take_longer_to_settle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,11 +214,11 @@ def test_whatever_is_done_to_a_file_shows(tmp_path: Path, touch: Callable[[Path]
     while (before := Fingerprint.of(path.lstat())).unsettled:
         assert time.monotonic() < deadline
         time.sleep(before.unsettled)
-    assert before.proves(path.lstat())
+    assert before.matches(path.lstat())
     modified = path.stat().st_mtime_ns
     touch(path)
     os.utime(path, ns=(modified, modified))
-    assert not before.proves(path.lstat())
+    assert not before.matches(path.lstat())
 
 
 def test_a_clock_that_went_back_only_costs_time(tmp_path: Path) -> None:

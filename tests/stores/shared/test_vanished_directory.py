@@ -20,7 +20,7 @@ Write = Callable[[], object]
 
 
 def removal(root: Path, stack: contextlib.ExitStack) -> Write:
-    return StoreDirectory(root).make_housekeeping
+    return StoreDirectory(root).make_tombstone_directory
 
 
 def certificates(root: Path, stack: contextlib.ExitStack) -> Write:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote
 
 from laila.artifacts import TrustSet
-from laila.artifacts.trust import further_secrets, known_secret
+from laila.artifacts.trust import additional_secrets, known_secret
 from laila.common.host_port import format_address, split_address
 from laila.common.name_rules import check_name
 from laila.common.system import forks
@@ -124,7 +124,7 @@ class ReplicaAddresses:
 
     def __post_init__(self) -> None:
         self.secret = self.secret or known_secret()
-        self._also_accept = further_secrets()
+        self._also_accept = additional_secrets()
         self._lock = threading.Lock()
         self._own: Communication | None = None
         self._undo = contextlib.ExitStack()

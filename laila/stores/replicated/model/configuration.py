@@ -21,7 +21,7 @@ from typing import Any, Self
 from laila.artifacts import Artifact, Signer, TrustSet, create_maif
 from laila.artifacts.canonical import load_json
 from laila.errors import ArtifactCorrupt, BadConfig, BadValue, LailaError, MixedReplicas
-from laila.locks.callers import plain
+from laila.locks.callers import printable_line
 from laila.stores.replicated.model.field_types import FLAG, exact, list_of, perhaps, record, text
 from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
 from laila.stores.replicated.model.version_file import VersionFile
@@ -162,7 +162,7 @@ class SignedMembership:
         artifact = Artifact.from_bytes(data, trust=trust, path=NAME)
         version = artifact.version
         items = artifact.get_content_list()
-        if version is None or version.name != NAME or version.gone or len(items) != 1:
+        if version is None or version.name != NAME or version.tombstone or len(items) != 1:
             raise _corrupt(f"it is no version of {NAME!r} with one block")
         try:
             view, by, change = _CONTENT.decode(load_json(str(items[0]["text"]).encode()))
@@ -188,7 +188,8 @@ def encode(
         "write_quorum": view.quorums.write,
         "read_quorum": view.quorums.read,
         "allow_stale_reads": view.quorums.stale,
-        "by": by or plain(f"pid {os.getpid()} on {gethostname()[:24]}, key {signer.public_key.hex()[:8]}"),
+        "by": by
+        or printable_line(f"pid {os.getpid()} on {gethostname()[:24]}, key {signer.public_key.hex()[:8]}"),
         "change": change,
     }
     try:

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar, cast
 
 from laila.artifacts.signing import in_threads
-from laila.artifacts.trust import Pair
+from laila.artifacts.trust import CertifiedKey
 from laila.peering.call_future import CallFuture
 from laila.stores.replicated.model.version_file import CHUNK, IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
@@ -194,11 +194,11 @@ class Replica(ABC):
     # -- key certificates --
 
     @abstractmethod
-    def vouchers(self) -> list[Pair]:
+    def vouchers(self) -> list[CertifiedKey]:
         """Return the stored key certificates that its trust set accepts, sorted. The trust set learns them."""
 
     @abstractmethod
-    def vouch(self, vouchers: Collection[Pair]) -> None:
+    def vouch(self, vouchers: Collection[CertifiedKey]) -> None:
         """Add these key certificates, durably; those that its trust set does not accept are left out."""
 
     # -- versions --

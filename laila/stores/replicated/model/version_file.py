@@ -96,15 +96,15 @@ class VersionFile(Closable):
 
         Raises: UntrustedSigner when `trust` does not trust `signer`, StorageError, ArtifactCorrupt, BadValue.
         """
-        if trust.trusts(signer.public_key, signer.voucher) is None:
+        if trust.trusts(signer.public_key, signer.certificate) is None:
             raise UntrustedSigner(
                 f"this program signs with key {signer.public_key.hex()[:16]}…, which its own trust set does not hold, "
                 "so it would not trust its own versions: add the key to the trust set, or give `identity`",
                 path=name,
                 signer=signer.public_key.hex(),
             )
-        sure = signer if artifact.sound else None
-        if artifact.weight <= SMALL:
+        sure = signer if artifact.known_valid else None
+        if artifact.estimated_size <= SMALL:
             data = artifact.to_bytes(key=signer)
             return cls._of(name, artifact, len(data), _data=data, _verified_by=trust, signer=sure)
         descriptor = _spool(artifact, signer)

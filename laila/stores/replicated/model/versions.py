@@ -57,7 +57,7 @@ class VersionInfo:
     def of(cls, found: Artifact | Head, size: int, at: float) -> Self:
         """Describe a signed artifact, or a file's head."""
         version = found.version
-        gone = version is not None and version.gone
+        gone = version is not None and version.tombstone
         at = version.at if version is not None else at
         writer = sys.intern(found.signer or "")  # one string per writer, not one per file
         return cls(Tag(found.sequence, writer, found.digest), found.root, gone, size, at)
@@ -119,7 +119,7 @@ def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Si
             f"this artifact is version {version.sequence} of {version.name!r}, and cannot be one of {name!r}: "
             "save a copy() of it"
         )
-    if version.gone:
+    if version.tombstone:
         raise BadValue(f"this is the note that {name!r} was forgotten; make a new artifact, or use forget()")
     if newest is not None and not _comes_from(artifact, newest):
         what = "it was forgotten" if newest.gone else f"version {newest.sequence} was saved"
@@ -134,7 +134,7 @@ def follow(name: str, artifact: Artifact, newest: VersionInfo | None, signer: Si
 def tombstone(name: str, newest: VersionInfo) -> Artifact:
     """Make the version that marks a name as forgotten."""
     artifact = create_maif(agent_id_of(name))
-    artifact.name_as(name, sequence=newest.sequence + 1, parent=newest.root, gone=True)
+    artifact.name_as(name, sequence=newest.sequence + 1, parent=newest.root, tombstone=True)
     return artifact
 
 

@@ -6,13 +6,13 @@ protects what it sends. So with a delegation the node only compares the bytes wi
 That proves what a replica must know: the file is complete, and is byte for byte what a trusted key wrote. Readers and
 scrubs verify everything. A delegation is never stored, and is of no use to a peer with another id.
 
-A writer sends one only with files that it knows to be valid (`Artifact.sound`). Otherwise replicas would replace a
-good version by one that no reader accepts.
+A writer sends one only with files that it knows to be valid (`Artifact.known_valid`). Otherwise replicas would replace
+a good version by one that no reader accepts.
 """
 
 from __future__ import annotations
 
-from laila.artifacts.signing import holds
+from laila.artifacts.signing import verify_signature
 from laila.stores.replicated.model.version_file import VersionFile
 
 SCHEME = b"laila delegation, version 1\0"
@@ -30,7 +30,7 @@ def sign(copy: VersionFile, sender: str) -> bytes | None:
 
 def is_valid(delegation: bytes, writer: str, sender: str) -> bool:
     """Return whether this writer (a public key in hex) signed the delegation for this node id."""
-    return holds(bytes.fromhex(writer), delegation[:SIGNATURE], SCHEME + sender.encode())
+    return verify_signature(bytes.fromhex(writer), delegation[:SIGNATURE], SCHEME + sender.encode())
 
 
 def certificate_in(delegation: bytes) -> bytes | None:

@@ -22,7 +22,7 @@ from operator import ge
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from laila.artifacts import TrustSet
-from laila.artifacts.trust import MOST, Pair, digest
+from laila.artifacts.trust import MAX_CERTIFICATES, CertifiedKey, digest_certificates
 from laila.codec import Buffer
 from laila.common.activity import checkpoint, report_progress, stop_if_abandoned
 from laila.common.system.durable_files import reported_unless_missing
@@ -152,7 +152,7 @@ class PeerReplica(Replica):
     timeout: float = 30.0
 
     def __post_init__(self) -> None:
-        self._book: tuple[str, list[Pair]] = ("", [])
+        self._book: tuple[str, list[CertifiedKey]] = ("", [])
         self._their_book: str | None = None
         """The digest of the peer's key certificates, by its last stamp; None for a node of a version without them."""
         self._peer: Peer | OwnNode | None = None
@@ -193,26 +193,26 @@ class PeerReplica(Replica):
 
     # -- key certificates --
 
-    def vouchers(self) -> list[Pair]:
+    def vouchers(self) -> list[CertifiedKey]:
         if self._their_book is None:
             self.stamp()
         if not self._their_book:
             return []
         if self._their_book != self._book[0]:
-            found: list[Pair] = []
+            found: list[CertifiedKey] = []
             more = True
             while more:
                 page, more = self._ask("vouchers", len(found)).values()
                 if more and not page:
                     raise ProtocolError(f"{self.where} announced more key certificates, and sent none")
                 found += page
-                if len(found) > MOST:
-                    raise ProtocolError(f"{self.where} sent more than {MOST} key certificates")
+                if len(found) > MAX_CERTIFICATES:
+                    raise ProtocolError(f"{self.where} sent more than {MAX_CERTIFICATES} key certificates")
             self.trust.learn(found)
-            self._book = digest(found), [pair for pair in found if pair in self.trust.learned]
+            self._book = digest_certificates(found), [pair for pair in found if pair in self.trust.learned]
         return self._book[1]
 
-    def vouch(self, vouchers: Collection[Pair]) -> None:
+    def vouch(self, vouchers: Collection[CertifiedKey]) -> None:
         lacking = sorted(set(vouchers).difference(self.vouchers()))
         if self._their_book is None:
             return

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from laila.artifacts.trust import packed, unpacked
+from laila.artifacts.trust import pack_certificates, unpack_certificates
 from laila.codec import Buffer
 from laila.common.name_rules import check_name
 from laila.errors import LailaError, LimitExceeded
@@ -60,7 +60,7 @@ DATA = exact(bytes, f"bytes, at most {DOCUMENT}", lambda value: len(value) <= DO
 DIGEST = exact(bytes, "digest", lambda value: len(value) == 16)
 DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
 DELEGATION = perhaps(exact(bytes, "delegation", lambda value: len(value) in (64, 128)))
-CERTIFICATES = FieldType(lambda value: unpacked(DATA.decode(value)), packed)
+CERTIFICATES = FieldType(lambda value: unpack_certificates(DATA.decode(value)), pack_certificates)
 NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
 IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
 TAG = row(Tag, NUMBER, HASH, HASH, parts=tuple)

@@ -25,7 +25,7 @@ from itertools import accumulate
 from typing import Any
 
 from laila.artifacts import TrustSet
-from laila.artifacts.trust import Pair, digest
+from laila.artifacts.trust import CertifiedKey, digest_certificates
 from laila.codec import Buffer
 from laila.common.system.durable_files import storage_error
 from laila.errors import (
@@ -99,7 +99,7 @@ class ReplicaService:
     def __post_init__(self) -> None:
         self.counts = Counter[str]()
         """Since the start: `puts` (verified versions, newer or not), `fetches`, `bytes_in`, `bytes_out`."""
-        self._book: tuple[list[Pair] | None, str] = (None, "")
+        self._book: tuple[list[CertifiedKey] | None, str] = (None, "")
         self._counting = threading.Lock()
         self._inside: dict[int, float] = {}
         self._looks = threading.BoundedSemaphore(LOOKS)
@@ -149,7 +149,7 @@ class ReplicaService:
         stamp = self.replica.stamp()
         found = self.replica.vouchers()
         if found is not self._book[0]:  # while they are unchanged, the replica returns the same list
-            self._book = found, digest(found)
+            self._book = found, digest_certificates(found)
         return {"stamp": stamp, "vouchers": self._book[1], "home": stamp.at_home}
 
     def _reach(self, who: Who, milliseconds: int) -> list[tuple[str, str]]:

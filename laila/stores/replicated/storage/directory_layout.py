@@ -48,7 +48,7 @@ from laila.common.system.macos import IS_MACOS
 from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks import LockService, connect
 from laila.stores.replicated.model.versions import Suspect
-from laila.stores.shared.store_directory import FORMAT, HOUSEKEEPING, SUFFIX, names_in
+from laila.stores.shared.store_directory import FORMAT, METADATA_DIR, SUFFIX, names_in
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 """Flags to open a file that any program may have put there."""
@@ -72,7 +72,7 @@ class DirectoryLayout:
 
     def __init__(self, root: str | os.PathLike[str], *, create: bool = True) -> None:
         self.root = Path(root).absolute()
-        self.housekeeping = self.root / HOUSEKEEPING
+        self.housekeeping = self.root / METADATA_DIR
         self.stamp = self.housekeeping / "replica.json"
         self.membership = self.housekeeping / f"membership{SUFFIX}"
         self.ballot = self.housekeeping / "ballot"

@@ -63,7 +63,7 @@ from laila.stores.replicated.storage.directory_layout import (
 from laila.stores.replicated.storage.index import File, Index, IndexEntry
 from laila.stores.replicated.storage.stored_records import BALLOT, STAMP, VOUCHERS
 from laila.stores.replicated.storage.stored_replica import StoredReplica
-from laila.stores.shared.store_directory import Fingerprint, admit
+from laila.stores.shared.store_directory import Fingerprint, check_volume
 
 GROUP = 16
 """Maximum versions of one group commit. Each has an open file, and a process often may have only 1024."""
@@ -170,7 +170,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
                 require_mounted(self._layout.root)
             self._layout.open()
             try:
-                admit(self._layout.root)
+                check_volume(self._layout.root)
             except UnsafeVolume as error:
                 raise UnsafeVolume(
                     f"{self._layout.root} cannot be a replica: locks on that volume do not exclude, so two writers "
@@ -234,7 +234,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         path, known = getattr(self._layout, record), self._records.get(record)
         try:
             status = os.lstat(path)
-            if known is not None and known[0].proves(status):
+            if known is not None and known[0].matches(status):
                 return known[1]
             fingerprint = Fingerprint.of(status)
             data = contents(path)
@@ -468,7 +468,7 @@ def _written_now(status: os.stat_result, stand: VersionInfo, certificate: bytes 
     It counts as unchanged at once, although it is too young for its fingerprint to prove that. A change by another
     program in the same clock tick is found when the bytes are read.
     """
-    return File(Fingerprint(Fingerprint.of(status).facts), stand, None, certificate, put_here=True)
+    return File(Fingerprint(Fingerprint.of(status).stat_fields), stand, None, certificate, put_here=True)
 
 
 def _write(file: AtomicWrite, copy: VersionFile) -> None:

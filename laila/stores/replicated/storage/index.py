@@ -106,7 +106,7 @@ class Index:
             self._layout.root,
             self._state,
             (
-                (path, (file.fingerprint.facts, file.found, file.certificate))
+                (path, (file.fingerprint.stat_fields, file.found, file.certificate))
                 for path, file in files
                 if file is not None and isinstance(file.found, VersionInfo) and not file.fingerprint.unsettled
             ),
@@ -213,7 +213,7 @@ class Index:
     def _as_saved(self, path: str, fingerprint: Fingerprint) -> File | None:
         """Return a file as the saved index has it, if it is unchanged and its writer is still trusted."""
         facts, stand, certificate = (self._saved or {}).get(path, ((), None, None))
-        if stand is None or facts != fingerprint.facts:
+        if stand is None or facts != fingerprint.stat_fields:
             return None
         if not self._trust.trusts(bytes.fromhex(stand.tag.writer), certificate):
             return None
@@ -275,7 +275,7 @@ def unchanged(file: File | None, status: os.stat_result | None) -> bool:
         return file is None and status is None
     if file.ours is UntrustedSigner:  # the trust set may change while the file does not
         return False
-    return file.fingerprint.proves(status)
+    return file.fingerprint.matches(status)
 
 
 def _other(file: File | None, known: File | None) -> bool:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from laila.artifacts import TrustSet
-from laila.artifacts.trust import MOST, Pair, packed, unpacked
+from laila.artifacts.trust import MAX_CERTIFICATES, CertifiedKey, pack_certificates, unpack_certificates
 from laila.errors import (
     ArtifactError,
     BadValue,
@@ -51,7 +51,7 @@ class StoredRecords(Replica):
         """The record of the stamp as read last, and the stamp in it."""
         self._learned: tuple[bytes | None, int] = (None, 0)
         """The membership document as read last, and its number."""
-        self._book: tuple[bytes, list[Pair]] = (b"", [])
+        self._book: tuple[bytes, list[CertifiedKey]] = (b"", [])
         """The key certificates as read last, and those of them that are trusted."""
         self._names = KnownNames[Any](self.where)
 
@@ -117,17 +117,17 @@ class StoredRecords(Replica):
 
     # -- key certificates --
 
-    def vouchers(self) -> list[Pair]:
+    def vouchers(self) -> list[CertifiedKey]:
         self._require()
         return self._certified(self._record(VOUCHERS))
 
-    def vouch(self, vouchers: Collection[Pair]) -> None:
-        believed = {pair for pair in vouchers if self._trust.vouches(*pair)}
+    def vouch(self, vouchers: Collection[CertifiedKey]) -> None:
+        believed = {pair for pair in vouchers if self._trust.certifies(*pair)}
         if believed <= set(self.vouchers()):
             return
 
         def decide(record: bytes | None) -> bytes | None:
-            return packed(sorted(believed.union(self._certified(record)))[:MOST])
+            return pack_certificates(sorted(believed.union(self._certified(record)))[:MAX_CERTIFICATES])
 
         self._change(VOUCHERS, "keep key certificates", decide)
         self._trust.learn(believed)
@@ -207,13 +207,13 @@ class StoredRecords(Replica):
         self._learned = document, number
         return number
 
-    def _certified(self, record: bytes | None) -> list[Pair]:
+    def _certified(self, record: bytes | None) -> list[CertifiedKey]:
         """Return the trusted key certificates in the record, which the trust set learns: the same list while it is
         unchanged.
         """
         record = record or b""
         if record != self._book[0]:
-            found = unpacked(record)
+            found = unpack_certificates(record)
             self._trust.learn(found)
             self._book = record, sorted(pair for pair in found if pair in self._trust.learned)
         return self._book[1]
