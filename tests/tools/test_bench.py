@@ -35,7 +35,7 @@ from tools.benchmarks.lock_contender import Place
 from tools.benchmarks.lock_driver import alone, contend, shared_counter
 from tools.benchmarks.processes import ChildFailed
 from tools.benchmarks.replica_contender import Place as ReplicaPlace
-from tools.benchmarks.replica_works import FEWEST, Settings, crowd, durable, in_turns
+from tools.benchmarks.replica_works import FEWEST, Settings, durable, in_turns, run_concurrently
 from tools.benchmarks.results import Results
 from tools.benchmarks.run import run
 from tools.benchmarks.table import report
@@ -74,7 +74,7 @@ def test_bars_tables_and_references_name_what_the_group_has(group: Group) -> Non
     assert set(group.tables) == set(group.works)
     assert {name for name, _ in group.references} <= set(group.contenders)
     for bar in group.bars:
-        assert {bar.subject, bar.reference} <= {*group.contenders, older_build.NAME, None}
+        assert {bar.contender, bar.reference} <= {*group.contenders, older_build.NAME, None}
         assert bar.metric.partition(".")[0] in group.works
         assert bar.metric in columns
 
@@ -129,9 +129,9 @@ def test_a_lock_is_cycled_alone_and_in_turns_and_the_counter_counts(tmp_path: Pa
 
 
 def test_servers_that_are_not_there_are_left_out_with_a_remark(tmp_path: Path) -> None:
-    results = Results(("durable", "crowd", "verify"), ("bare", "laila", "etcd", "redis"))
+    results = Results(("durable", "concurrent", "verify"), ("bare", "laila", "etcd", "redis"))
     steps = list(replica_group.steps(plan(tmp_path), results))
-    shared = [(("durable", "crowd"), "bare"), (("durable", "crowd"), "laila")]
+    shared = [(("durable", "concurrent"), "bare"), (("durable", "concurrent"), "laila")]
     once = [(0, ("verify",), "laila")]
     assert steps == [(0, *each) for each in shared] + once + [(1, *each) for each in shared]
     assert len(results.remarks) == 2
@@ -142,25 +142,25 @@ def test_values_are_put_and_got_by_one_and_by_a_crowd(tmp_path: Path) -> None:
     contender.connect()
     try:
         settings = Settings(0.01, (), 3)
-        numbers = durable(contender, settings) | crowd(contender, settings)
+        numbers = durable(contender, settings) | run_concurrently(contender, settings)
     finally:
         contender.close()
     assert sorted(numbers) == [
-        "crowd.get",
-        "crowd.new",
-        "crowd.put",
+        "concurrent.get",
+        "concurrent.new",
+        "concurrent.put",
         "durable.first",
         "durable.get",
         "durable.put",
     ]
     assert min(numbers.values()) > 0
     written = {path.name.partition("-")[0] for path in (tmp_path / "server-0").iterdir()}
-    assert written == {"crowd", "durable", "new"}
+    assert written == {"concurrent", "durable", "new"}
 
 
 @pytest.mark.real
 @pytest.mark.parametrize(
-    "works", [("durable", "crowd", "quorum"), ("verify", "repair"), ("catchup",)], ids=",".join
+    "works", [("durable", "concurrent", "quorum"), ("verify", "repair"), ("catchup",)], ids=",".join
 )
 @pytest.mark.thorough(but=["verify"])
 def test_a_store_on_three_nodes_is_measured_whole(
@@ -223,8 +223,8 @@ def test_an_older_build_does_the_same_work_with_its_own_code(
     (repository / "laila").mkdir(parents=True)
     (repository / "laila" / "__init__.py").write_text("raise ImportError('the older build')\n")
     git = ["git", "-C", str(repository), "-c", "user.name=test", "-c", "user.email=test@example.org"]
-    for words in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "-m", "old"]):
-        subprocess.run([*git, *words], check=True, capture_output=True)
+    for args in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "-m", "old"]):
+        subprocess.run([*git, *args], check=True, capture_output=True)
     monkeypatch.setattr(environments, "BUILD", tmp_path / "build")
     monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
     older = older_build.export("HEAD", repository)
@@ -257,7 +257,7 @@ def test_every_bar_is_measured_in_every_repetition_and_the_builds_take_turns(
     run(replace(group, do=do), replace(plan(tmp_path), repetitions=5), results, lambda line: None, older)
     # The container needs an image, and `verify` and `repair` count the same in every repetition.
     exempt = {"image", "verify", "repair"} if group.name in ("commands", "replicas") else set()
-    for work in {bar.metric.partition(".")[0] for bar in group.bars if bar.subject == "laila"} - exempt:
+    for work in {bar.metric.partition(".")[0] for bar in group.bars if bar.contender == "laila"} - exempt:
         assert len(results.ratios("laila", work, older_build.NAME)) == 5, work
         assert [old for works, old in done if work in works][:4] == [False, True, True, False], work
 
@@ -331,21 +331,21 @@ def test_a_damaged_cache_keeps_its_size_and_times(tmp_path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
-        (["nonsense"], "'nonsense' is none of peers, artifacts, locks, replicas, checkers"),
+        (["nonsense"], "'nonsense' is not one of peers, artifacts, locks, replicas, checkers"),
         (["locks", "--pin", "apart"], "choose the group `peers` alone"),
         (["locks", "--only", "grpc"], "no contender of --only"),
         (["artifacts", "--maif", "/nowhere"], "no checkout of the public MAIF"),
         (["locks", "--against", "no-such-commit"], "git finds no such commit"),
         (["locks", "--against", "HEAD", "--only", "bare"], "add laila to --only"),
-        (["replicas", "--names", "2"], "--names must be 3 or more"),
+        (["replicas", "--names", "2"], "--names must be at least 3"),
     ],
 )
-def test_what_cannot_be_measured_is_refused_in_words(arguments: list[str], words: str) -> None:
+def test_what_cannot_be_measured_is_refused_in_words(arguments: list[str], message: str) -> None:
     done = bench(*arguments)
     assert done.returncode == 2
-    assert words in done.stderr
+    assert message in done.stderr
 
 
 @pytest.mark.real

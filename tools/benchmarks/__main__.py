@@ -83,7 +83,7 @@ def main() -> int:
     plan = Plan(
         repetitions=options.reps,
         seconds=0.25 if options.quick else 0.5,
-        crowd_seconds=1.0 if options.quick else 2.0,
+        concurrent_seconds=1.0 if options.quick else 2.0,
         quick=options.quick,
         home=home,
         redis=redis,
@@ -96,7 +96,7 @@ def main() -> int:
         for group, results in chosen:
             run(group, plan, results, say, older)
     except KeyboardInterrupt:
-        print("interrupted; what was measured until now:", file=sys.stderr)
+        print("interrupted; the results so far:", file=sys.stderr)
         chosen[-1][1].failures.append(INTERRUPTED)
     finally:
         shutil.rmtree(home, ignore_errors=True)
@@ -121,12 +121,18 @@ def parse() -> argparse.Namespace:
         "groups",
         nargs="*",
         metavar="GROUP",
-        help=f"what to measure: {', '.join(GROUPS)} (without any: all)",
+        help=f"what to measure: {', '.join(GROUPS)} (default: all)",
     )
     parser.add_argument(
-        "--only", type=_names(CONTENDER_NAMES), default=CONTENDER_NAMES, metavar="A,B", help="contenders"
+        "--only",
+        type=_names(CONTENDER_NAMES),
+        default=CONTENDER_NAMES,
+        metavar="A,B",
+        help="measure only these contenders",
     )
-    parser.add_argument("--works", type=_names(WORK_NAMES), default=WORK_NAMES, metavar="A,B", help="works")
+    parser.add_argument(
+        "--works", type=_names(WORK_NAMES), default=WORK_NAMES, metavar="A,B", help="run only these workloads"
+    )
     parser.add_argument(
         "--maif",
         type=_checkout,
@@ -136,18 +142,34 @@ def parse() -> argparse.Namespace:
     parser.add_argument(
         "--against", metavar="COMMIT", help="measure laila of this commit too, and show the ratios to it"
     )
-    parser.add_argument("--reps", type=int, default=None, metavar="N", help="repetitions (5; 2 with --quick)")
+    parser.add_argument(
+        "--reps",
+        type=int,
+        default=None,
+        metavar="N",
+        help="number of repetitions (default: 5, or 2 with --quick)",
+    )
     parser.add_argument("--quick", action="store_true", help="two repetitions of half the length")
     parser.add_argument(
-        "--names", type=int, default=10_000, metavar="N", help="names of the replicated store (10000)"
+        "--names",
+        type=int,
+        default=10_000,
+        metavar="N",
+        help="number of names in the replicated store (default: 10000)",
     )
     parser.add_argument(
         "--pin",
         choices=("free", "apart", "together"),
         default="free",
-        help="cores of the peers: as the scheduler likes (the default), one each, or both on one",
+        help="CPU affinity of the two peers: none (the default), a core each, or one core for both",
     )
-    parser.add_argument("--json", type=Path, default=environments.BUILD / "result.json", metavar="FILE")
+    parser.add_argument(
+        "--json",
+        type=Path,
+        default=environments.BUILD / "result.json",
+        metavar="FILE",
+        help="where to write the results",
+    )
     parser.epilog = " ".join(
         f"{name}: contenders {', '.join(group.contenders)}; works {', '.join(group.works)}."
         for name, group in GROUPS.items()
@@ -155,14 +177,14 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     for name in options.groups:
         if name not in GROUPS:
-            parser.error(f"{name!r} is none of {', '.join(GROUPS)}")
+            parser.error(f"{name!r} is not one of {', '.join(GROUPS)}")
     options.reps = options.reps if options.reps is not None else 2 if options.quick else 5
     if options.reps < 1:
         parser.error("--reps must be 1 or more")
     if options.names < DIFFERING:
-        parser.error(f"--names must be {DIFFERING} or more: as many are made to differ")
+        parser.error(f"--names must be at least {DIFFERING}, the number of names that are made to differ")
     if options.pin != "free" and options.groups != ["peers"]:
-        parser.error("--pin is about the two sides of a link: choose the group `peers` alone")
+        parser.error("--pin applies to the two ends of a link; select only the group `peers`")
     if options.against and "laila" not in options.only:
         parser.error("--against compares two builds of laila: add laila to --only")
     if not choose(options):
@@ -178,7 +200,7 @@ def _names(known: Iterable[str]) -> Callable[[str], tuple[str, ...]]:
         asked = [part.strip() for part in text.split(",")]
         for name in asked:
             if name not in allowed:
-                raise argparse.ArgumentTypeError(f"{name!r} is none of {', '.join(allowed)}")
+                raise argparse.ArgumentTypeError(f"{name!r} is not one of {', '.join(allowed)}")
         return tuple(name for name in allowed if name in asked)
 
     return names
@@ -187,7 +209,9 @@ def _names(known: Iterable[str]) -> Callable[[str], tuple[str, ...]]:
 def _checkout(text: str) -> Path:
     path = Path(text).resolve()
     if not (path / "maif_api.py").is_file():
-        raise argparse.ArgumentTypeError(f"{text} is no checkout of the public MAIF: it has no maif_api.py")
+        raise argparse.ArgumentTypeError(
+            f"{text} is not a checkout of the public MAIF: it has no maif_api.py"
+        )
     return path
 
 
@@ -253,7 +277,7 @@ def _group(group: Group, results: Results, verdicts: list[Verdict]) -> dict[str,
         },
         "bars": [
             {
-                "words": describe(group, v.bar),
+                "description": describe(group, v.bar),
                 **asdict(v.bar),
                 "value": v.value,
                 "range": None if v.value is None else [v.low, v.high],

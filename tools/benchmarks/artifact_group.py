@@ -13,11 +13,11 @@ from .results import Results
 BULK = ("large", "pieces")
 
 
-def _bulk(work: str, words: str) -> tuple[Table, ...]:
+def _bulk(work: str, title: str) -> tuple[Table, ...]:
     speeds = ((f"{work}.save", "save MB/s", ",.0f"), (f"{work}.verify", "verify MB/s", ",.0f"))
     peaks = ((f"{work}.save.peak", "save", ".2f"), (f"{work}.verify.peak", "verify", ".2f"))
     return (
-        Table(f"64 MiB in {words}, signed, without fsync", speeds),
+        Table(f"64 MiB in {title}, signed, without fsync", speeds),
         Table("its peak memory over idle, in 64 MiB (the caller's own is 1)", peaks, ratios=False),
     )
 
@@ -77,8 +77,8 @@ def _with_maif(plan: Plan, work: str, repetition: int) -> bool:
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one work, once, in a folder of its own."""
     with plan.folder() as folder:
-        words = name, *works, plan.seconds, folder
-        return plan.measure(CONTENDERS[name], "artifact_driver", *words, BENCH_MAIF=str(plan.maif or ""))
+        args = name, *works, plan.seconds, folder
+        return plan.measure(CONTENDERS[name], "artifact_driver", *args, BENCH_MAIF=str(plan.maif or ""))
 
 
 GROUP = Group(

@@ -11,13 +11,13 @@ from .results import Results
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """`subject`'s `metric`, over `reference`'s when there is one, must be at least (or at most) `bound`."""
+    """`contender`'s `metric`, over `reference`'s when there is one, must be at least (or at most) `bound`."""
 
     metric: str
     bound: float
     reference: str | None = None
     at_most: bool = False
-    subject: str = "laila"
+    contender: str = "laila"
     aim: bool = False  # wished for, not required
 
 
@@ -48,10 +48,10 @@ def judge(results: Results, bars: Iterable[Bar]) -> list[Verdict]:
     """Every one of `bars` of which the work and the contenders were asked for."""
     verdicts = []
     for bar in bars:
-        asked = bar.subject in results.contenders and bar.reference in (None, *results.contenders)
+        asked = bar.contender in results.contenders and bar.reference in (None, *results.contenders)
         if not asked or bar.metric.partition(".")[0] not in results.works:
             continue
-        values = results.ratios(bar.subject, bar.metric, bar.reference)
+        values = results.ratios(bar.contender, bar.metric, bar.reference)
         if values:
             verdicts.append(Verdict(bar, results.median(values), min(values), max(values)))
         else:

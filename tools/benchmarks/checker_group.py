@@ -38,14 +38,14 @@ CONTENDERS: dict[str, Facts] = {
 }  # fmt: skip
 
 
-def _table(work: str, words: str) -> tuple[Table, ...]:
+def _table(work: str, title: str) -> tuple[Table, ...]:
     columns = (
         (f"{work}.rate", "ops/s", ",.0f"),
         (f"{work}.seconds", "s", ",.2f"),
         (f"{work}.computing", "computing s", ",.2f"),
         (f"{work}.peak", "MiB", ",.0f"),
     )
-    return (Table(words, columns, ratios=False),)
+    return (Table(title, columns, ratios=False),)
 
 
 TABLES: dict[str, tuple[Table, ...]] = {
@@ -64,8 +64,8 @@ TABLES: dict[str, tuple[Table, ...]] = {
 _MILLIONS = (*((work, "laila") for work in ("million", "wrong", "file", "locks")), ("swaps", "search"))
 BARS: tuple[Bar, ...] = (
     *(Bar(f"{work}.rate", 100_000) for work in ("some", "million")),
-    *(Bar(f"{work}.computing", 10, at_most=True, subject=name) for work, name in _MILLIONS),
-    *(Bar(f"{work}.peak", 1000, at_most=True, subject=name) for work, name in _MILLIONS),
+    *(Bar(f"{work}.computing", 10, at_most=True, contender=name) for work, name in _MILLIONS),
+    *(Bar(f"{work}.peak", 1000, at_most=True, contender=name) for work, name in _MILLIONS),
     *(Bar(f"{work}.seconds", 10, at_most=True) for work in ("transactions", "anomalies")),
 )
 
@@ -74,10 +74,10 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one work, once, in a process of its own; what makes the file is another one."""
     (work,) = works
     with plan.folder() as folder:
-        words = work, COUNTS[work], folder / "history.jsonl"
+        args = work, COUNTS[work], folder / "history.jsonl"
         if work in ("file", "transactions"):
-            plan.measure(CONTENDERS[name], "checker_driver", "make", *words)
-        return plan.measure(CONTENDERS[name], "checker_driver", name, *words)
+            plan.measure(CONTENDERS[name], "checker_driver", "make", *args)
+        return plan.measure(CONTENDERS[name], "checker_driver", name, *args)
 
 
 GROUP = Group(

@@ -56,7 +56,7 @@ COMMANDS = {
         "judge": "lab judge history.edn --as register",
     },
 }
-"""The words of each command, by work and column."""
+"""The arguments of each command, by work and column."""
 _NODE = "import benchmarks.processes as p, laila.cli.main as m; p.begin_child(); m.program()"
 _FILES = """import laila, laila.maif
 laila.maif.create_maif("plan").save("plan.maif")
@@ -96,15 +96,13 @@ class Shell:
             raise ChildFailed(f"{' '.join(argv)}: exit code {done.returncode}: {done.stderr or done.stdout}")
         return took * 1000, (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) * 1000
 
-    def laila(self, words: str) -> tuple[float, float]:
+    def laila(self, args: str) -> tuple[float, float]:
         """`run` for a command of laila."""
-        return self.run(str(Path(self.python).with_name("laila")), *words.split())
+        return self.run(str(Path(self.python).with_name("laila")), *args.split())
 
     def medians(self, commands: dict[str, str], which: int = 0) -> dict[str, float]:
         """The time of each command on the clock; with `which=1` its processor time. They run in turns."""
-        turns = [
-            {name: self.laila(words)[which] for name, words in commands.items()} for _ in range(1 + RUNS)
-        ]
+        turns = [{name: self.laila(args)[which] for name, args in commands.items()} for _ in range(1 + RUNS)]
         return {name: statistics.median(turn[name] for turn in turns[1:]) for name in commands}
 
 
@@ -142,12 +140,12 @@ def _nodes(shell: Shell, count: int) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for number in range(count):
             own = shell.folder / str(number)
-            words = (
+            args = (
                 f"node --listen {listen[number]} --status {status[number]} --peers {','.join(listen)}".split()
             )
             more = {"LAILA_STATE_DIR": str(own), "LAILA_REPLICAS": f"store={own}/replica"}
             stack.enter_context(
-                Child([shell.python, "-c", _NODE, *words], shell.variables | more, str(shell.folder))
+                Child([shell.python, "-c", _NODE, *args], shell.variables | more, str(shell.folder))
             )
         for address in status:
             _await_health(shell, address)

@@ -30,7 +30,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One trial, in a process of its own."""
     (work,) = works
-    return plan.measure(CONTENDERS[name], "controller_driver", work, CLIENTS[work], plan.crowd_seconds)
+    return plan.measure(CONTENDERS[name], "controller_driver", work, CLIENTS[work], plan.concurrent_seconds)
 
 
 GROUP = Group(

@@ -74,8 +74,8 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """The types, or the link with a server of its own."""
     facts = CONTENDERS[name]
     if works != ("link",):  # Arrow's own allocator keeps freed memory, which would hide copies
-        words = name, ",".join(works), VALUE_BYTES
-        return plan.measure(facts, "data_driver", *words, ARROW_DEFAULT_MEMORY_POOL="system")
+        args = name, ",".join(works), VALUE_BYTES
+        return plan.measure(facts, "data_driver", *args, ARROW_DEFAULT_MEMORY_POOL="system")
     with plan.start(facts, "server", name) as server:
         return plan.measure(facts, "data_driver", name, "link", LINK_BYTES, json.dumps(server.read(60)))
 

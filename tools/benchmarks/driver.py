@@ -25,7 +25,7 @@ def say(message: dict[str, object]) -> None:
     print(json.dumps(message), flush=True)
 
 
-def crowd(kind: type[Contender], address: Address, size: int, seconds: float) -> dict[str, object]:
+def run_concurrently(kind: type[Contender], address: Address, size: int, seconds: float) -> dict[str, object]:
     """`size` clients at once; how many gets they did and in what time."""
     barrier = threading.Barrier(size + 1)
     go = threading.Event()
@@ -95,7 +95,7 @@ def main() -> None:
     kind = load(name)
     with last_work():
         if works.startswith("clients:"):
-            say(crowd(kind, address, int(works.partition(":")[2]), float(seconds)))
+            say(run_concurrently(kind, address, int(works.partition(":")[2]), float(seconds)))
         else:
             client = kind()
             client.connect(address)

@@ -59,10 +59,10 @@ def ensure(environment: str, say: Say, *, checkout: bool) -> None:
         _once(folder / "stamp-checkout", facts, lambda: _install(environment, options, say, "the checkout"))
 
 
-def _once(stamp: Path, wanted: str, act: Callable[[], None]) -> None:
-    if not stamp.exists() or stamp.read_text() != wanted:
+def _once(marker: Path, wanted: str, act: Callable[[], None]) -> None:
+    if not marker.exists() or marker.read_text() != wanted:
         act()
-        stamp.write_text(wanted)
+        marker.write_text(wanted)
 
 
 def _make(environment: str, say: Say) -> None:
@@ -72,13 +72,13 @@ def _make(environment: str, say: Say) -> None:
     _install(environment, REQUIREMENTS[environment], say, "its packages")
 
 
-def _install(environment: str, what: tuple[str, ...], say: Say, words: str) -> None:
-    say(f"installing {words} into {environment!r}")
+def _install(environment: str, what: tuple[str, ...], say: Say, description: str) -> None:
+    say(f"installing {description} into {environment!r}")
     command = [python(environment), "-m", "pip", "install", "-q", "--disable-pip-version-check", *what]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode:
         last = " | ".join(done.stderr.strip().splitlines()[-3:])
-        raise SetupFailed(f"pip could not install {words} into {environment!r}: {last}")
+        raise SetupFailed(f"pip could not install {description} into {environment!r}: {last}")
 
 
 def versions(environment: str) -> dict[str, str]:

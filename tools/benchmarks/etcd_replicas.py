@@ -16,7 +16,7 @@ from typing import Any
 
 from .replica_contender import SERVERS, Place, ReplicaContender
 
-PATIENCE = 60.0
+CALL_TIMEOUT = 60.0
 # https://protobuf.dev/programming-guides/encoding: a field is its number and kind, then for bytes their count
 FIRST, SECOND = b"\x0a", b"\x12"  # fields 1 and 2, of bytes
 KVS, VALUE = 2, 5  # RangeResponse.kvs and mvccpb.KeyValue.value, of etcd's api/etcdserverpb/rpc.proto
@@ -46,7 +46,7 @@ class Etcd(ReplicaContender):
         import grpc
 
         channel = grpc.insecure_channel(f"127.0.0.1:{self._leader()}")
-        grpc.channel_ready_future(channel).result(timeout=PATIENCE)
+        grpc.channel_ready_future(channel).result(timeout=CALL_TIMEOUT)
         self.call_put = channel.unary_unary("/etcdserverpb.KV/Put")
         self.call_range = channel.unary_unary("/etcdserverpb.KV/Range")
 
@@ -58,7 +58,7 @@ class Etcd(ReplicaContender):
 
     def _leader(self) -> int:
         """The port of the member that leads."""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + CALL_TIMEOUT
         while True:
             for number in range(SERVERS):
                 port = self.place.port(number)
@@ -71,7 +71,7 @@ class Etcd(ReplicaContender):
                 if status.get("leader") == status["header"]["member_id"]:
                     return port
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the members of etcd had no leader within {PATIENCE:.0f} s")
+                raise TimeoutError(f"the members of etcd had no leader within {CALL_TIMEOUT:.0f} s")
             time.sleep(0.1)
 
 

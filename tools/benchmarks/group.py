@@ -21,7 +21,7 @@ from .results import Results
 
 Column = tuple[str, str, str]  # metric, heading, format
 Step = tuple[int, tuple[str, ...], str]  # repetition, works that share their processes, contender
-PATIENCE = 600.0  # seconds for a work; 1,000 appends by the public MAIF need some 160
+WORK_TIMEOUT = 600.0  # seconds for a work; 1,000 appends by the public MAIF need some 160
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +35,11 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """How to run. `seconds` is for one rate, `crowd_seconds` for many clients at once."""
+    """How to run. `seconds` is for one rate, `concurrent_seconds` for many clients at once."""
 
     repetitions: int
     seconds: float
-    crowd_seconds: float
+    concurrent_seconds: float
     quick: bool
     home: str
     redis: str | None
@@ -54,15 +54,15 @@ class Plan:
         path = os.pathsep.join(str(one) for one in (self.build, Path(__file__).resolve().parents[1]) if one)
         return {"HOME": self.home, "TMPDIR": self.home, "PYTHONPATH": path}
 
-    def start(self, facts: Facts, module: str, *words: object, **variables: str) -> Child:
+    def start(self, facts: Facts, module: str, *args: object, **variables: str) -> Child:
         """Start a module of this package in the environment of a contender, with further environment variables."""
-        command = [environments.python(facts.environment), "-m", f"benchmarks.{module}", *map(str, words)]
+        command = [environments.python(facts.environment), "-m", f"benchmarks.{module}", *map(str, args)]
         return Child(command, self.settings() | variables, self.home)
 
-    def measure(self, facts: Facts, module: str, *words: object, **variables: str) -> dict[str, Any]:
+    def measure(self, facts: Facts, module: str, *args: object, **variables: str) -> dict[str, Any]:
         """Run a module as `start` does, and return its numbers. Raises ChildFailed."""
-        with self.start(facts, module, *words, **variables) as child:
-            return child.read(PATIENCE)
+        with self.start(facts, module, *args, **variables) as child:
+            return child.read(WORK_TIMEOUT)
 
     @contextlib.contextmanager
     def folder(self) -> Iterator[Path]:

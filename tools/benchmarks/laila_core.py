@@ -15,7 +15,7 @@ from .contender import Address, Announce, Contender, Record
 
 POOL = "store"
 SECRET = "0123456789abcdef" * 2  # it is sent in clear anyway
-PATIENCE = 60
+CALL_TIMEOUT = 60
 
 
 def _module(name: str) -> Any:
@@ -53,12 +53,12 @@ class LailaCore(Contender):
     def get_window(self, keys: Sequence[str]) -> list[Record]:
         futures = [self.laila.remember(key, pool=POOL, dst_policy=self.peer) for key in keys]
         for future in futures:
-            future.wait(PATIENCE)
+            future.wait(CALL_TIMEOUT)
         return [future.data for future in futures]
 
     def get_many(self, keys: Sequence[str]) -> list[Record]:
         group = self.laila.remember(list(keys), pool=POOL, dst_policy=self.peer)
-        group.wait(PATIENCE)
+        group.wait(CALL_TIMEOUT)
         found: list[Record] = group.data
         return found
 
@@ -66,13 +66,13 @@ class LailaCore(Contender):
         return self.laila.constant(data=array)
 
     def forget(self, key: str) -> None:
-        self.laila.forget(key, pool=POOL, policy=self.peer).wait(PATIENCE)
+        self.laila.forget(key, pool=POOL, policy=self.peer).wait(CALL_TIMEOUT)
 
     def put_array(self, prepared: Any) -> str:
-        self.laila.memorize(prepared, pool=POOL, dst_policy=self.peer).wait(PATIENCE)
+        self.laila.memorize(prepared, pool=POOL, dst_policy=self.peer).wait(CALL_TIMEOUT)
         return str(prepared.global_id)
 
     def get_array(self, key: str) -> Any:
         future = self.laila.remember(key, pool=POOL, dst_policy=self.peer)
-        future.wait(PATIENCE)
+        future.wait(CALL_TIMEOUT)
         return future.data

@@ -18,7 +18,7 @@ from .replica_contender import SERVERS, Place, ReplicaContender
 
 STORE = "store"
 POOL = "memory"
-PATIENCE = 60.0
+CALL_TIMEOUT = 60.0
 
 
 class Laila(ReplicaContender):
@@ -76,7 +76,7 @@ class Laila(ReplicaContender):
     def _peering(self, port: int) -> str:
         from laila.errors import LailaError
 
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + CALL_TIMEOUT
         while True:
             try:
                 peer: str = self.policy.communication.add_tcpip_peer("127.0.0.1", port, self.place.secret)

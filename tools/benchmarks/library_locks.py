@@ -6,7 +6,7 @@ from typing import Any
 
 from .lock_contender import LockContender, Place
 
-PATIENCE = 60.0  # seconds; never reached, and a lock that expires must not do so while it is held
+LOCK_TIMEOUT = 60.0  # seconds; never reached, and a lock that expires must not do so while it is held
 
 
 class PortalockerFunction(LockContender):
@@ -31,7 +31,7 @@ class PortalockerLock(LockContender):
     def __init__(self, place: Place) -> None:
         import portalocker
 
-        self.lock: Any = portalocker.Lock(str(place.file), timeout=PATIENCE)
+        self.lock: Any = portalocker.Lock(str(place.file), timeout=LOCK_TIMEOUT)
 
     def acquire(self) -> None:
         self.lock.acquire()
@@ -78,7 +78,7 @@ class Redis(LockContender):
 
         assert place.port is not None
         client = redis.Redis(host="127.0.0.1", port=place.port)
-        self.lock: Any = client.lock("bench", timeout=PATIENCE)
+        self.lock: Any = client.lock("bench", timeout=LOCK_TIMEOUT)
 
     def acquire(self) -> None:
         self.lock.acquire()

@@ -22,19 +22,19 @@ from .works import Numbers
 
 PROCESSES = 4
 HEAD_START = 0.05  # seconds between the word to begin and the begin, so that all have it
-PATIENCE = 90.0
+WORK_TIMEOUT = 90.0
 CONTENDED = ("held20us", "held1ms")
 
 
-def _contended(work: str, words: str) -> tuple[Table, ...]:
+def _contended(work: str, title: str) -> tuple[Table, ...]:
     columns = (
         (f"{work}.cycles", "cycles/s", ",.0f"),
         (f"{work}.wait", "longest ms", ",.1f"),
     )
     fair = ((f"{work}.fairness", "Jain", ".3f"),)
     return (
-        Table(f"{PROCESSES} processes, {words}", columns),
-        Table(f"{PROCESSES} processes, {words}: fairness", fair, ratios=False),
+        Table(f"{PROCESSES} processes, {title}", columns),
+        Table(f"{PROCESSES} processes, {title}: fairness", fair, ratios=False),
     )
 
 
@@ -66,24 +66,28 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """One contender, one work, once, with lock files of its own."""
     (work,) = works
     start = partial(plan.start, CONTENDERS[name], BENCH_REDIS_SERVER=plan.redis or "")
-    seconds = plan.crowd_seconds if work in CONTENDED else plan.seconds
+    seconds = plan.concurrent_seconds if work in CONTENDED else plan.seconds
     with plan.folder() as folder, contextlib.ExitStack() as stack:
         port = stack.enter_context(start("server", name)).read(60)["port"] if name == "redis" else ""
         drivers = [
             stack.enter_context(start("lock_driver", name, work, seconds, folder, port))
             for _ in range(PROCESSES if work in CONTENDED else 1)
         ]
-        return dict(crowd(drivers, work, seconds)) if work in CONTENDED else drivers[0].read(PATIENCE)
+        return (
+            dict(run_concurrently(drivers, work, seconds))
+            if work in CONTENDED
+            else drivers[0].read(WORK_TIMEOUT)
+        )
 
 
-def crowd(drivers: list[Child], work: str, seconds: float) -> Numbers:
+def run_concurrently(drivers: list[Child], work: str, seconds: float) -> Numbers:
     """All processes are ready, then all begin at the same time; their cycles together."""
     for driver in drivers:
-        driver.read(PATIENCE)
+        driver.read(WORK_TIMEOUT)
     begin = time.perf_counter() + HEAD_START
     for driver in drivers:
         driver.write(json.dumps(begin))
-    done = [driver.read(seconds + PATIENCE) for driver in drivers]
+    done = [driver.read(seconds + WORK_TIMEOUT) for driver in drivers]
     cycles = [int(one["cycles"]) for one in done]
     counted = max(int(one["counted"]) for one in done)
     if counted != sum(cycles):

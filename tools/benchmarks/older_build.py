@@ -40,9 +40,9 @@ def export(revision: str, repository: Path = environments.CHECKOUT) -> OlderBuil
     return OlderBuild(commit, folder)
 
 
-def _git(repository: Path, revision: str, *words: str) -> bytes:
+def _git(repository: Path, revision: str, *args: str) -> bytes:
     try:
-        return subprocess.run(["git", "-C", repository, *words], capture_output=True, check=True).stdout
+        return subprocess.run(["git", "-C", repository, *args], capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
         raise environments.SetupFailed(
             f"--against {revision}: git finds no such commit with laila/ in {repository}; see `git log`"

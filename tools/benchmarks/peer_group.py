@@ -21,7 +21,7 @@ from .works import Numbers
 
 CLIENT_PROCESSES = 4
 CLIENTS_EACH = 16
-PATIENCE = 150.0  # seconds for a batch of works; laila-core needs about 20
+WORK_TIMEOUT = 150.0  # seconds for a batch of works; laila-core needs about 20
 
 TABLES: dict[str, tuple[Table, ...]] = {
     "seq": (
@@ -87,7 +87,7 @@ BARS: tuple[Bar, ...] = (
     *(Bar(f"{metric}.{side}", 1.3, at_most=True) for metric in BULK for side in ("client", "server")),
     Bar("clients.get", 1.0, "raw-tls"),
     *ahead(("clients.get",), "rpyc", "grpc", "pyro5"),
-    Bar("idle.server", 45, at_most=True, subject="laila-node"),
+    Bar("idle.server", 45, at_most=True, contender="laila-node"),
     Bar("import.ratio", 2.5, at_most=True),
     Bar("import.numpy", 0, at_most=True),
 )
@@ -130,17 +130,17 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
         command = [python, "-m", "benchmarks.driver", name]
         if works == ("clients",):
             return dict(
-                crowd(
-                    [*command, f"clients:{CLIENTS_EACH}", str(plan.crowd_seconds), address],
+                run_concurrently(
+                    [*command, f"clients:{CLIENTS_EACH}", str(plan.concurrent_seconds), address],
                     settings,
                     plan.home,
                 )
             )
         with Child([*command, ",".join(works), str(plan.seconds), address], settings, plan.home) as driver:
-            return driver.read(PATIENCE)
+            return driver.read(WORK_TIMEOUT)
 
 
-def crowd(command: list[str], settings: dict[str, str], folder: str) -> Numbers:
+def run_concurrently(command: list[str], settings: dict[str, str], folder: str) -> Numbers:
     """All client processes connect, then all begin; their gets per second together."""
     with contextlib.ExitStack() as stack:
         drivers = [stack.enter_context(Child(command, settings, folder)) for _ in range(CLIENT_PROCESSES)]
@@ -148,7 +148,7 @@ def crowd(command: list[str], settings: dict[str, str], folder: str) -> Numbers:
             driver.read(90)
         for driver in drivers:
             driver.write("go")
-        done = [driver.read(PATIENCE) for driver in drivers]
+        done = [driver.read(WORK_TIMEOUT) for driver in drivers]
     return {"clients.get": sum(one["operations"] / one["seconds"] for one in done)}
 
 

@@ -83,12 +83,12 @@ class Child:
 
     def close(self) -> None:
         """End the child and whatever it started."""
-        for how, patience in ((signal.SIGTERM, 1.0), (signal.SIGKILL, 10.0)):
+        for how, timeout in ((signal.SIGTERM, 1.0), (signal.SIGKILL, 10.0)):
             if self._process.poll() is None:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(self._process.pid, how)
                 with contextlib.suppress(subprocess.TimeoutExpired):
-                    self._process.wait(patience)
+                    self._process.wait(timeout)
         for stream in (self._process.stdin, self._process.stdout):
             if stream is not None:
                 with contextlib.suppress(OSError):
@@ -98,4 +98,4 @@ class Child:
     def _last_words(self) -> str:
         self._errors.seek(0)
         lines = self._errors.read().decode(errors="replace").strip().splitlines()
-        return "; its last words: " + " | ".join(lines[-3:]) if lines else ""
+        return "; its last output: " + " | ".join(lines[-3:]) if lines else ""

@@ -14,7 +14,7 @@ from typing import Any
 
 from .replica_contender import SERVERS, Place, ReplicaContender
 
-PATIENCE = 30.0
+CALL_TIMEOUT = 30.0
 WAIT = 5000  # milliseconds
 
 
@@ -42,7 +42,7 @@ class Redis(ReplicaContender):
         import redis
 
         self.client = redis.Redis(host="127.0.0.1", port=self.place.port(0))
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + CALL_TIMEOUT
         while True:
             try:
                 if self.client.info("replication")["connected_slaves"] == SERVERS - 1:
@@ -52,7 +52,7 @@ class Redis(ReplicaContender):
             except redis.exceptions.ConnectionError:
                 pass
             if time.monotonic() > deadline:
-                raise TimeoutError(f"the replicas of redis did not follow within {PATIENCE:.0f} s")
+                raise TimeoutError(f"the replicas of redis did not follow within {CALL_TIMEOUT:.0f} s")
             time.sleep(0.05)
 
     def put(self, name: str, value: bytes) -> None:

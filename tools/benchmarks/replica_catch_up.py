@@ -25,7 +25,7 @@ from .replica_works import SIZE, Settings
 from .works import Numbers, check
 
 MISSED = 200
-PATIENCE = 120.0
+CATCH_UP_TIMEOUT = 120.0
 VICTIM = SERVERS - 1
 
 
@@ -57,7 +57,7 @@ def catchup(contender: Laila, settings: Settings) -> Numbers:
             return alone.replicas[VICTIM].branches([""])[0].digest == digest
         return False
 
-    command = [sys.executable, "-m", "benchmarks.replica_server", "laila", str(VICTIM), place.words()]
+    command = [sys.executable, "-m", "benchmarks.replica_server", "laila", str(VICTIM), place.to_json()]
     begin = time.perf_counter()
     with Child(command, {}, str(place.folder)):
         files, agreed = (seconds_until(one, begin) for one in (has_the_files, agrees))
@@ -66,6 +66,6 @@ def catchup(contender: Laila, settings: Settings) -> Numbers:
 
 def seconds_until(condition: Callable[[], bool], begin: float) -> float:
     while not condition():
-        check(time.perf_counter() - begin < PATIENCE, "the node caught up")
+        check(time.perf_counter() - begin < CATCH_UP_TIMEOUT, "the node caught up")
         time.sleep(0.02)
     return time.perf_counter() - begin

@@ -18,7 +18,7 @@ from .facts import Facts
 SERVERS = 3
 DIFFERING = 3  # names that are repaired
 LOCAL = "bare"  # has no servers
-SHARED_WORKS = ("durable", "crowd")
+SHARED_WORKS = ("durable", "concurrent")
 OWN_WORKS = ("quorum", "stream", "verify", "repair", "catchup")  # the others have nothing like them
 
 # by the name on the command line; the order is the order of the table
@@ -48,13 +48,13 @@ class Place:
     ports: tuple[int, ...]
     secret: str
 
-    def words(self) -> str:
+    def to_json(self) -> str:
         """As an argument of a process."""
         return json.dumps([str(self.folder), self.ports, self.secret])
 
     @classmethod
-    def of_words(cls, words: str) -> Place:
-        folder, ports, secret = json.loads(words)
+    def from_json(cls, text: str) -> Place:
+        folder, ports, secret = json.loads(text)
         return cls(Path(folder), tuple(ports), secret)
 
     def port(self, number: int) -> int:

@@ -1,6 +1,6 @@
 """The client process: `python -m benchmarks.replica_driver NAME WORKS SECONDS NAMES PLACE PIDS`.
 
-WORKS is `durable,crowd`; PIDS are the servers'. Prints the numbers as one JSON line.
+WORKS is `durable,concurrent`; PIDS are the servers'. Prints the numbers as one JSON line.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def main() -> None:
     name, works, seconds, names, place, pids = sys.argv[1:7]
     settings = Settings(float(seconds), tuple(map(int, pids.split(","))) if pids else (), int(names))
     with last_work():
-        contender = load(name)(Place.of_words(place))
+        contender = load(name)(Place.from_json(place))
         contender.connect()
         numbers: dict[str, object] = {}
         for work in works.split(","):

@@ -34,7 +34,7 @@ from .processes import Child
 from .replica_contender import CONTENDERS, LOCAL, OWN_WORKS, SERVERS, SHARED_WORKS, Place
 from .results import Results
 
-PATIENCE = 1800.0  # seconds for a batch of works; 100,000 names take a while to make
+WORK_TIMEOUT = 1800.0  # seconds for a batch of works; 100,000 names take a while to make
 ONCE = ("verify", "repair")  # what they count is the same in every repetition
 BATCHES = (SHARED_WORKS, ("quorum",), ("stream",), ONCE, ("catchup",))  # works that share their processes
 PROGRAMS = {"etcd": "BENCH_ETCD", "redis": "BENCH_REDIS_SERVER"}
@@ -47,9 +47,12 @@ TABLES: dict[str, tuple[Table, ...]] = {
         ),
         Table("1 KB, the first get of a value", (("durable.first", "get ms", ",.2f"),)),
     ),
-    "crowd": (
-        Table("1 KB, 16 threads at once", (("crowd.put", "put/s", ",.0f"), ("crowd.get", "get/s", ",.0f"))),
-        Table("the same, each put under a new name", (("crowd.new", "put/s", ",.0f"),)),
+    "concurrent": (
+        Table(
+            "1 KB, 16 threads at once",
+            (("concurrent.put", "put/s", ",.0f"), ("concurrent.get", "get/s", ",.0f")),
+        ),
+        Table("the same, each put under a new name", (("concurrent.new", "put/s", ",.0f"),)),
     ),
     "quorum": (
         Table(
@@ -138,9 +141,9 @@ TABLES: dict[str, tuple[Table, ...]] = {
 }
 
 BARS: tuple[Bar, ...] = (
-    Bar("crowd.put", 15, older_build.NAME),
-    Bar("crowd.put", 1, "etcd", aim=True),
-    Bar("crowd.get", 10, older_build.NAME),
+    Bar("concurrent.put", 15, older_build.NAME),
+    Bar("concurrent.put", 1, "etcd", aim=True),
+    Bar("concurrent.get", 10, older_build.NAME),
     Bar("durable.put", 5, LOCAL, at_most=True),
     Bar("durable.get", 8, "redis", at_most=True),
     Bar("catchup.seconds", 5, at_most=True),
@@ -192,14 +195,14 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
         with contextlib.ExitStack() as stack:
             servers = []
             for number in range(0 if name == LOCAL else SERVERS):
-                command = [python, "-m", "benchmarks.replica_server", name, str(number), place.words()]
+                command = [python, "-m", "benchmarks.replica_server", name, str(number), place.to_json()]
                 servers.append(stack.enter_context(Child(command, settings, plan.home)))
             pids = ",".join(str(server.read(60)["pid"]) for server in servers)
             command = [
                 python, "-m", "benchmarks.replica_driver", name, ",".join(works), str(plan.seconds),
-                str(plan.names), place.words(), pids,
+                str(plan.names), place.to_json(), pids,
             ]  # fmt: skip
-            return stack.enter_context(Child(command, settings, plan.home)).read(PATIENCE)
+            return stack.enter_context(Child(command, settings, plan.home)).read(WORK_TIMEOUT)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 

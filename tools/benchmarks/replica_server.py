@@ -13,8 +13,8 @@ from .replica_contender import Place, become, load
 def main() -> None:
     """Become the server; it is ended with the harness."""
     begin_child()
-    name, number, words = sys.argv[1:4]
-    command = load(name)(Place.of_words(words)).serve(int(number))
+    name, number, place = sys.argv[1:4]
+    command = load(name)(Place.from_json(place)).serve(int(number))
     print(json.dumps({"pid": os.getpid()}), flush=True)
     become(command)
 

@@ -17,7 +17,7 @@ SIZE = 1024
 NAMES = 16  # that are put again and again
 CROWD = 16
 FEWEST = 5
-PATIENCE = 60.0
+START_TIMEOUT = 60.0
 
 Operation = Callable[[int], object]  # is given the number of the turn
 
@@ -76,20 +76,22 @@ def durable(contender: ReplicaContender, settings: Settings) -> Numbers:
     return {f"durable.{name}": middle(times) * 1000 for name, times in (puts | gets).items()}
 
 
-def crowd(contender: ReplicaContender, settings: Settings) -> Numbers:
+def run_concurrently(contender: ReplicaContender, settings: Settings) -> Numbers:
     """Puts and gets per second of CROWD threads, each with a name of its own; `new`: puts of a new name each time."""
     value, turns = os.urandom(SIZE), itertools.count()
 
     def put(number: int) -> object:
-        return contender.put(f"crowd-{number}", value)
+        return contender.put(f"concurrent-{number}", value)
 
     def get(number: int) -> object:
-        return contender.get(f"crowd-{number}")
+        return contender.get(f"concurrent-{number}")
 
     return {
-        "crowd.put": at_once(put, settings.seconds),
-        "crowd.get": at_once(get, settings.seconds),
-        "crowd.new": at_once(lambda number: contender.put(f"new-{next(turns)}", value), settings.seconds),
+        "concurrent.put": at_once(put, settings.seconds),
+        "concurrent.get": at_once(get, settings.seconds),
+        "concurrent.new": at_once(
+            lambda number: contender.put(f"new-{next(turns)}", value), settings.seconds
+        ),
     }
 
 
@@ -102,7 +104,7 @@ def at_once(operation: Operation, seconds: float) -> float:
     def work(number: int) -> None:
         try:
             operation(number)
-            go.wait(PATIENCE)
+            go.wait(START_TIMEOUT)
             end = time.perf_counter() + seconds
             while (now := time.perf_counter()) < end:
                 operation(number)
@@ -116,12 +118,12 @@ def at_once(operation: Operation, seconds: float) -> float:
     for thread in threads:
         thread.start()
     try:
-        go.wait(PATIENCE)
+        go.wait(START_TIMEOUT)
     except threading.BrokenBarrierError:
         raise errors[0] if errors else TimeoutError("the first calls took too long") from None
     begin = time.perf_counter()
     for thread in threads:
-        thread.join(seconds + PATIENCE)
+        thread.join(seconds + START_TIMEOUT)
     if errors or 0.0 in ends:
         raise errors[0] if errors else TimeoutError("a call hangs")
     return sum(calls) / (max(ends) - begin)
@@ -132,4 +134,7 @@ def middle(times: list[float]) -> float:
     return statistics.median(times)
 
 
-WORKS: dict[str, Callable[[ReplicaContender, Settings], Numbers]] = {"durable": durable, "crowd": crowd}
+WORKS: dict[str, Callable[[ReplicaContender, Settings], Numbers]] = {
+    "durable": durable,
+    "concurrent": run_concurrently,
+}

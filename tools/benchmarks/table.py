@@ -58,12 +58,12 @@ def _bars(group: Group, verdicts: list[Verdict]) -> Iterator[str]:
     for verdict in verdicts:
         bar = verdict.bar
         needs = f"{'≤' if bar.at_most else '≥'} {bar.bound:g}"
-        words = {True: "met", False: "aim not reached" if bar.aim else "MISSED", None: "not measured"}[
+        status = {True: "met", False: "aim not reached" if bar.aim else "MISSED", None: "not measured"}[
             verdict.met
         ]
         shown = "-" if verdict.value is None else f"{verdict.value:.2f}"
         spread = "" if verdict.value is None else f"{verdict.low:.2f} - {verdict.high:.2f}"
-        yield f"  {describe(group, bar):<60}{needs:>10}{shown:>10}   {spread:<17} {words}"
+        yield f"  {describe(group, bar):<60}{needs:>10}{shown:>10}   {spread:<17} {status}"
     judged = [verdict for verdict in verdicts if not verdict.bar.aim]
     met = sum(verdict.met is True for verdict in judged)
     unknown = sum(verdict.met is None for verdict in judged)
@@ -73,5 +73,5 @@ def _bars(group: Group, verdicts: list[Verdict]) -> Iterator[str]:
 
 def describe(group: Group, bar: Bar) -> str:
     """A bar in words."""
-    subject = f"{bar.metric}: {group.contenders[bar.subject].title}"
-    return f"{subject} / {group.contenders[bar.reference].title}" if bar.reference else subject
+    contender = f"{bar.metric}: {group.contenders[bar.contender].title}"
+    return f"{contender} / {group.contenders[bar.reference].title}" if bar.reference else contender

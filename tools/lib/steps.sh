@@ -18,7 +18,7 @@ unset PYTHONDONTWRITEBYTECODE
 # All headlines go to stderr: stdout belongs to answers (an image name, pytest's summary).
 say() { printf '%s\n' "$*" >&2; }
 
-die() { # die MESSAGE [EXIT CODE]; 3 means: cannot be had on this machine, which callers may be prepared for
+die() { # die MESSAGE [EXIT CODE]; 3 means: not available on this machine, which callers may handle
   if [[ ${2:-1} == 3 ]]; then say "not possible here: $1"; else say "error: $1"; fi
   exit "${2:-1}"
 }
