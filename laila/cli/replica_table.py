@@ -8,7 +8,7 @@ from typing import Any
 from laila.cli.output import when
 from laila.common.display.formatting import plain, size, span, table
 from laila.stores.replicated.model.configuration import Configuration, Member
-from laila.stores.replicated.model.quorum_call import accept_advice, said_of
+from laila.stores.replicated.model.quorum_call import accept_advice, with_location
 
 STATE_LABELS = {"rebuilding": "being rebuilt", "foreign": "another store's"}
 """Labels for the replica states that are not shown by name."""
@@ -104,7 +104,7 @@ def verify_lines(report: Mapping[str, Mapping[str, Mapping[str, Any]]], agreeing
 
 def _replica_error(where: str, error: str) -> str:
     """The error of a replica, with its place named only once."""
-    return plain(said_of(where, error))
+    return plain(with_location(where, error))
 
 
 def _remedy(names: Sequence[str]) -> str:
@@ -220,7 +220,7 @@ def _problem(item: Mapping[str, Any]) -> str:
 def repair_lines(report: Mapping[str, Any]) -> list[str]:
     """The results of a repair, and its failures."""
     lines = [
-        f"{_names(report['looked'])} compared, {report['repairs']:,} repaired, {size(report['bytes'])} moved "
+        f"{_names(report['checked'])} compared, {report['repairs']:,} repaired, {size(report['bytes'])} moved "
         f"in {span(report['seconds'])}"
     ]
     lines += [f"{plain(where)}: was rebuilt, and counts again" for where in report["rebuilt"]]
@@ -241,7 +241,7 @@ def scrub_lines(report: Mapping[str, Any]) -> list[str]:
     """The damaged files that a scrub found, and their repair."""
     damaged = report["damaged"]
     lines = [
-        f"{report['looked']:,} files read ({size(report['bytes'])}) in {span(report['seconds'])}, "
+        f"{report['checked']:,} files read ({size(report['bytes'])}) in {span(report['seconds'])}, "
         f"{f'{len(damaged):,} damaged' if damaged else 'none damaged'}"
     ]
     lines += map(_problem, damaged[:_MAX_ROWS])

@@ -159,7 +159,7 @@ class Daemon:
                 )
                 served = ServedReplica(replica.name, service)
                 undo.callback(served.close)
-                opened.stamp()  # an unusable replica must fail here, not at the first request of a peer
+                opened.identity()  # an unusable replica must fail here, not at the first request of a peer
                 policy.services.offer(f"{SERVICE}{replica.name}", service)
             yield served
 
@@ -169,7 +169,7 @@ class Daemon:
         # The store trusts the files in this directory, so no other program may write there.
         state = None if self.config.state_dir is None else self.config.state_dir / "care"
         return ReplicatedStore(
-            [served.replica.lent()],
+            [served.replica.borrowed()],
             identity=policy.identity,
             trust=served.service.trust,
             secret=self._secrets[0],

@@ -180,7 +180,7 @@ def survey_peers(name: str, trust: TrustSet, policy: Policy, discovery: Discover
     def has_store(address: str, peer: Peer) -> bool:
         try:
             return bool(
-                PeerReplica(address, lambda: peer, f"{SERVICE}{name}", trust, PEER_TIMEOUT).stamp().store
+                PeerReplica(address, lambda: peer, f"{SERVICE}{name}", trust, PEER_TIMEOUT).identity().store
             )
         except StorageError as error:
             if error.reason == "UnknownService":
@@ -249,15 +249,15 @@ class ServedReplica:
     def not_ready_reason(self) -> str | None:
         """Why no other node may be stopped in reliance on this replica, or None. Waits at most for the local disk."""
         try:
-            stamp = self.replica.stamp()
+            identity = self.replica.identity()
         except (LailaError, OSError) as error:
             return f"replica {self.name}: {error}"
-        if stamp.rebuilding:
+        if identity.rebuilding:
             return (
                 f"replica {self.name} is being rebuilt; that needs a majority that counts, "
                 "or else `laila replicas recover`"
             )
-        if not stamp.store and (reason := self._blank_reason):
+        if not identity.store and (reason := self._blank_reason):
             return f"replica {self.name} is blank, and {reason}"
         return None
 
@@ -281,9 +281,9 @@ class ServedReplica:
             "members": [],
         }
         try:
-            stamp, document = self.replica.stamp(), self.replica.membership()
+            identity, document = self.replica.identity(), self.replica.membership()
             view |= {
-                "state": REBUILDING if stamp.rebuilding else OK if stamp.replica else BLANK,
+                "state": REBUILDING if identity.rebuilding else OK if identity.replica else BLANK,
                 "number": None if document is None else Artifact.from_bytes(document).sequence,
                 **self._gauge.take("", lambda: replica_counts(self.replica)),
             }
@@ -356,7 +356,7 @@ class ServedReplica:
         # The store is opened with only the local replica, under another address than peers use; the membership document
         # names the others.
         warnings.simplefilter("ignore", MembershipDiffers)
-        self._member_id = self.replica.stamp().replica
+        self._member_id = self.replica.identity().replica
         store = open_store(self._member_id)
         store.anti_entropy.wake()
         with self._lock:
@@ -387,7 +387,7 @@ class ServedReplica:
         found = store.status(timeout=PEER_TIMEOUT, between_nodes=False)
         own = next((entry for entry in found["replicas"] if entry["id"] == self._member_id), None)
         unlisted = own is None or own["state"] == FOREIGN
-        if unlisted and self.replica.stamp().replica not in ("", self._member_id):
+        if unlisted and self.replica.identity().replica not in ("", self._member_id):
             # The store was opened with another member id: a new replica gets its stamp after the membership, and an
             # emptied one can join again.
             self._store = self._last_status = None
@@ -422,7 +422,7 @@ def replica_counts(replica: Replica) -> dict[str, Any]:
     return {
         "names": len(names.live),
         "quarantined": len(replica.quarantined()),
-        "suspect": len(names.unsure),
+        "suspect": len(names.suspect),
     }
 
 
@@ -456,7 +456,7 @@ def completed(
         **view,
         **{name: found[name] for name in ("number", "changing", "quorum")},
         **{name: anti_entropy[name] for name in ("repairs", "quorum_failures")},
-        "error": view["error"] or (anti_entropy["trouble"] if healthy else None),
+        "error": view["error"] or (anti_entropy["problem"] if healthy else None),
         "lag": next((entry["behind"] for entry in members if entry["here"]), None),
         "owed": sum(entry["owed"] for entry in members if not entry["here"]),
         "compared": max(

@@ -225,7 +225,7 @@ def test_scrub(trio: Trio) -> None:
     assert "1 damaged" in text
     assert f"plan: {trio.where[2]}: " in text
     found = trio.json("scrub")
-    assert (found["ok"], found["looked"], found["damaged"]) == (True, 3, [])
+    assert (found["ok"], found["checked"], found["damaged"]) == (True, 3, [])
 
 
 def test_history(trio: Trio) -> None:

@@ -185,7 +185,7 @@ def test_a_blank_node_does_not_become_the_member_whose_address_leads_to_it(clust
         def is_refused() -> bool:
             members.vet_again()
             try:
-                members.verify_identity(view, id, members.crowd.replicas[id])
+                members.verify_identity(view, id, members.replicas.by_id[id])
             except LinkError:
                 return False
             except MixedReplicas as error:
@@ -206,7 +206,7 @@ def test_the_original_of_a_moved_node_does_not_count_at_its_old_address(cluster:
         shutil.copytree(cluster.nodes.folder / original.name, cluster.nodes.folder / "n4")
         snapshot = LoggedReplica(cluster.nodes.folder / "n4", TrustSet(secret=cluster.nodes.secret))
         with contextlib.closing(snapshot):  # unlike a copy of the files, a snapshot is at home
-            snapshot.mark(snapshot.stamp())
+            snapshot.set_identity(snapshot.identity())
         listening(cluster.all[0].start())
         code, said = cluster.command("members", "update")
         assert code == 0, said

@@ -123,8 +123,8 @@ def test_a_replica_that_is_being_rebuilt_or_is_out_of_reach_is_not_ready(
 ) -> None:
     directory = tmp_path / "replica"
     (directory / ".laila").mkdir(parents=True)
-    stamp = directory / ".laila" / "replica.json"
-    stamp.write_text('{"store": "one", "replica": "first", "rebuilding": true}')
+    identity_file = directory / ".laila" / "replica.json"
+    identity_file.write_text('{"store": "one", "replica": "first", "rebuilding": true}')
     node = nodes.node("n1", "--replicas", f"store={directory}").start()
     wait_for_reason(node, "replica store is being rebuilt")
     directory.rename(tmp_path / "unmounted")

@@ -220,10 +220,10 @@ def test_a_node_maintains_its_replica_under_the_id_that_it_has_now(
         served = ServedReplica("store", ReplicaService(replica, TrustSet([identity])))
         undo.callback(served.close)
         undo.callback(served.end)
-        stamp = replica.stamp
-        wait_until(lambda: stamp().replica, "the stamp")
+        real_identity = replica.identity
+        wait_until(lambda: real_identity().replica, "the stamp")
         if case == "stamp after the membership":
-            monkeypatch.setattr(replica, "stamp", lambda: stamp() if ids else ReplicaIdentity())
+            monkeypatch.setattr(replica, "identity", lambda: real_identity() if ids else ReplicaIdentity())
         served.maintain(open_store)
         wait_until(lambda: ids and served.view()["members"], "the first comparison")
         if case == "joins again":
@@ -234,7 +234,9 @@ def test_a_node_maintains_its_replica_under_the_id_that_it_has_now(
             store.close()
             (own / ".laila").rename(tmp_path / "old")
             ReplicatedStore([own], identity=identity, background=False).close()
-        wait_until(lambda: ids[-1] == stamp().replica != ids[0], "the store to be opened with the new id")
+        wait_until(
+            lambda: ids[-1] == real_identity().replica != ids[0], "the store to be opened with the new id"
+        )
         wait_until(
             lambda: [one["id"] for one in served.view()["members"] if one["here"]] == ids[-1:], "its own row"
         )
@@ -259,7 +261,7 @@ def test_waiting_does_not_stop_the_comparisons_for_long(monkeypatch: pytest.Monk
     """Only comparisons that are slow again and again, while all members answer, take 1/20 of the time."""
     clock = ManualClock()
     monkeypatch.setattr("laila.node.replicas.time", SimpleNamespace(monotonic=clock.now, time=clock.wall))
-    served = ServedReplica("store", Mock(**{"replica.stamp.return_value": ReplicaIdentity()}))
+    served = ServedReplica("store", Mock(**{"replica.identity.return_value": ReplicaIdentity()}))
 
     def pause_after(seconds: float, state: str = OK) -> float:
         def status(timeout: float, between_nodes: bool) -> dict[str, Any]:
@@ -284,7 +286,7 @@ def found(*members: dict[str, Any], quorum: bool = True) -> dict[str, Any]:
 def kept(*owed: int | str) -> dict[str, Any]:
     """What a keeper says."""
     rows = [{"id": f"id{n}", "owed": one} for n, one in enumerate(owed)]
-    return {"trouble": None, "repairs": 1, "quorum_failures": 2, "replicas": rows}
+    return {"problem": None, "repairs": 1, "quorum_failures": 2, "replicas": rows}
 
 
 def test_a_view_is_completed_by_what_is_known_of_the_others() -> None:

@@ -128,21 +128,21 @@ def asked(node: Running, secret: str, name: str = "store") -> Iterator[tuple[Pee
 def test_a_node_serves_its_replica_also_after_it_was_killed(nodes: Nodes, tmp_path: Path) -> None:
     node = nodes.node("n1").start(env={"LAILA_REPLICAS": f"store={tmp_path}/replica"}).ready()
     with asked(node, nodes.secret) as (replica, version):
-        assert replica.stamp() == ReplicaIdentity()
-        replica.mark(ReplicaIdentity("one", "first"))
+        assert replica.identity() == ReplicaIdentity()
+        replica.set_identity(ReplicaIdentity("one", "first"))
         with version("report", 1, "hello") as small, version("large", 1, "x" * (5 << 20)) as large:
-            assert replica.put(small, 0) == small.stand
-            assert replica.put(large, 0) == large.stand
-            stands = [small.stand, large.stand]
+            assert replica.put(small, 0) == small.info
+            assert replica.put(large, 0) == large.info
+            infos = [small.info, large.info]
     view = node.status()["replicas"][0]
     assert (view["store"], view["where"], view["state"]) == ("store", f"{tmp_path}/replica", "ok")
     assert (view["names"], view["quarantined"], view["puts"], view["number"]) == (2, 0, 2, None)
-    assert view["bytes_in"] == sum(stand.size for stand in stands)
+    assert view["bytes_in"] == sum(info.size for info in infos)
     node.kill()
     node.start("--replicas", f"store={tmp_path}/replica").ready()
     with asked(node, nodes.secret) as (replica, version):
-        assert replica.stamp() == ReplicaIdentity("one", "first")
-        assert replica.stat(["report", "large"], 0) == stands
+        assert replica.identity() == ReplicaIdentity("one", "first")
+        assert replica.stat(["report", "large"], 0) == infos
         with replica.fetch("report", 0) or pytest.fail("nothing came") as copy:
             assert copy.artifact().get_content_list()[0]["text"] == "hello"
     assert node.stop() == 0
@@ -155,7 +155,7 @@ def test_a_node_serves_its_replica_also_after_it_was_killed(nodes: Nodes, tmp_pa
 def test_a_node_saves_its_index_in_the_configured_state_directory(nodes: Nodes, tmp_path: Path) -> None:
     node = nodes.node("n1", "--replicas", f"store={tmp_path}/replica").start().ready()
     with asked(node, nodes.secret) as (replica, version):
-        replica.mark(ReplicaIdentity("one", "first"))
+        replica.set_identity(ReplicaIdentity("one", "first"))
         for name in map(str, range(WORTH_SAVING)):
             (tmp_path / "replica" / f"{name}.maif").write_bytes(version(name, 1, "").read(0, 1 << 20))
         assert len(replica.names(0).live) == WORTH_SAVING
@@ -167,8 +167,8 @@ def test_a_replica_may_live_in_a_pool(nodes: Nodes, tmp_path: Path) -> None:
     pools = ("--pools", f"kept=sqlite:{tmp_path}/kept", "--replicas", "store=pool:kept")
     node = nodes.node("n1", *pools).start().ready()
     with asked(node, nodes.secret) as (replica, version), version("report", 1, "hello") as copy:
-        replica.mark(ReplicaIdentity("one", "first"))
-        assert replica.put(copy, 0) == copy.stand
+        replica.set_identity(ReplicaIdentity("one", "first"))
+        assert replica.put(copy, 0) == copy.info
     assert node.stop() == 0
     node.start().ready()
     with asked(node, nodes.secret) as (replica, version):
@@ -182,12 +182,12 @@ def test_rules_bind_the_replica_and_others_are_not_served(nodes: Nodes, tmp_path
     node.start().ready()
     with asked(node, nodes.secret) as (replica, _):
         with pytest.raises(AccessDenied):
-            replica.stamp()
+            replica.identity()
     with asked(node, nodes.secret, "open") as (replica, _):
-        assert replica.stamp() == ReplicaIdentity()
+        assert replica.identity() == ReplicaIdentity()
     with asked(node, nodes.secret, "other") as (replica, _):
         with pytest.raises(StorageError, match=r"LAILA_REPLICAS.*replica/open, replica/store"):
-            replica.stamp()
+            replica.identity()
     assert node.stop() == 0
 
 

@@ -39,8 +39,8 @@ def save(cluster: Sequence[Running], secret: str, name: str) -> None:
 
 def believed(place: Path, secret: str) -> bool:
     """Whether who knows the secret, and nothing else, believes every file in a replica's directory."""
-    trust, book = TrustSet(secret=secret), place / ".laila" / "vouchers"
-    trust.learn(unpack_certificates(book.read_bytes()) if book.exists() else [])
+    trust, certificates = TrustSet(secret=secret), place / ".laila" / "vouchers"
+    trust.learn(unpack_certificates(certificates.read_bytes()) if certificates.exists() else [])
     try:
         return bool([Artifact.load(path, trust=trust) for path in place.glob("*.maif")])
     except UntrustedSigner:

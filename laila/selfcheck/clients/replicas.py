@@ -140,7 +140,7 @@ class Replicas(ClientBase):
         def put_and_die(copy: Any, limit: object = None) -> None:
             view = register.members.view
             for id in [member.id for member in view if member.where == place]:
-                register.calls.put(view, [copy], id, register.crowd.replicas[id])
+                register.calls.put(view, [copy], id, register.replicas.by_id[id])
                 all_put.wait(timeout)
                 os.kill(os.getpid(), signal.SIGKILL)
             raise BadValue(f"{place} is no member of the store; give the place of one")
@@ -191,8 +191,8 @@ class Replicas(ClientBase):
 
     def rebuilt(self, words: Words, timeout: float) -> dict[str, Any]:
         """Wait until the stamp of the node's own replica says that it counts. Returns the `names` that it has then."""
-        stamp, until = self._directory / ".laila" / "replica.json", time.monotonic() + timeout
-        while not stamp.exists() or json.loads(stamp.read_bytes())["rebuilding"]:
+        identity_file, until = self._directory / ".laila" / "replica.json", time.monotonic() + timeout
+        while not identity_file.exists() or json.loads(identity_file.read_bytes())["rebuilding"]:
             if time.monotonic() > until:
                 raise DeadlineExceeded(f"the replica was not rebuilt within {timeout:g} s")
             time.sleep(0.005)

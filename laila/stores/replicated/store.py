@@ -145,9 +145,9 @@ class ReplicatedStore(Closable):
         self._given = _labels(replicas)
         quorums = Quorums(write_quorum, read_quorum, allow_stale_reads)
         quorums.check(len(self._given))
-        who = identity or default_identity()
-        self._signer = Signer.of(who, secret or known_secret())
-        self._trust = trust or TrustSet.default(who, secret)
+        own_identity = identity or default_identity()
+        self._signer = Signer.of(own_identity, secret or known_secret())
+        self._trust = trust or TrustSet.default(own_identity, secret)
         self._timeout = float(timeout)
         self._state = None if state is None else Path(state).absolute()
         self._background = background
@@ -222,9 +222,9 @@ class ReplicatedStore(Closable):
             copy = self._register.read(name, limit)
         if copy is None:
             raise ArtifactNotFound(f"Artifact {name} not found in any replica")
-        if copy.stand.gone:
+        if copy.info.gone:
             raise ArtifactNotFound(
-                f"Artifact {name} not found: it was forgotten (version {copy.stand.sequence})"
+                f"Artifact {name} not found: it was forgotten (version {copy.info.sequence})"
             )
         return copy.artifact(self._trust)
 
@@ -237,7 +237,7 @@ class ReplicatedStore(Closable):
         """
         self._check(name)
         number = self.view.number
-        self._register.rounds.settle_down(name, SETTLED)
+        self._register.rounds.wait_for_puts(name, SETTLED)
         answers = self._members.ask(lambda id, replica: replica.check(name, number))
         return compare(answers, {member.id: self._label(member) for member in self.view})
 
@@ -299,8 +299,8 @@ class ReplicatedStore(Closable):
                 if newest is not None and not newest.gone and (last is None or newest.tag > last):
                     copy = self._register.read(name)
                     if copy is not None:
-                        last = copy.stand.tag
-                        artifact = None if copy.stand.gone else copy.artifact(self._trust)
+                        last = copy.info.tag
+                        artifact = None if copy.info.gone else copy.artifact(self._trust)
                         del copy  # its file would stay open until the caller asks for the next version
                         if artifact is not None:
                             yield artifact
@@ -351,9 +351,9 @@ class ReplicatedStore(Closable):
         Never needed while a majority has it. Raises QuorumLost when a majority does not answer.
         """
         self._verify_identity(name)
-        stand = self._repair.accept_loss(name)
+        info = self._repair.accept_loss(name)
         self._register.forget_seen(name)
-        return None if stand is None or stand.gone else self.version(name)
+        return None if info is None or info.gone else self.version(name)
 
     def restored(self) -> list[str]:
         """Make the versions on the replicas current again, after a backup of all replicas was restored on purpose.
@@ -362,19 +362,19 @@ class ReplicatedStore(Closable):
         still has newer versions would bring them back. Raises QuorumLost, StorageError.
         """
         self._verify_identity()
-        life = f"{RESTORED}{uuid.uuid4().hex[:16]}"
+        incarnation = f"{RESTORED}{uuid.uuid4().hex[:16]}"
 
         def declare(id: str, replica: Replica) -> bool:
-            now = replica.stamp()
-            return replica.mark(replace(now, incarnation=life), now)
+            now = replica.identity()
+            return replica.set_identity(replace(now, incarnation=incarnation), now)
 
         answers = self._members.ask(declare)
         if answers.failed or answers.silent:
             reasons = answers.reasons(self.view.where)
-            needed = len(self.view.everybody)
+            needed = len(self.view.all_members)
             raise QuorumLost(f"not all replicas answer: {reasons}", needed=needed, reasons=reasons)
         time.sleep(2 * VETTED)  # by now every program has read it, and marks nothing as lost any more
-        self._members.vet_again()
+        self._members.expire_identities()
         self._verify_identity()
         names = self.names(settled=False)
         for name in names:
@@ -461,7 +461,7 @@ class ReplicatedStore(Closable):
     @property
     def members(self) -> tuple[Member, ...]:
         """The replicas, with id and location."""
-        return self.view.everybody
+        return self.view.all_members
 
     def add_replica(self, place: ReplicaPlace, *, progress: Steps = None) -> Configuration:
         """Add a replica: a blank one, or one that was a member before. It counts once it has all versions.
@@ -537,7 +537,7 @@ class ReplicatedStore(Closable):
     def __repr__(self) -> str:
         view = self.view
         closed = " closed" if self._closed else ""
-        return f"<ReplicatedStore {view.store[:8]}… of {len(view.everybody)} replicas{closed}>"
+        return f"<ReplicatedStore {view.store[:8]}… of {len(view.all_members)} replicas{closed}>"
 
     # -- parts -------------------------------------------------------------------------------------------
 
@@ -575,7 +575,7 @@ class ReplicatedStore(Closable):
 
     def _label(self, member: Member) -> str:
         """Return the text by which the caller listed this member, else its location in the membership."""
-        replica = self._members.crowd.replicas.get(member.id)
+        replica = self._members.replicas.by_id.get(member.id)
         if replica is not None and replica.where.startswith(SCHEME) and replica.where in self._given:
             return self._given[replica.where]
         return self._given.get(member.where, member.where)
@@ -612,14 +612,14 @@ class ReplicatedStore(Closable):
     def _deliver_hints(self) -> None:
         """Start the background thread if an earlier program left hints. Without a directory for them there is none."""
         try:
-            owed = self._hints.pending()
+            pending = self._hints.pending()
         except (StorageError, BadConfig) as error:
             if self._state is not None:
                 raise
             log.warning("no repairs in the background: %s", error)
             self._background = False
         else:
-            if owed:
+            if pending:
                 self.anti_entropy.wake()
 
     @cached_property
@@ -633,7 +633,7 @@ class ReplicatedStore(Closable):
 
     def _renew(self) -> None:
         """After a rebuild, read the stamps again, and give the replica a vote on the next membership again."""
-        self._members.vet_again()
+        self._members.expire_identities()
         try:
             self.renew_members()
         except LailaError as error:  # it is repeated after the next rebuild
@@ -642,7 +642,7 @@ class ReplicatedStore(Closable):
     def _catch_up(self, view: Configuration) -> None:
         """Bring every name to a write quorum of the next members before they count."""
         report = self._repair.run()
-        if lacking := report.caught_up(view):
+        if missing := report.caught_up(view):
             advice = "When they answer,"
             if report.unknown:
                 advice = (
@@ -650,7 +650,7 @@ class ReplicatedStore(Closable):
                     "takes the newest version that is left; `laila replicas verify` lists such names. Then"
                 )
             raise QuorumLost(
-                f"the next replicas could not be brought up to date: {lacking}. {advice} {FINISH_OR_UNDO}",
+                f"the next replicas could not be brought up to date: {missing}. {advice} {FINISH_OR_UNDO}",
                 reasons=report.unreachable,
             )
 

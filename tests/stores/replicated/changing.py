@@ -17,17 +17,17 @@ from laila.stores.replicated.members.bootstrap import MembershipDiffers
 from laila.stores.replicated.store import ReplicatedStore
 
 
-def say(*words: object) -> None:
-    print(json.dumps(words), flush=True)
+def say(*message: object) -> None:
+    print(json.dumps(message), flush=True)
 
 
-def told(words: str) -> None:
-    say("told", words)
+def report(message: str) -> None:
+    say("told", message)
 
 
-def told_halfway(words: str) -> None:
-    told(words)
-    if words.startswith("bringing"):
+def report_halfway(message: str) -> None:
+    report(message)
+    if message.startswith("bringing"):
         sys.stdin.readline()
 
 
@@ -40,11 +40,11 @@ def main(what: str, places: str, *wheres: str) -> None:
             say("told", "open")
             change = {
                 "open": lambda: store.view,
-                "add": lambda: store.add_replica(*wheres, progress=told),
-                "add-halfway": lambda: store.add_replica(*wheres, progress=told_halfway),
-                "remove": lambda: store.remove_replica(*wheres, progress=told),
-                "replace": lambda: store.replace_replica(*wheres, progress=told),
-                "resume": lambda: store.resume_change(progress=told),
+                "add": lambda: store.add_replica(*wheres, progress=report),
+                "add-halfway": lambda: store.add_replica(*wheres, progress=report_halfway),
+                "remove": lambda: store.remove_replica(*wheres, progress=report),
+                "replace": lambda: store.replace_replica(*wheres, progress=report),
+                "resume": lambda: store.resume_change(progress=report),
             }[what]
             view = change()
             say("done", view.store, view.number, [member.where for member in view.members])

@@ -52,7 +52,7 @@ class Client:
     def load(self, name: str) -> Artifact | None:
         """None when there is none, or it was forgotten."""
         copy = self.register.read(name)
-        return None if copy is None or copy.stand.gone else copy.artifact(self.trust)
+        return None if copy is None or copy.info.gone else copy.artifact(self.trust)
 
     def text(self, name: str) -> str | None:
         artifact = self.load(name)
@@ -68,11 +68,11 @@ class Cluster:
     signer: Signer
     trust: TrustSet
     rebuilding: set[str] = field(default_factory=set)
-    _crowds: list[ReplicaGroup] = field(default_factory=list)
+    _groups: list[ReplicaGroup] = field(default_factory=list)
 
     def client(self, signer: Signer | None = None, *, timeout: float = 20.0) -> Client:
-        crowd = ReplicaGroup(dict(self.replicas))
-        self._crowds.append(crowd)
+        group = ReplicaGroup(dict(self.replicas))
+        self._groups.append(group)
         owed: set[tuple[str, str]] = set()
         lock = threading.Lock()
 
@@ -80,11 +80,11 @@ class Cluster:
             with lock:
                 owed.add((id, name))
 
-        register = QuorumRegister(self.members(crowd, timeout), record_hint)
+        register = QuorumRegister(self.members(group, timeout), record_hint)
         return Client(register, signer or self.signer, self.trust, owed)
 
-    def members(self, crowd: ReplicaGroup, timeout: float = 20.0) -> MemberConnections:
-        return cast(MemberConnections, Members(self, crowd, timeout))
+    def members(self, group: ReplicaGroup, timeout: float = 20.0) -> MemberConnections:
+        return cast(MemberConnections, Members(self, group, timeout))
 
     def plant(self, name: str, sequence: int, *ids: str, gone: bool = False, size: int = 0) -> VersionInfo:
         """Put one version to these replicas only, as a history of accidents would have left it there."""
@@ -97,24 +97,24 @@ class Cluster:
         with VersionFile.encode(name, artifact, self.signer, self.trust) as copy:
             for id in ids:
                 self.replicas[id].replica.put(copy, 1)
-            return copy.stand
+            return copy.info
 
     def file(self, id: str, name: str) -> Path:
         return Path(self.replicas[id].where) / f"{name}.maif"
 
-    def settle_down(self) -> None:
+    def close_clients(self) -> None:
         """Wait for what goes on in the background."""
-        for crowd in self._crowds:
-            crowd.ask([], lambda id, replica: None, 0)
-            crowd.close()
-        self._crowds.clear()
+        for group in self._groups:
+            group.ask([], lambda id, replica: None, 0)
+            group.close()
+        self._groups.clear()
 
 
 class Members:
     """As MemberConnections, for a membership that only the test changes."""
 
-    def __init__(self, cluster: Cluster, crowd: ReplicaGroup, timeout: float) -> None:
-        self.crowd = crowd
+    def __init__(self, cluster: Cluster, group: ReplicaGroup, timeout: float) -> None:
+        self.replicas = group
         self.timeout = timeout
         self.trust = cluster.trust
         self._cluster = cluster
@@ -126,7 +126,7 @@ class Members:
     def rebuilding(self, id: str) -> bool:
         return id in self._cluster.rebuilding
 
-    def vetted(self, id: str) -> bool:
+    def verified(self, id: str) -> bool:
         return True
 
     def verify_identity(self, view: Configuration, id: str, replica: Replica) -> None: ...
@@ -139,7 +139,7 @@ def cluster(root: Path, signer: Signer, trust: TrustSet, count: int = 3, **quoru
     ids = [f"{number:032x}" for number in range(count)]
     replicas = {id: Faulty(DirectoryReplica(root / f"replica-{id[-1]}", trust)) for id in ids}
     for id, replica in replicas.items():
-        replica.mark(ReplicaIdentity(STORE, id))
+        replica.set_identity(ReplicaIdentity(STORE, id))
     members = tuple(Member(id, replica.where) for id, replica in replicas.items())
     made = Cluster(Configuration(STORE, 1, members, quorums=Quorums(**quorums)), replicas, signer, trust)
     try:
@@ -147,6 +147,6 @@ def cluster(root: Path, signer: Signer, trust: TrustSet, count: int = 3, **quoru
     finally:
         for replica in replicas.values():
             replica.release()
-        made.settle_down()
+        made.close_clients()
         for replica in replicas.values():
             replica.close()

@@ -33,7 +33,7 @@ SECRET = "4f1c2a9d8b7e6f5041327c6d5e4f3a2b"  # noqa: S105  only the nodes of the
 NODES, CLIENTS, THREADS, NAMES = 3, 3, 3, 4
 WORK = 1800
 """Bytes of notes between two kills: some ten operations."""
-PATIENCE = 3.0
+TIMEOUT = 3.0
 """Seconds to wait for them at most."""
 
 
@@ -82,15 +82,15 @@ def client(root: Path, name: str, ports: list[int], seed: int) -> NoReturn:
 
 def work(root: Path, name: str, store: ReplicatedStore, seed: int) -> NoReturn:
     """Save, load and forget."""
-    chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+    rng = random.Random(seed)  # noqa: S311  repeatable on purpose
     log = os.open(root / "logs" / f"{name}.jsonl", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
 
-    def note(**words: Any) -> None:
-        os.write(log, (json.dumps({**words, "at": time.monotonic()}) + "\n").encode())
+    def note(**fields: Any) -> None:
+        os.write(log, (json.dumps({**fields, "at": time.monotonic()}) + "\n").encode())
 
     for turn in itertools.count():
-        number, kind = f"{name}-{turn}", chance.random()
-        target = f"shared-{chance.randrange(NAMES)}"
+        number, kind = f"{name}-{turn}", rng.random()
+        target = f"shared-{rng.randrange(NAMES)}"
         try:
             if kind < 0.4:
                 note(do="save", id=number, name=target, value=number)
@@ -130,7 +130,7 @@ class Fleet:
 
     def __init__(self, root: Path, seed: int) -> None:
         self.root = root
-        self.chance = random.Random(seed)  # noqa: S311  repeatable on purpose
+        self.rng = random.Random(seed)  # noqa: S311  repeatable on purpose
         (root / "logs").mkdir()
         identity(root)
         self.ports = [free_port() for _ in range(NODES)]
@@ -170,7 +170,7 @@ class Fleet:
         turn = 0
         while turn < kills:
             self.wait_for_notes()
-            time.sleep(self.chance.uniform(0.0, 0.05))
+            time.sleep(self.rng.uniform(0.0, 0.05))
             for name in [name for name, when in due.items() if when <= time.monotonic()]:
                 self.start(name)
                 del due[name]
@@ -179,10 +179,10 @@ class Fleet:
                 victims = [name for name in clients if name in self.children]
             if not victims:
                 continue  # all are being started again
-            victim = self.chance.choice(victims)
+            victim = self.rng.choice(victims)
             self.kill(victim)
             turn += 1
-            due[victim] = time.monotonic() + self.chance.uniform(0.0, 0.3)
+            due[victim] = time.monotonic() + self.rng.uniform(0.0, 0.3)
         for name in list(self.children):
             if name in clients:
                 self.kill(name)
@@ -192,7 +192,7 @@ class Fleet:
 
     def wait_for_notes(self) -> None:
         """Until something has been done since the last time, however busy the machine is; but not for ever."""
-        end, before = time.monotonic() + PATIENCE, self.noted
+        end, before = time.monotonic() + TIMEOUT, self.noted
         while self.noted < before + WORK and time.monotonic() < end:
             time.sleep(0.005)
             self.noted = sum(path.stat().st_size for path in (self.root / "logs").iterdir())

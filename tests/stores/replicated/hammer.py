@@ -30,7 +30,7 @@ def put_versions(
     for number in range(count):
         sequence = first + number * step
         with author.version(name, sequence, f"{author.key[:8]} {sequence}", gone=number % 5 == 4) as copy:
-            there, tag = replica.put(copy, 0), copy.stand.tag
+            there, tag = replica.put(copy, 0), copy.info.tag
             if there.tag < tag:
                 wrong.append(f"put {tag}, and then it had {there.tag}")
             mine = tag if mine is None else max(mine, tag)
@@ -42,7 +42,7 @@ def put_versions(
             if highest is not None and seen < highest:
                 wrong.append(f"{what} says {seen} after {highest}")
             highest = seen if highest is None else max(highest, seen)
-    return {"wrong": wrong, "mine": words(mine), "seen": words(highest)}
+    return {"wrong": wrong, "mine": fields(mine), "seen": fields(highest)}
 
 
 def cast_counts(replica: Replica, count: int) -> dict[str, Any]:
@@ -51,13 +51,13 @@ def cast_counts(replica: Replica, count: int) -> dict[str, Any]:
     for _ in range(count):
         while True:
             before = replica.ballot()
-            if replica.cast(before, b"%d" % (int(before or b"0") + 1)):
+            if replica.swap_ballot(before, b"%d" % (int(before or b"0") + 1)):
                 break
             lost += 1
     return {"lost": lost}
 
 
-def words(tag: Tag | None) -> list[Any] | None:
+def fields(tag: Tag | None) -> list[Any] | None:
     return None if tag is None else [tag.sequence, tag.writer, tag.digest]
 
 

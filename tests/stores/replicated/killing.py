@@ -23,7 +23,7 @@ from laila.stores.replicated.storage import logged_replica
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.shared import store_directory
-from tests.stores.replicated.versions import ANOTHER, ME, STAMP, Author, clear_suspect, trust_of
+from tests.stores.replicated.versions import ANOTHER, IDENTITY, ME, Author, clear_suspect, trust_of
 from tests.stores.shared.killing import ROOT, in_child, kill_me_at, killed, read_all
 
 CODE = (f"{ROOT}/laila/stores/replicated/", f"{ROOT}/laila/pools/")
@@ -38,7 +38,7 @@ class Victims:
     def __init__(self, place: str) -> None:
         self.place = place
         self.witness = self.open()
-        self.witness.mark(STAMP)
+        self.witness.set_identity(IDENTITY)
         self.begin()
 
     def open(self) -> DirectoryReplica:
@@ -101,7 +101,7 @@ class Logged(Groups):
 
     def begin(self) -> None:
         super().begin()
-        logged_replica.BUSY = 0
+        logged_replica.BUSY_THRESHOLD = 0
         logged_replica.mount_of = lambda path: SimpleNamespace(one_kernel=True)  # type: ignore[attr-defined, assignment]
         LoggedReplica._start_checkpoints = lambda self: None  # type: ignore[method-assign]
         self.acknowledged = Path(self.place).with_name("acknowledged")
@@ -142,7 +142,7 @@ class Cares(Victims):
         def work(replica: DirectoryReplica) -> None:
             replica.mark_suspect("doc", "as a test")
             replica.put(copy, 0)
-            clear_suspect(replica, copy.stand.tag)
+            clear_suspect(replica, copy.info.tag)
 
         return work
 
@@ -151,7 +151,7 @@ class Ballots(Victims):
     """Ballots that are as long as their number says."""
 
     def prepare(self, number: int) -> Callable[[DirectoryReplica], object]:
-        return lambda replica: replica.cast(replica.ballot(), b"%d" % number * 500)
+        return lambda replica: replica.swap_ballot(replica.ballot(), b"%d" % number * 500)
 
     def seen(self, replica: DirectoryReplica) -> Any:
         ballot = replica.ballot() or b""

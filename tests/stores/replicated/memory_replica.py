@@ -26,7 +26,7 @@ class Disk:
 
     def wipe(self) -> None:
         """Exchange it for an empty one."""
-        self.stamp = ReplicaIdentity()
+        self.identity = ReplicaIdentity()
         self.document: bytes | None = None
         self.ballot: bytes | None = None
         self.marks: dict[str, Suspect] = {}
@@ -49,25 +49,25 @@ class MemoryReplica(Replica):
         if self.disk.away:
             raise StorageError(f"{self.where} is not there", reason="ENOENT")
 
-    def stamp(self) -> ReplicaIdentity:
-        self._enter("stamp")
-        return self.disk.stamp
+    def identity(self) -> ReplicaIdentity:
+        self._enter("identity")
+        return self.disk.identity
 
-    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
-        self._enter("mark")
+    def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+        self._enter("set_identity")
         with self.disk.mutex:
-            known = self.disk.stamp
+            known = self.disk.identity
             if before is not None and known != before:
                 return False
-            if known.store and (known.store, known.replica) != (stamp.store, stamp.replica):
+            if known.store and (known.store, known.replica) != (identity.store, identity.replica):
                 raise MixedReplicas(f"{self.where} is replica {known.replica} of store {known.store}")
-            self.disk.stamp = stamp
+            self.disk.identity = identity
             return True
 
-    def vouchers(self) -> list[CertifiedKey]:
+    def certificates(self) -> list[CertifiedKey]:
         return []
 
-    def vouch(self, vouchers: Collection[CertifiedKey]) -> None: ...
+    def certify(self, certificates: Collection[CertifiedKey]) -> None: ...
 
     def membership(self) -> bytes | None:
         self._enter("membership")
@@ -85,8 +85,8 @@ class MemoryReplica(Replica):
         self._enter("ballot")
         return self.disk.ballot
 
-    def cast(self, before: bytes | None, after: bytes) -> bool:
-        self._enter("cast")
+    def swap_ballot(self, before: bytes | None, after: bytes) -> bool:
+        self._enter("swap_ballot")
         with self.disk.mutex:
             same = self.disk.ballot == before
             if same:

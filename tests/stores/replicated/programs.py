@@ -42,7 +42,7 @@ class Links:
 class Program:
     """A store as one program has it open."""
 
-    crowd: ReplicaGroup
+    replicas: ReplicaGroup
     members: MemberConnections
     changes: Reconfiguration
     caught_up: list[Configuration]
@@ -105,7 +105,7 @@ class World:
 
         changes = Reconfiguration(members, signer=self.signer, catch_up=noted, by=by)
         try:
-            yield Program(members.crowd, members, changes, caught_up)
+            yield Program(members.replicas, members, changes, caught_up)
         finally:
             members.close()
 

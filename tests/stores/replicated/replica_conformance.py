@@ -38,10 +38,10 @@ from laila.stores.replicated.storage.merkle_tree import NameTree
 from tests.stores.replicated.hammer import cast_counts, put_versions
 from tests.stores.replicated.versions import (
     ANOTHER,
+    IDENTITY,
     ME,
     NEW_SECRET,
     OLD_SECRET,
-    STAMP,
     bytes_of,
     clear_suspect,
     put,
@@ -52,7 +52,7 @@ from tests.support.effort import amount
 from tests.support.forked import Forked
 
 ROOT = Path(__file__).parents[3]
-PATIENCE = 180.0
+TIMEOUT = 180.0
 NAMES = ["doc", "a.b-c", "Straße", "日本", "x" * 120, "doc.maif", "@home", "~"]
 Opener = Callable[[], Replica]
 
@@ -65,10 +65,10 @@ def found(replica: Replica, name: str = "doc", number: int = 0) -> object:
 
 def doubt(replica: Replica, name: str = "doc", number: int = 0) -> str:
     """Why it is unsure of a name."""
-    unsure = found(replica, name, number)
-    assert isinstance(unsure, Suspect)
-    assert unsure.mark
-    return unsure.reason
+    suspect = found(replica, name, number)
+    assert isinstance(suspect, Suspect)
+    assert suspect.mark
+    return suspect.reason
 
 
 def held(replica: Replica, name: str = "doc") -> bytes:
@@ -116,7 +116,7 @@ class ReplicaConformance:
     def replica(self, open_replica: Opener) -> Replica:
         """One that belongs to a store."""
         replica = open_replica()
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         return replica
 
     def hammer(self, place: str, *arguments: object) -> subprocess.Popen[str]:
@@ -132,52 +132,52 @@ class ReplicaConformance:
     def test_a_new_one_is_blank_and_counts_for_nothing_until_it_is_marked(self, open_replica, author):
         """It takes versions, but must not say "I never had that": it may be an exchanged disk."""
         replica = open_replica()
-        assert replica.stamp() == ReplicaIdentity()
+        assert replica.identity() == ReplicaIdentity()
         assert isinstance(found(replica), Suspect)
         with author.version("doc", 1) as copy:
-            assert replica.put(copy, 0) == copy.stand
+            assert replica.put(copy, 0) == copy.info
             assert isinstance(found(replica), Suspect)
-            replica.mark(STAMP)
-            assert replica.stamp() == STAMP
-            assert found(replica) == copy.stand
+            replica.set_identity(IDENTITY)
+            assert replica.identity() == IDENTITY
+            assert found(replica) == copy.info
         assert found(replica, "other") is None
 
     def test_one_that_is_rebuilt_takes_versions_and_counts_when_it_is_done(self, replica, author):
-        rebuilding = replace(STAMP, rebuilding=True)
-        replica.mark(rebuilding)
-        assert replica.stamp() == rebuilding
+        rebuilding = replace(IDENTITY, rebuilding=True)
+        replica.set_identity(rebuilding)
+        assert replica.identity() == rebuilding
         with author.version("doc", 1) as copy:
-            assert replica.put(copy, 0) == copy.stand
+            assert replica.put(copy, 0) == copy.info
             assert [found(replica, name).__class__ for name in ("doc", "other")] == [Suspect, Suspect]
             with pytest.raises(ArtifactError):
                 replica.fetch("doc", 0)
-            assert dict(replica.branches([""])[0].entries) == {"doc": copy.stand}, "care sees what is there"
-            replica.mark(STAMP)
-            assert found(replica) == copy.stand
+            assert dict(replica.branches([""])[0].entries) == {"doc": copy.info}, "care sees what is there"
+            replica.set_identity(IDENTITY)
+            assert found(replica) == copy.info
 
-    def test_a_stamp_is_replaced_only_by_who_knows_it(self, replica, open_replica):
+    def test_an_identity_is_replaced_only_if_it_is_the_expected_one(self, replica, open_replica):
         """So a rebuild ends only the life that it filled, and not that of a disk that was exchanged meanwhile."""
         first, second = (
-            replace(STAMP, rebuilding=True, incarnation=incarnation) for incarnation in ("first", "second")
+            replace(IDENTITY, rebuilding=True, incarnation=incarnation) for incarnation in ("first", "second")
         )
-        assert not replica.mark(first, ReplicaIdentity())
-        assert replica.mark(first, STAMP)
-        assert replica.stamp() == open_replica().stamp() == first
-        assert replica.mark(second)
-        assert not replica.mark(STAMP, first)
-        assert replica.stamp() == open_replica().stamp() == second
-        assert replica.mark(STAMP, second)
-        assert replica.stamp() == open_replica().stamp() == STAMP
+        assert not replica.set_identity(first, ReplicaIdentity())
+        assert replica.set_identity(first, IDENTITY)
+        assert replica.identity() == open_replica().identity() == first
+        assert replica.set_identity(second)
+        assert not replica.set_identity(IDENTITY, first)
+        assert replica.identity() == open_replica().identity() == second
+        assert replica.set_identity(IDENTITY, second)
+        assert replica.identity() == open_replica().identity() == IDENTITY
         with pytest.raises(MixedReplicas):
-            replica.mark(replace(STAMP, replica="7" * 32), STAMP)
+            replica.set_identity(replace(IDENTITY, replica="7" * 32), IDENTITY)
 
     def test_it_does_not_become_another_one(self, replica, open_replica):
-        for other in (replace(STAMP, store="7" * 32), replace(STAMP, replica="7" * 32)):
+        for other in (replace(IDENTITY, store="7" * 32), replace(IDENTITY, replica="7" * 32)):
             with pytest.raises(MixedReplicas):
-                replica.mark(other)
+                replica.set_identity(other)
         with pytest.raises((BadValue, MixedReplicas)):
-            replica.mark(ReplicaIdentity())
-        assert replica.stamp() == open_replica().stamp() == STAMP
+            replica.set_identity(ReplicaIdentity())
+        assert replica.identity() == open_replica().identity() == IDENTITY
 
     # --- versions
 
@@ -186,8 +186,8 @@ class ReplicaConformance:
         assert found(replica, name) is None
         assert replica.fetch(name, 0) is None
         with author.version(name, 1) as copy:
-            assert replica.put(copy, 0) == copy.stand
-            assert found(replica, name) == copy.stand
+            assert replica.put(copy, 0) == copy.info
+            assert found(replica, name) == copy.info
             assert held(replica, name) == bytes_of(copy)
             assert replica.names(0).live == [name]
 
@@ -198,9 +198,9 @@ class ReplicaConformance:
             with pytest.raises(BadName):
                 replica.fetch(name, 0)
 
-    def test_looking_answers_name_by_name_in_the_order_asked(self, replica, author):
-        stands = {name: put(replica, author.version(name, 1)) for name in ("b", "a")}
-        assert replica.stat(["a", "none", "b", "a"], 0) == [stands["a"], None, stands["b"], stands["a"]]
+    def test_stat_answers_in_the_order_of_the_names(self, replica, author):
+        infos = {name: put(replica, author.version(name, 1)) for name in ("b", "a")}
+        assert replica.stat(["a", "none", "b", "a"], 0) == [infos["a"], None, infos["b"], infos["a"]]
         assert replica.stat([], 0) == []
 
     def test_only_what_is_newer_is_taken(self, replica, author, another):
@@ -209,7 +209,7 @@ class ReplicaConformance:
                     author.version("doc", 3), author.version("doc", 3, "other bytes")]  # fmt: skip
         highest = None
         for copy in versions:
-            tag = copy.stand.tag
+            tag = copy.info.tag
             highest = tag if highest is None else max(highest, tag)
             assert put(replica, copy).tag == highest
             assert found(replica).tag == highest
@@ -218,12 +218,12 @@ class ReplicaConformance:
     def test_in_whatever_order_they_come_the_greatest_stays(self, replica, author, another, seed):
         versions = [who.version("doc", n, gone=n % 4 == 3) for n in range(1, 9) for who in (author, another)]
         random.Random(seed).shuffle(versions)  # noqa: S311  # an order, no secret
-        greatest = max(versions, key=lambda copy: copy.stand.tag)
+        greatest = max(versions, key=lambda copy: copy.info.tag)
         expected = bytes_of(greatest)
         for copy in versions:
             put(replica, copy)
         assert held(replica) == expected
-        assert found(replica) == greatest.stand
+        assert found(replica) == greatest.info
 
     def test_of_several_versions_in_one_put_each_newer_one_is_taken(self, replica, open_replica, author):
         """Also tombstones, versions after tombstones, and two versions of one name."""
@@ -254,7 +254,7 @@ class ReplicaConformance:
     def test_a_large_one_comes_back_byte_for_byte(self, replica, open_replica, author):
         """More than is kept in memory (4 MiB), and several chunks."""
         with author.version("doc", 1, size=amount(7, 20) << 20) as copy:
-            assert replica.put(copy, 0) == copy.stand
+            assert replica.put(copy, 0) == copy.info
             expected = bytes_of(copy)
         assert held(replica) == held(open_replica()) == expected
         assert replica.check("doc", 0).valid
@@ -267,7 +267,7 @@ class ReplicaConformance:
                 for first in range(1, 5)
                 for who in (author, another)
             ]
-            told = [each.result(PATIENCE) for each in work]
+            told = [each.result(TIMEOUT) for each in work]
         self._require_the_greatest(replica, told)
 
     def test_processes_that_put_at_once_leave_the_greatest(self, replica, place, another):
@@ -278,7 +278,7 @@ class ReplicaConformance:
         ]
         told = [put_versions(replica, another, "doc", 2, 15, 2)]
         for other in others:
-            out, _ = other.communicate(timeout=PATIENCE)
+            out, _ = other.communicate(timeout=TIMEOUT)
             assert other.returncode == 0
             told.append(json.loads(out))
         self._require_the_greatest(replica, told)
@@ -292,11 +292,11 @@ class ReplicaConformance:
         """Also when this one has looked before, and just now."""
         other = open_replica()
         for sequence in range(1, 30):
-            stand = put(
+            info = put(
                 (replica, other)[sequence % 2], author.version("doc", sequence, gone=sequence % 5 == 4)
             )
-            assert found(replica) == found(other) == stand
-            assert replica.names(0).live == other.names(0).live == ([] if stand.gone else ["doc"])
+            assert found(replica) == found(other) == info
+            assert replica.names(0).live == other.names(0).live == ([] if info.gone else ["doc"])
             assert replica.branches([""])[0].digest == other.branches([""])[0].digest
 
     # --- tombstones
@@ -304,17 +304,17 @@ class ReplicaConformance:
     def test_a_tombstone_is_a_version(self, replica, author):
         put(replica, author.version("doc", 1))
         with author.version("doc", 2, gone=True) as tombstone:
-            assert replica.put(tombstone, 0) == tombstone.stand
-            assert found(replica) == tombstone.stand
+            assert replica.put(tombstone, 0) == tombstone.info
+            assert found(replica) == tombstone.info
             assert held(replica) == bytes_of(tombstone)
-            assert tombstone.stand.gone
+            assert tombstone.info.gone
         assert replica.names(0).live == []
         assert replica.check("doc", 0) == Health(found(replica), True)
 
     def test_what_was_forgotten_does_not_come_back(self, replica, open_replica, author, another):
         """An old version that arrives late changes nothing; a newer one does."""
-        stand = put(replica, author.version("doc", 5, gone=True))
-        assert put(replica, another.version("doc", 4)) == stand
+        info = put(replica, author.version("doc", 5, gone=True))
+        assert put(replica, another.version("doc", 4)) == info
         assert open_replica().names(0).live == replica.names(0).live == []
         newer = put(replica, author.version("doc", 6))
         assert found(replica) == found(open_replica()) == newer
@@ -335,14 +335,14 @@ class ReplicaConformance:
         with pytest.warns(UnsignedWarning):
             data = artifact.to_bytes(sign=False)
         with author.version("doc", 2) as copy:
-            lie = VersionFile("doc", replace(copy.stand, size=len(data)), data)
+            invalid = VersionFile("doc", replace(copy.info, size=len(data)), data)
         with pytest.raises(Unsigned):
-            replica.put(lie, 0)
+            replica.put(invalid, 0)
         assert found(replica) is None
 
     def test_a_version_of_another_name_is_refused(self, replica, author):
         with author.version("other", 1) as copy, pytest.raises((RolledBack, ArtifactError)):
-            replica.put(VersionFile("doc", copy.stand, bytes_of(copy)), 0)
+            replica.put(VersionFile("doc", copy.info, bytes_of(copy)), 0)
         assert [found(replica, name) for name in ("doc", "other")] == [None, None]
 
     def test_damaged_bytes_are_refused(self, replica, author):
@@ -351,15 +351,15 @@ class ReplicaConformance:
                 with pytest.raises(ArtifactError):
                     replica.put(tampered(copy, at), 0)
             with pytest.raises(ArtifactError):
-                replica.put(VersionFile("doc", copy.stand, bytes_of(copy)[:-1]), 0)
+                replica.put(VersionFile("doc", copy.info, bytes_of(copy)[:-1]), 0)
         assert found(replica) is None
         assert replica.quarantined() == []
 
     def test_a_copy_that_says_to_be_another_version_is_refused(self, replica, author):
         with author.version("doc", 1) as copy:
-            lie = replace(copy.stand, tag=copy.stand.tag._replace(sequence=9))
+            invalid = replace(copy.info, tag=copy.info.tag._replace(sequence=9))
             with pytest.raises(ArtifactError):
-                replica.put(VersionFile("doc", lie, bytes_of(copy)), 0)
+                replica.put(VersionFile("doc", invalid, bytes_of(copy)), 0)
         assert found(replica) is None
 
     # --- what it lost
@@ -371,9 +371,9 @@ class ReplicaConformance:
 
     def test_a_scrub_finds_a_flipped_bit(self, replica, place, author):
         """It is set aside, and from there on the name counts for nothing; the others are fine."""
-        stands = {name: put(replica, author.version(name, 1)) for name in ("a", "doc", "z")}
+        infos = {name: put(replica, author.version(name, 1)) for name in ("a", "doc", "z")}
         assert {name: health for name, health in replica.scrub()} == {
-            name: Health(stand, True) for name, stand in stands.items()
+            name: Health(info, True) for name, info in infos.items()
         }
         self.damaged(place)
         health = dict(replica.scrub())
@@ -382,7 +382,7 @@ class ReplicaConformance:
         assert health["doc"].error
         assert replica.quarantined() == ["doc"]
         assert isinstance(found(replica), Suspect)
-        assert [found(replica, name) for name in ("a", "z")] == [stands["a"], stands["z"]]
+        assert [found(replica, name) for name in ("a", "z")] == [infos["a"], infos["z"]]
 
     @pytest.mark.parametrize("at", [20, 600, -20])
     def test_damaged_bytes_are_never_handed_out(self, replica, open_replica, place, author, at):
@@ -397,8 +397,8 @@ class ReplicaConformance:
 
     def test_checking_reads_every_byte_and_changes_nothing(self, replica, place, author):
         assert replica.check("doc", 0) == Health(None, False)
-        stand = put(replica, author.version("doc", 1))
-        assert replica.check("doc", 0) == Health(stand, True)
+        info = put(replica, author.version("doc", 1))
+        assert replica.check("doc", 0) == Health(info, True)
         self.damaged(place)
         for _ in range(2):
             health = replica.check("doc", 0)
@@ -427,11 +427,11 @@ class ReplicaConformance:
         """Also by a program that has seen a newer one and was not told yet."""
         put(replica, author.version("doc", 3))
         old = self.stored(place, "doc")
-        stand = put(replica, author.version("doc", 4))
+        info = put(replica, author.version("doc", 4))
         other = open_replica()
-        assert found(other) == stand
+        assert found(other) == info
         self.overwrite(place, "doc", old)
-        replica.mark(replace(STAMP, incarnation=f"{RESTORED}1"))
+        replica.set_identity(replace(IDENTITY, incarnation=f"{RESTORED}1"))
         assert held(other) == old
 
     def test_a_distrusted_name_counts_again_when_it_is_settled(self, replica, open_replica, author):
@@ -442,16 +442,16 @@ class ReplicaConformance:
         assert doubt(replica) == "somebody said so"
         assert replica.quarantined() == ["doc"]
         with author.version("doc", 4) as newest:
-            clear_suspect(replica, newest.stand.tag)
+            clear_suspect(replica, newest.info.tag)
             assert isinstance(found(replica), Suspect), "it does not have that"
             older = put(replica, author.version("doc", 2))
             assert older.sequence == 2, "it is stored, and that is an acknowledgement"
             assert isinstance(found(replica), Suspect), "a version alone settles nothing"
-            clear_suspect(replica, newest.stand.tag)
+            clear_suspect(replica, newest.info.tag)
             assert isinstance(found(replica), Suspect), "what it has is older"
-            assert replica.put(newest, 0) == newest.stand
-            clear_suspect(replica, newest.stand.tag)
-            assert found(replica) == found(open_replica()) == newest.stand
+            assert replica.put(newest, 0) == newest.info
+            clear_suspect(replica, newest.info.tag)
+            assert found(replica) == found(open_replica()) == newest.info
             assert held(replica) == bytes_of(newest)
 
     def test_a_name_that_nobody_had_is_settled_as_nothing(self, replica, open_replica):
@@ -472,10 +472,10 @@ class ReplicaConformance:
                 marks.append(found(replica).mark)
             replica.put(copy, 0)
             for other in (marks[0], "", "no mark of it"):
-                replica.clear_suspect("doc", copy.stand.tag, other)
+                replica.clear_suspect("doc", copy.info.tag, other)
                 assert doubt(replica) == doubt(open_replica()) == "the second loss"
-            replica.clear_suspect("doc", copy.stand.tag, marks[1])
-            assert found(replica) == found(open_replica()) == copy.stand
+            replica.clear_suspect("doc", copy.info.tag, marks[1])
+            assert found(replica) == found(open_replica()) == copy.info
 
     def test_what_is_lost_again_before_it_was_settled_has_another_mark(
         self, replica, open_replica, place, author
@@ -490,16 +490,16 @@ class ReplicaConformance:
         with old:
             replica.put(old, 0)
             assert isinstance(found(replica), Suspect)
-            replica.clear_suspect("doc", old.stand.tag, first)
+            replica.clear_suspect("doc", old.info.tag, first)
         assert isinstance(found(replica), Suspect)
         assert found(replica) == found(open_replica())
         assert found(replica).mark != first
 
     def test_settling_what_is_not_suspect_changes_nothing(self, replica, author):
-        stand = put(replica, author.version("doc", 1))
+        info = put(replica, author.version("doc", 1))
         clear_suspect(replica, None)
-        clear_suspect(replica, stand.tag._replace(sequence=9))
-        assert found(replica) == stand
+        clear_suspect(replica, info.tag._replace(sequence=9))
+        assert found(replica) == info
         clear_suspect(replica, None, "other")
         assert found(replica, "other") is None
 
@@ -507,34 +507,32 @@ class ReplicaConformance:
         """Also one that is not newer; the damaged bytes are kept."""
         put(replica, author.version("doc", 1))
         with author.version("doc", 2) as copy:
-            assert replica.put(copy, 0) == copy.stand
+            assert replica.put(copy, 0) == copy.info
             self.damaged(place)
             replica.check("doc", 0)
             with pytest.raises(ArtifactError):
                 replica.fetch("doc", 0)
-            assert replica.put(copy, 0) == copy.stand
-            clear_suspect(replica, copy.stand.tag)
+            assert replica.put(copy, 0) == copy.info
+            clear_suspect(replica, copy.info.tag)
             assert held(replica) == bytes_of(copy)
         assert replica.quarantined() == ["doc"]
         assert replica.check("doc", 0).valid
 
     # --- the digest tree
 
-    def test_branches_tell_what_looking_tells(self, replica, author):
+    def test_branches_agree_with_stat(self, replica, author):
         """At every prefix: the digest of what lies there, and the names where they are few."""
-        stands = {}
+        infos = {}
         for number in range(40):
             name = f"name-{number}"
-            stands[name] = put(replica, author.version(name, 1 + number % 3, gone=number % 7 == 0))
+            infos[name] = put(replica, author.version(name, 1 + number % 3, gone=number % 7 == 0))
         prefixes = ["", *(f"{byte:02x}" for byte in range(256)), "0000"]
-        tree = NameTree(stands.items())
+        tree = NameTree(infos.items())
         expected = [tree.branch(prefix) for prefix in prefixes]
         assert replica.branches(prefixes) == expected
         assert replica.branches([""])[0].count == 40
-        assert sorted(replica.names(0).live) == sorted(
-            name for name, stand in stands.items() if not stand.gone
-        )
-        assert replica.stat(list(stands), 0) == list(stands.values())
+        assert sorted(replica.names(0).live) == sorted(name for name, info in infos.items() if not info.gone)
+        assert replica.stat(list(infos), 0) == list(infos.values())
 
     def test_the_digest_changes_with_every_change(self, replica, author):
         digests = [replica.branches([""])[0].digest]
@@ -604,7 +602,7 @@ class ReplicaConformance:
     def test_calls_under_an_older_membership_are_refused(self, replica, open_replica, author):
         """With the newer one, also by programs that had it open before; the same and newer ones are served."""
         other, document = open_replica(), author.membership(3)
-        stand = put(replica, author.version("doc", 1), 2)
+        info = put(replica, author.version("doc", 1), 2)
         replica.learn(document)
         with author.version("doc", 2) as copy:
             for one in (replica, other):
@@ -619,33 +617,33 @@ class ReplicaConformance:
                         call()
                     assert caught.value.number == 3
                     assert caught.value.document == document
-        assert found(replica, number=3) == found(replica, number=4) == stand
+        assert found(replica, number=3) == found(replica, number=4) == info
 
     def test_a_ballot_is_replaced_only_by_who_knows_it(self, replica, open_replica):
         assert replica.ballot() is None
-        assert not replica.cast(b"", b"first")
-        assert replica.cast(None, b"first")
-        assert not replica.cast(None, b"second")
-        assert not replica.cast(b"other", b"second")
+        assert not replica.swap_ballot(b"", b"first")
+        assert replica.swap_ballot(None, b"first")
+        assert not replica.swap_ballot(None, b"second")
+        assert not replica.swap_ballot(b"other", b"second")
         assert replica.ballot() == open_replica().ballot() == b"first"
-        assert open_replica().cast(b"first", b"\0" * 5000)
+        assert open_replica().swap_ballot(b"first", b"\0" * 5000)
         assert replica.ballot() == b"\0" * 5000
 
     def test_ballots_of_threads_and_processes_are_all_counted(self, replica, open_replica, place):
         """A counter that everybody counts up by compare-and-swap misses nothing."""
-        others = [self.hammer(place, "cast", 15)] if self.opener else []
+        others = [self.hammer(place, "swap_ballot", 15)] if self.opener else []
         with ThreadPoolExecutor(4) as pool:
             work = [pool.submit(cast_counts, one, 10) for one in (replica, replica, replica, open_replica())]
             for each in work:
-                each.result(PATIENCE)
+                each.result(TIMEOUT)
         for other in others:
-            other.communicate(timeout=PATIENCE)
+            other.communicate(timeout=TIMEOUT)
             assert other.returncode == 0
         assert replica.ballot() == b"%d" % (40 + 15 * len(others))
 
     # --- who is believed
 
-    def test_vouchers_that_prove_themselves_are_kept_and_others_are_not(self, place, author):
+    def test_only_valid_certificates_are_stored(self, place, author):
         """A version that was signed under an old secret is believed under the new one, by whoever opens the replica
         with nothing but that; what a stranger's authority made is left out."""
         writer = Signer.of(Identity.ephemeral(), OLD_SECRET)
@@ -658,38 +656,38 @@ class ReplicaConformance:
                 return replica, trust
 
             changing, _ = opened(NEW_SECRET, OLD_SECRET)
-            changing.mark(STAMP)
-            changing.stamp()
-            assert changing.vouchers() == []
+            changing.set_identity(IDENTITY)
+            changing.identity()
+            assert changing.certificates() == []
             good = (writer.public_key, certify(NEW_SECRET, writer.public_key))
             bad = (writer.public_key, certify(new_secret(), writer.public_key))
             torn = (writer.public_key, good[1][:-1] + b"?")
-            changing.vouch([good, bad, torn])
-            changing.vouch([good])
+            changing.certify([good, bad, torn])
+            changing.certify([good])
             changing.close()
             after, trust = opened(NEW_SECRET)
-            after.stamp()
-            assert after.vouchers() == [good]
+            after.identity()
+            assert after.certificates() == [good]
             assert trust.trusts(writer.public_key, writer.certificate)
             stranger, mark_suspect = opened(new_secret())
-            stranger.stamp()
-            assert stranger.vouchers() == []
+            stranger.identity()
+            assert stranger.certificates() == []
             assert mark_suspect.trusts(writer.public_key, writer.certificate) is None
 
     # --- afterwards
 
     def test_everything_is_there_when_it_is_opened_again(self, replica, open_replica, author):
-        stands = [put(replica, author.version("a", 1)), put(replica, author.version("b", 2, gone=True))]
+        infos = [put(replica, author.version("a", 1)), put(replica, author.version("b", 2, gone=True))]
         put(replica, author.version("c", 3))
         replica.mark_suspect("c", "somebody said so")
         mark = found(replica, "c")
         replica.learn(document := author.membership(1))
-        assert replica.cast(None, b"ballot")
+        assert replica.swap_ballot(None, b"ballot")
         replica.close()
         again = open_replica()
-        assert again.stat(["a", "b"], 1) == stands
+        assert again.stat(["a", "b"], 1) == infos
         assert found(again, "c", 1) == mark
-        assert (again.stamp(), again.membership(), again.ballot()) == (STAMP, document, b"ballot")
+        assert (again.identity(), again.membership(), again.ballot()) == (IDENTITY, document, b"ballot")
         assert again.names(1).live == ["a"]
         assert again.quarantined() == ["c"]
         copy = again.fetch("a", 1)
@@ -705,7 +703,7 @@ class ReplicaConformance:
                 lambda: found(replica),
                 lambda: replica.put(copy, 0),
                 lambda: replica.names(0),
-                replica.stamp,
+                replica.identity,
             ):
                 with pytest.raises(LailaError):
                     call()

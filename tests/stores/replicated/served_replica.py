@@ -69,14 +69,14 @@ class Served:
     peer: PeerReplica
     answer: Handler
 
-    def before(self, word: str, act: Callable[[int], object]) -> None:
+    def before(self, op: str, act: Callable[[int], object]) -> None:
         """Call `act(n)` before the n-th question of that word, from 1 on, is answered."""
         count = itertools.count(1)
 
-        def answer(asker: Any, words: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
-            if words.get("do") == word:
+        def answer(caller: Any, fields: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
+            if fields.get("do") == op:
                 act(next(count))
-            return self.service(asker, words, buffers)
+            return self.service(caller, fields, buffers)
 
         self.answer = answer
 
@@ -88,7 +88,7 @@ def served(
     with node("server", limits=CALM) as (server, protocol), node("client", limits=CALM) as (client, _):
         replica = DirectoryReplica(path, TRUST, where=WHERE)
         if not blank:
-            replica.mark(ReplicaIdentity(STORE, "one"))
+            replica.set_identity(ReplicaIdentity(STORE, "one"))
         service = ReplicaService(replica, TRUST, idle=idle, alive=server.communication.is_connected)
         client.communication.add_tcpip_peer("127.0.0.1", protocol.port, SECRET)
         peer = PeerReplica(
@@ -99,7 +99,7 @@ def served(
             trust=TRUST,
         )
         found = Served(server, client, protocol.port, path, replica, service, peer, service)
-        server.services.offer(SERVICE, lambda asker, words, buffers: found.answer(asker, words, buffers))
+        server.services.offer(SERVICE, lambda caller, fields, buffers: found.answer(caller, fields, buffers))
         try:
             yield found
         finally:

@@ -35,14 +35,14 @@ class House:
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         self.cluster = cluster
         self.folder = folder
-        self.crowds: list[ReplicaGroup] = []
+        self.groups: list[ReplicaGroup] = []
         self.workers: list[AntiEntropyWorker] = []
         self.hints = Hints(folder / "hints")
 
     def repair(self, rebuilt: Callable[[], None]) -> Repair:
-        crowd = ReplicaGroup(self.cluster.replicas)
-        self.crowds.append(crowd)
-        return Repair(QuorumRegister(self.cluster.members(crowd)), rebuilt=rebuilt)
+        replicas = ReplicaGroup(self.cluster.replicas)
+        self.groups.append(replicas)
+        return Repair(QuorumRegister(self.cluster.members(replicas)), rebuilt=rebuilt)
 
     def worker(self, rebuilt: Callable[[], None] = lambda: None, **options: Any) -> AntiEntropyWorker:
         settings: dict[str, Any] = {"interval": NEVER, "scrub_every": 1e12}
@@ -79,8 +79,8 @@ def house(tmp_path: Path) -> Iterator[House]:
             for worker in house.workers:
                 worker.close()
                 assert not worker._thread.is_alive()
-            for crowd in house.crowds:
-                crowd.close()
+            for replicas in house.groups:
+                replicas.close()
 
 
 def compared(worker: AntiEntropyWorker, times: int = 1) -> bool:
@@ -99,7 +99,7 @@ def test_replicas_come_to_agree_by_themselves(house: House) -> None:
     wait_until(lambda: compared(worker))
     assert house.same()
     status = worker.status()
-    assert (status["repairs"], status["failures"], status["trouble"]) == (3, 0, None)
+    assert (status["repairs"], status["failures"], status["problem"]) == (3, 0, None)
     assert json.loads(json.dumps(status)) == status
 
 
@@ -125,7 +125,7 @@ def test_it_converges_after_a_replica_returns(house: House) -> None:
     worker = house.worker(interval=1.0)
     house.cluster.replicas[C].down(Unreachable("it is not there"))
     worker.wake()
-    wait_until(lambda: "it is not there" in str(worker.status()["trouble"]))
+    wait_until(lambda: "it is not there" in str(worker.status()["problem"]))
     for number in range(20):
         house.plant(f"name-{number}", 1, A, B)
         worker.record_hint(C, f"name-{number}")
@@ -133,7 +133,7 @@ def test_it_converges_after_a_replica_returns(house: House) -> None:
     house.cluster.replicas[C].up()
     wait_until(lambda: not house.hints.pending())
     assert house.same()
-    wait_until(lambda: worker.status()["trouble"] is None)
+    wait_until(lambda: worker.status()["problem"] is None)
 
 
 def test_it_tries_at_once_when_it_is_told_that_a_replica_is_back(house: House) -> None:
@@ -164,7 +164,7 @@ def test_debts_of_a_process_that_died_are_paid(house: House) -> None:
 
 
 def test_everything_owed_is_a_comparison(house: House) -> None:
-    house.hints = Hints(house.folder / "hints", most=0)  # so that each hint is one for all names
+    house.hints = Hints(house.folder / "hints", limit=0)  # so that each hint is one for all names
     house.plant("plan", 1, A, B)
     house.hints.record_hint(C, "another")
     worker = house.worker(mine={A})
@@ -226,11 +226,11 @@ def test_nodes_that_keep_the_same_store_at_the_same_time(house: House) -> None:
 
 def test_a_replica_that_lost_everything_is_rebuilt(house: House) -> None:
     house.plant("plan", 1, A, B)
-    house.cluster.replicas[C].mark(ReplicaIdentity(STORE, C, rebuilding=True))
+    house.cluster.replicas[C].set_identity(ReplicaIdentity(STORE, C, rebuilding=True))
     house.cluster.rebuilding.add(C)
     told: list[int] = []
     worker = house.worker(lambda: told.append(1), mine={C})
-    wait_until(lambda: not house.cluster.replicas[C].stamp().rebuilding)
+    wait_until(lambda: not house.cluster.replicas[C].identity().rebuilding)
     assert house.sequence(C, "plan") == 1
     wait_until(lambda: told)
     wait_until(lambda: worker.status()["comparisons"])  # and it goes on
@@ -278,7 +278,7 @@ def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureF
     with caplog.at_level(logging.WARNING, "laila.stores.replicated"):
         repair.run = broken  # type: ignore[method-assign]
         worker.wake()
-        wait_until(lambda: "nobody expected this" in str(worker._troubles))
+        wait_until(lambda: "nobody expected this" in str(worker._problems))
         wait_until(  # it is logged after it is noted
             lambda: any("nobody expected this" in str(getattr(one, "reason", "")) for one in caplog.records)
         )
@@ -286,7 +286,7 @@ def test_whatever_goes_wrong_it_goes_on(house: House, caplog: pytest.LogCaptureF
     repair.run = run  # type: ignore[method-assign]
     house.plant("plan", 1, A)
     worker.wake()
-    wait_until(lambda: house.same() and worker.status()["trouble"] is None)
+    wait_until(lambda: house.same() and worker.status()["problem"] is None)
 
 
 def test_it_ends_within_seconds_also_when_a_replica_hangs(house: House) -> None:
@@ -294,9 +294,9 @@ def test_it_ends_within_seconds_also_when_a_replica_hangs(house: House) -> None:
     worker = house.worker()
     wait_until(lambda: compared(worker))
     house.cluster.replicas[C].hold()
-    asked = house.cluster.replicas[C].calls["stamp"]
+    asked = house.cluster.replicas[C].calls["identity"]
     worker.wake()
-    wait_until(lambda: house.cluster.replicas[C].calls["stamp"] > asked)
+    wait_until(lambda: house.cluster.replicas[C].calls["identity"] > asked)
     started = time.monotonic()
     worker.close()
     assert time.monotonic() - started < 60

@@ -37,7 +37,7 @@ def remove_what_is_named(message: str) -> None:
         Path(path).unlink()
 
 
-def test_damaged_stamps(places: list[Path]) -> None:
+def test_damaged_identities(places: list[Path]) -> None:
     damage(places[:2], "replica.json")
     with opened(places) as store:
         remove_what_is_named("\n".join(status_lines(store.status())))

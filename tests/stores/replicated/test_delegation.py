@@ -24,7 +24,7 @@ from laila.stores.replicated.remote import delegation
 from laila.stores.replicated.remote.replica_service import ReplicaService
 from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from tests.stores.replicated.served_replica import ME, STORE, TRUST, bytes_of
-from tests.stores.replicated.test_replica_service import PEER, ask, begun
+from tests.stores.replicated.test_replica_service import PEER, ask, pending
 
 SIGNER, OTHER = Signer(ME), Signer(Identity.ephemeral())
 SECRET = new_secret()
@@ -34,7 +34,7 @@ SECRET = new_secret()
 def service(tmp_path: Path) -> Iterator[ReplicaService]:
     trust = TrustSet([ME, OTHER], secret=SECRET)
     replica = DirectoryReplica(tmp_path / "replica", trust)
-    replica.mark(ReplicaIdentity(STORE, "one"))
+    replica.set_identity(ReplicaIdentity(STORE, "one"))
     found = ReplicaService(replica, trust)
     yield found
     found.close()
@@ -58,11 +58,11 @@ def signed(copy: VersionFile) -> bytes | None:
     return delegation.sign(copy, PEER.node_id)
 
 
-def puts(service: ReplicaService, copies: Sequence[VersionFile], asker: Caller = PEER, **other: Any) -> Any:
+def puts(service: ReplicaService, copies: Sequence[VersionFile], caller: Caller = PEER, **other: Any) -> Any:
     data = other.pop("data", b"".join(map(bytes_of, copies)))
-    words = {"do": "puts", "number": 0, "names": [copy.name for copy in copies]}
-    words |= {"stands": [copy.stand.words() for copy in copies], "delegations": list(map(signed, copies))}
-    return service(asker, words | other, [data]).fields["stands"]
+    fields = {"do": "puts", "number": 0, "names": [copy.name for copy in copies]}
+    fields |= {"infos": [copy.info.encode() for copy in copies], "delegations": list(map(signed, copies))}
+    return service(caller, fields | other, [data]).fields["infos"]
 
 
 @pytest.mark.parametrize("certified", [False, True])
@@ -75,7 +75,7 @@ def test_a_node_verifies_one_signature_for_all_puts_and_a_reader_all(
     monkeypatch.setattr(signing, "_valid", set())
     monkeypatch.setattr(signing, "_public", lambda key: checked.append(threading.get_ident()) or public(key))
     for some in copies[:2], copies[2:]:
-        assert puts(service, some) == [copy.stand.words() for copy in some]
+        assert puts(service, some) == [copy.info.encode() for copy in some]
     fetched = service.replica.fetch("a", 0)
     assert checked.count(me) == 1 + certified
     assert fetched is not None
@@ -91,8 +91,8 @@ def test_nothing_is_taken_that_the_writer_has_not_sent(service: ReplicaService) 
         (bad, {}),
         (bad, {"delegations": None}),
         (bad, {"delegations": [signed(written("b", OTHER))] * 2}),
-        (bad, {"delegations": proofs, "asker": Caller("another-id", PEER.name)}),
-        (bad, {"delegations": proofs, "asker": Caller(PEER.node_id, PEER.name, ("relayed-id", "x"))}),
+        (bad, {"delegations": proofs, "caller": Caller("another-id", PEER.name)}),
+        (bad, {"delegations": proofs, "caller": Caller(PEER.node_id, PEER.name, ("relayed-id", "x"))}),
         (good, {"data": data.replace(b"xxxx", b"xyxx", 1)}),
         (good, {"data": data[:-1] + b"\1"}),
     ):
@@ -108,7 +108,7 @@ def test_every_piece_of_a_large_copy_is_covered(service: ReplicaService) -> None
     with written("a", size=2 * CHUNK + 99) as copy:
 
         def upload(wrong: int) -> Any:
-            token = begun(service, copy)
+            token = pending(service, copy)
             for at, piece in copy.chunks():
                 data = bytes(piece).replace(b"xxxx", b"xyxx", at == wrong)
                 ask(service, "piece", data, upload=token, at=at)
@@ -117,7 +117,7 @@ def test_every_piece_of_a_large_copy_is_covered(service: ReplicaService) -> None
         for at in (0, CHUNK, 2 * CHUNK):
             with pytest.raises(ArtifactCorrupt):
                 upload(at)
-        assert upload(-1) == {"stand": copy.stand.words()}
+        assert upload(-1) == {"info": copy.info.encode()}
 
 
 def test_names_versions_and_bytes_must_belong_together(service: ReplicaService) -> None:
@@ -126,7 +126,7 @@ def test_names_versions_and_bytes_must_belong_together(service: ReplicaService) 
         {"names": ["a"]},
         {"delegations": [None]},
         {"data": bytes_of(copies[0])},
-        {"names": [], "stands": [], "data": b""},
+        {"names": [], "infos": [], "data": b""},
     ):
         with pytest.raises(BadValue, match="do not belong together"):
             puts(service, copies, **changes)

@@ -36,8 +36,8 @@ from laila.volumecheck.verdict import UNSAFE, VolumeVerdict, keep
 from tests.stores.replicated.replica_conformance import ReplicaConformance, found, held
 from tests.stores.replicated.versions import (
     ANOTHER,
+    IDENTITY,
     ME,
-    STAMP,
     STRANGER,
     Author,
     bytes_of,
@@ -88,7 +88,7 @@ def path(tmp_path: Path) -> Path:
 @pytest.fixture
 def replica(path: Path, trust: TrustSet) -> Iterator[DirectoryReplica]:
     with contextlib.closing(DirectoryReplica(path, trust)) as replica:
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         yield replica
 
 
@@ -171,8 +171,8 @@ def test_killed_at_every_line_of_care(path: Path) -> None:
             assert (gone, valid, named) == (False, True, True), one
             assert sequence in (before, newest), one
             before = sequence
-    unsure = sum(isinstance(one["witness"], str) for one in outcomes)
-    assert 0.2 < unsure / len(outcomes) < 0.95
+    suspect = sum(isinstance(one["witness"], str) for one in outcomes)
+    assert 0.2 < suspect / len(outcomes) < 0.95
 
 
 def test_killed_at_every_line_of_a_ballot(path: Path) -> None:
@@ -197,7 +197,7 @@ def test_what_killed_writers_left_is_swept(replica, path, again, author) -> None
         (living,) = set(incoming.iterdir()) - {leftover, recent}
         for file in (leftover, living):
             os.utime(file, (1, 1))
-        again().stamp()
+        again().identity()
         assert sorted(incoming.iterdir()) == sorted([recent, living])
 
 
@@ -226,7 +226,7 @@ def test_of_two_files_the_greater_tag_counts(replica, path, again, author) -> No
 
         replica.put(newer, 0)
         gone.write_bytes(tombstone)
-        assert found(replica) == found(again()) == newer.stand
+        assert found(replica) == found(again()) == newer.info
         assert replica.names(0).live == again().names(0).live == ["doc"]
         assert not gone.exists()
         gone.write_bytes(tombstone)
@@ -248,7 +248,7 @@ def test_what_was_restored_on_purpose_is_no_loss(replica, path, author, again) -
     programs = [again() for _ in calls]
     assert {found(program).sequence for program in programs} == {2}
     (path / "doc.maif").write_bytes(data)
-    replica.mark(replace(STAMP, incarnation=f"{RESTORED}1"))
+    replica.set_identity(replace(IDENTITY, incarnation=f"{RESTORED}1"))
     assert [call(program) for call, program in zip(calls, programs, strict=True)] == [old] * len(calls)
 
 
@@ -263,10 +263,10 @@ def test_the_seeds_files_are_adopted(path, author, again) -> None:
     (path / "notes.txt").write_text("no version of anything")
     (path / ".hidden.maif").write_bytes(data)
     replica = again()
-    assert replica.stamp() == ReplicaIdentity()
-    replica.mark(STAMP)
-    stand = found(replica)
-    assert (stand.sequence, stand.gone, stand.size) == (0, False, len(data))
+    assert replica.identity() == ReplicaIdentity()
+    replica.set_identity(IDENTITY)
+    info = found(replica)
+    assert (info.sequence, info.gone, info.size) == (0, False, len(data))
     assert held(replica) == data
     assert replica.names(0).live == ["doc"]
     assert put(replica, author.version("doc", 1)).sequence == 1
@@ -279,7 +279,7 @@ def test_a_version_that_was_copied_here_by_hand_counts(replica, path, author) ->
     with author.version("doc", 7) as copy:
         put(replica, author.version("doc", 3))
         (path / "doc.maif").write_bytes(bytes_of(copy))
-        assert found(replica) == copy.stand
+        assert found(replica) == copy.info
         assert held(replica) == bytes_of(copy)
 
 
@@ -296,7 +296,7 @@ def test_a_file_under_another_name_does_not_count(replica, path, again, author) 
 
 def test_who_does_not_trust_the_writer_harms_nothing(replica, again, stranger, author) -> None:
     """A program that lacks a key says Unsure for itself: it marks nothing and sets nothing aside."""
-    stand = put(replica, author.version("doc", 1))
+    info = put(replica, author.version("doc", 1))
     blind = again(stranger.trust)
     for _ in range(2):
         assert isinstance(found(blind), Suspect)
@@ -306,7 +306,7 @@ def test_who_does_not_trust_the_writer_harms_nothing(replica, again, stranger, a
         assert not dict(blind.scrub())["doc"].valid
         clear_suspect(blind, None)
         assert blind.names(0).live == []
-    assert found(replica) == found(again()) == stand
+    assert found(replica) == found(again()) == info
     assert replica.quarantined() == []
 
 
@@ -316,19 +316,23 @@ def test_links_that_somebody_put_there_are_not_followed(tmp_path, path, again, a
     path.mkdir()
     (path / ".laila").symlink_to(elsewhere)
     with author.version("doc", 1) as copy:
-        for call in (lambda: again().mark(STAMP), lambda: again().put(copy, 0), lambda: again().names(0)):
+        for call in (
+            lambda: again().set_identity(IDENTITY),
+            lambda: again().put(copy, 0),
+            lambda: again().names(0),
+        ):
             with pytest.raises(StorageError, match="no directory"):
                 call()
         assert list(elsewhere.iterdir()) == []
         (path / ".laila").unlink()
         replica = again()
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         (elsewhere / "doc.maif").write_bytes(bytes_of(copy))
         (path / "doc.maif").symlink_to(elsewhere / "doc.maif")
         assert isinstance(found(replica), Suspect)
         with pytest.raises(ArtifactError):
             replica.fetch("doc", 0)
-        assert replica.put(copy, 0) == copy.stand
+        assert replica.put(copy, 0) == copy.info
         assert not (path / "doc.maif").is_symlink()
         assert (elsewhere / "doc.maif").read_bytes() == bytes_of(copy)
 
@@ -344,7 +348,7 @@ def test_a_directory_that_is_not_there_is_made_or_missed(tmp_path, trust, author
         assert caught.value.reason == "ENOENT"
         assert not missing.exists()
         missing.mkdir(parents=True)
-        assert replica.stamp() == ReplicaIdentity(), "it is used as soon as it is there"
+        assert replica.identity() == ReplicaIdentity(), "it is used as soon as it is there"
     with contextlib.closing(DirectoryReplica(tmp_path / "c" / "d", trust)) as replica:
         put(replica, author.version("doc", 1))
     (tmp_path / "file").touch()
@@ -365,9 +369,9 @@ def test_another_disk_is_out_of_reach_and_not_empty(replica, path, again, author
                 lambda: found(replica),
                 lambda: replica.fetch("doc", 0),
                 lambda: replica.put(next, 0),
-                lambda: replica.cast(None, b"x"),
+                lambda: replica.swap_ballot(None, b"x"),
                 lambda: replica.names(0),
-                replica.stamp,
+                replica.identity,
                 lambda: replica.branches([""]),
                 lambda: list(replica.scrub()),
             ):
@@ -378,15 +382,15 @@ def test_another_disk_is_out_of_reach_and_not_empty(replica, path, again, author
         refused()
         path.mkdir()
         another = again()
-        another.mark(ReplicaIdentity(STAMP.store, "another-replica"))
+        another.set_identity(ReplicaIdentity(IDENTITY.store, "another-replica"))
         refused()
         shutil.rmtree(path)
         shutil.copytree(away, path)
-        assert found(replica) == copy.stand
+        assert found(replica) == copy.info
         shutil.rmtree(path)
         away.rename(path)
-        assert found(replica) == copy.stand
-        assert replica.put(next, 0) == next.stand
+        assert found(replica) == copy.info
+        assert replica.put(next, 0) == next.info
 
 
 def test_an_empty_directory_in_its_place_is_a_blank_replica(replica, path, author) -> None:
@@ -395,34 +399,34 @@ def test_an_empty_directory_in_its_place_is_a_blank_replica(replica, path, autho
         replica.put(copy, 0)
         path.rename(path.with_name("away"))
         path.mkdir()
-        assert replica.stamp() == ReplicaIdentity()
+        assert replica.identity() == ReplicaIdentity()
         assert isinstance(found(replica), Suspect)
         assert replica.branches([""])[0].count == 0
-        assert replica.put(next, 0) == next.stand
+        assert replica.put(next, 0) == next.info
         shutil.rmtree(path)
         path.with_name("away").rename(path)
-        assert found(replica) == copy.stand
+        assert found(replica) == copy.info
 
 
-def test_a_replica_without_its_stamp_counts_for_nothing(replica, path, author) -> None:
+def test_a_replica_without_its_identity_does_not_count(replica, path, author) -> None:
     """Its records are gone, and tombstones may have been among them."""
-    stand = put(replica, author.version("doc", 1))
+    info = put(replica, author.version("doc", 1))
     shutil.rmtree(path / ".laila")
-    assert replica.stamp() == ReplicaIdentity()
+    assert replica.identity() == ReplicaIdentity()
     assert isinstance(found(replica), Suspect)
-    replica.mark(ReplicaIdentity(STAMP.store, STAMP.replica, rebuilding=True))
-    replica.mark(STAMP)
-    assert found(replica) == stand
+    replica.set_identity(ReplicaIdentity(IDENTITY.store, IDENTITY.replica, rebuilding=True))
+    replica.set_identity(IDENTITY)
+    assert found(replica) == info
 
 
 def test_damaged_records_are_told(replica, path, author, again) -> None:
     replica.learn(author.membership(2))
-    assert replica.cast(None, b"promise")
+    assert replica.swap_ballot(None, b"promise")
     records = path / ".laila"
     for file, calls in {
         "ballot": (replica.ballot, again().ballot),
         "membership.maif": (lambda: found(replica, number=9), lambda: found(again(), number=9)),
-        "replica.json": (replica.stamp, again().stamp, lambda: found(replica, number=9)),
+        "replica.json": (replica.identity, again().identity, lambda: found(replica, number=9)),
     }.items():
         before = (records / file).read_bytes()
         (records / file).write_bytes(before[: len(before) // 2])
@@ -443,12 +447,12 @@ def test_an_unsafe_volume_is_refused(path, again) -> None:
     path.mkdir()
     keep(path, VolumeVerdict(UNSAFE, "both nodes held the lock at once", (), mount_of(path), ("a", "b")))
     with pytest.raises(UnsafeVolume, match="both nodes held the lock at once"):
-        again().stamp()
+        again().identity()
 
 
 def test_a_lock_that_is_held_for_too_long_is_told(replica, path, author, monkeypatch) -> None:
     """With who holds it; looking and reading go on meanwhile."""
-    stand = put(replica, author.version("doc", 1))
+    info = put(replica, author.version("doc", 1))
     monkeypatch.setattr(directory_layout, "PATIENCE", 0.2)
     (lock,) = {file.name for file in (path / ".laila" / "locks").glob("[0-9]*.lock")}
     with connect(str(path / ".laila" / "locks"), node="the-holder") as locks:
@@ -456,7 +460,7 @@ def test_a_lock_that_is_held_for_too_long_is_told(replica, path, author, monkeyp
             with pytest.raises(StorageError, match="the-holder") as caught:
                 replica.put(copy, 0)
             assert caught.value.reason == "EBUSY"
-            assert found(replica) == stand
+            assert found(replica) == info
             replica.fetch("doc", 0).close()
     assert put(replica, author.version("doc", 2)).sequence == 2
 
@@ -464,7 +468,7 @@ def test_a_lock_that_is_held_for_too_long_is_told(replica, path, author, monkeyp
 def test_a_copy_that_changes_while_it_is_read_is_refused(replica, tmp_path, trust, author) -> None:
     """A large one that another directory handed out lies in a file there, which somebody may write to."""
     with contextlib.closing(DirectoryReplica(tmp_path / "other", trust)) as other:
-        other.mark(ReplicaIdentity(STAMP.store, "another-replica"))
+        other.set_identity(ReplicaIdentity(IDENTITY.store, "another-replica"))
         put(other, author.version("doc", 1, size=6 << 20))
         with other.fetch("doc", 0) as copy:
             with (tmp_path / "other" / "doc.maif").open("r+b") as file:
@@ -498,11 +502,11 @@ def test_a_bit_that_rots_after_a_put_is_found_by_the_digest(replica, author, mon
 
 
 def test_closing_a_lent_replica_leaves_it_open(replica, author) -> None:
-    lent = replica.lent()
-    assert isinstance(lent, Replica)
-    stand = put(lent, author.version("doc", 1))
-    lent.close()
-    assert found(replica) == stand
+    borrowed = replica.borrowed()
+    assert isinstance(borrowed, Replica)
+    info = put(borrowed, author.version("doc", 1))
+    borrowed.close()
+    assert found(replica) == info
 
 
 def test_a_file_that_changed_just_now_is_read_again(tmp_path) -> None:
@@ -528,11 +532,11 @@ def test_a_membership_that_comes_during_a_put_refuses_it(replica, author) -> Non
             replica.learn(document)
 
     with author.version("doc", 1) as copy:
-        slow = Slow("doc", copy.stand, bytes_of(copy))
+        slow = Slow("doc", copy.info, bytes_of(copy))
         with pytest.raises(MembershipStale) as caught:
             replica.put(slow, 4)
         assert caught.value.number == 5
-        assert found(replica, number=5) == copy.stand
+        assert found(replica, number=5) == copy.info
 
 
 def test_names_may_come_and_go_during_a_scrub(replica, path, author) -> None:
@@ -584,7 +588,7 @@ def tampered_after(copy: VersionFile) -> VersionFile:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with copy:
-        return Failing(copy.name, copy.stand, bytes_of(copy))
+        return Failing(copy.name, copy.info, bytes_of(copy))
 
 
 # --- disks that are full, read-only, or gone: programs in a mount namespace of their own
@@ -600,7 +604,7 @@ trust = trust_of(ME, ANOTHER)
 author = Author(ME, trust)
 path = Path(sys.argv[1])
 replica = DirectoryReplica(path / "replica", trust)
-replica.mark(STAMP)
+replica.set_identity(IDENTITY)
 def found(name="doc", replica=replica):
     return replica.stat([name], 0)[0]
 def reason(call):
@@ -626,7 +630,7 @@ with filler.open("wb", buffering=0) as file:
     except OSError:
         pass
 assert reason(lambda: put(replica, author.version("doc", 3))).startswith("ENOSPC")
-assert reason(lambda: replica.cast(None, b"x" * 9000)).startswith("ENOSPC")
+assert reason(lambda: replica.swap_ballot(None, b"x" * 9000)).startswith("ENOSPC")
 assert found() == stand and replica.names(0).live == ["doc"] and replica.ballot() is None
 data = bytearray((path / "replica/doc.maif").read_bytes()); data[700] ^= 1
 with open(path / "replica/doc.maif", "r+b") as file:
@@ -651,13 +655,13 @@ replica.close()
 (path / "replica/bad.maif").write_bytes(data)
 subprocess.run(["mount", "-o", "remount,ro", str(path)], check=True)
 replica = DirectoryReplica(path / "replica", trust)
-assert replica.stamp() == STAMP and replica.membership() is None and replica.ballot() is None
+assert replica.identity() == IDENTITY and replica.membership() is None and replica.ballot() is None
 assert found(replica=replica) == stand and replica.names(0).live == ["bad", "doc"]
 assert bytes_of(replica.fetch("doc", 0)) == (path / "replica/doc.maif").read_bytes()
 assert replica.branches([""])[0].count == 2
 for call in (lambda: put(replica, author.version("doc", 2)), lambda: put(replica, author.version("new", 1)),
-             lambda: replica.cast(None, b"x"), lambda: replica.learn(author.membership(1)),
-             lambda: replica.mark_suspect("doc", "as a test"), lambda: replica.mark(STAMP)):
+             lambda: replica.swap_ballot(None, b"x"), lambda: replica.learn(author.membership(1)),
+             lambda: replica.mark_suspect("doc", "as a test"), lambda: replica.set_identity(IDENTITY)):
     said = reason(call)
     assert said.startswith("EROFS") and "read-only" in said, said
 assert found(replica=replica) == stand
@@ -677,12 +681,12 @@ disk.mkdir(), place.mkdir()
 mount = lambda: subprocess.run(["mount", "--bind", str(disk), str(place)], check=True)
 mount()
 replica = DirectoryReplica(place, trust)
-replica.mark(STAMP)
+replica.set_identity(IDENTITY)
 stand = put(replica, author.version("doc", 1))
 assert found("doc", replica) == stand
 subprocess.run(["umount", "--lazy", str(place)], check=True)
 for call in (lambda: found("doc", replica), lambda: replica.names(0), lambda: put(replica, author.version("doc", 2)),
-             lambda: replica.fetch("doc", 0), lambda: replica.mark_suspect("doc", "x"), replica.stamp):
+             lambda: replica.fetch("doc", 0), lambda: replica.mark_suspect("doc", "x"), replica.identity):
     assert reason(call).startswith("ESTALE")
 assert list(place.iterdir()) == []
 mount()
@@ -708,8 +712,8 @@ def steps(monkeypatch: pytest.MonkeyPatch, path: Path) -> list[str]:
     sync, rename, unlink = os.fsync, os.rename, os.unlink
 
     def short(place: object) -> str:
-        word = str(place).removeprefix(str(path)) or "/"
-        return "/.laila/incoming/…" if word.startswith("/.laila/incoming/") else word
+        op = str(place).removeprefix(str(path)) or "/"
+        return "/.laila/incoming/…" if op.startswith("/.laila/incoming/") else op
 
     def synced(descriptor: int) -> None:
         done.append(f"sync {short(Path(f'/proc/self/fd/{descriptor}').readlink())}")
@@ -744,7 +748,7 @@ def test_what_is_acknowledged_is_on_disk(replica, author, steps) -> None:
     put(replica, author.version("doc", 4))
     assert steps == [*(step.format(live, "/") for step in placed), f"remove {gone}", "sync /.laila/gone"]
     steps.clear()
-    replica.cast(None, b"promise")
+    replica.swap_ballot(None, b"promise")
     assert steps == [step.format("/.laila/ballot", "/.laila") for step in placed]
     steps.clear()
     replica.mark_suspect("doc", "as a test")
@@ -768,7 +772,7 @@ def test_a_group_is_on_disk_with_one_sync_of_the_directory(replica, author, step
 
 def test_a_large_copy_that_was_received_here_is_not_written_again(replica, path, trust, author) -> None:
     with author.version("doc", 1, size=5 << 20) as sent:
-        arriving = replica.arrival("doc", sent.size)
+        arriving = replica.receive("doc", sent.size)
         for at, piece in sent.chunks():
             arriving.write(at, piece)
     with arriving.seal(trust) as copy:
@@ -782,9 +786,9 @@ def test_a_large_copy_that_was_received_here_is_not_written_again(replica, path,
 
 
 def test_a_long_put_is_committed_in_several_groups(replica, author, steps, monkeypatch) -> None:
-    monkeypatch.setattr(directory_replica, "GROUP", 2)
+    monkeypatch.setattr(directory_replica, "GROUP_SIZE", 2)
     copies = [author.version(name, 1) for name in "abcde"]
-    assert replica.put_many(copies, 0) == [copy.stand for copy in copies]
+    assert replica.put_many(copies, 0) == [copy.info for copy in copies]
     assert steps.count("sync /") == 3
 
 
@@ -814,19 +818,19 @@ def test_a_newer_version_that_comes_while_a_group_is_written_stays(replica, agai
             return super().chunks(size)
 
     first, second = author.version("a", 1), author.version("b", 1)
-    copies = [first, Overtaken("b", second.stand, bytes_of(second))]
-    assert replica.put_many(copies, 0) == [first.stand, newer.stand] == again().stat(["a", "b"], 0)
+    copies = [first, Overtaken("b", second.info, bytes_of(second))]
+    assert replica.put_many(copies, 0) == [first.info, newer.info] == again().stat(["a", "b"], 0)
 
 
 def test_what_is_told_of_others_is_on_disk(replica, again, author, steps) -> None:
     """Another program may have put it there just now, and been killed before it synced."""
     other = again()
     for sequence, gone, place in ((1, False, "/"), (2, True, "/.laila/gone"), (3, False, "/")):
-        stand = put(other, author.version("doc", sequence, gone=gone))
+        info = put(other, author.version("doc", sequence, gone=gone))
         steps.clear()
-        assert found(replica) == stand
+        assert found(replica) == info
         assert steps == [f"sync {place}"]
-        assert found(replica) == stand
+        assert found(replica) == info
         assert steps == [f"sync {place}"]
     put(other, author.version("other", 1))
     steps.clear()
@@ -837,14 +841,14 @@ def test_what_is_told_of_others_is_on_disk(replica, again, author, steps) -> Non
 # ---- what is bad for one program alone ----
 
 
-def test_what_only_this_program_does_not_believe_is_not_touched(
+def test_a_version_that_only_this_process_distrusts_is_not_touched(
     replica, path, trust, author, stranger
 ) -> None:
     """Somebody else acknowledged it. Neither put, nor settling, nor distrust, nor a scrub moves the file."""
     with contextlib.closing(DirectoryReplica(path, trust_of(ME, ANOTHER, STRANGER))) as other:
         theirs = Author(STRANGER, trust_of(ME, ANOTHER, STRANGER))
         for gone in (False, True):
-            stand = put(other, theirs.version("doc", 2 + gone, gone=gone))
+            info = put(other, theirs.version("doc", 2 + gone, gone=gone))
             assert isinstance(found(replica), Suspect)
             with author.version("doc", 1) as copy:
                 for call in (
@@ -858,37 +862,37 @@ def test_what_only_this_program_does_not_believe_is_not_touched(
             with pytest.raises(ArtifactError):
                 replica.fetch("doc", 0)
             assert replica.quarantined() == []
-            assert found(other) == stand
+            assert found(other) == info
         other.mark_suspect("doc", "somebody said so")
-        stand = put(other, theirs.version("doc", 4))
+        info = put(other, theirs.version("doc", 4))
         with pytest.raises(UntrustedSigner):
             clear_suspect(replica, None)
         assert replica.quarantined() == ["doc"]
-        clear_suspect(other, stand.tag)
-        assert found(other) == stand
+        clear_suspect(other, info.tag)
+        assert found(other) == info
 
 
-def test_a_version_that_replaces_a_tombstone_during_a_look_is_seen(
+def test_a_version_that_replaces_a_tombstone_during_a_stat_is_seen(
     replica, path, again, author, monkeypatch
 ) -> None:
     """The look reads one file, then the other: what moved in between must not be "never"."""
     put(replica, author.version("doc", 1, gone=True))
     tombstone = str(path / ".laila" / "gone" / "doc.maif")
-    lstat, looks = os.lstat, []
+    lstat, stats = os.lstat, []
     writer = threading.Lock()
 
     def late(file, **options):
         if str(file) == tombstone and writer.acquire(blocking=False):  # never released: once
-            looks.append(put(replica, author.version("doc", 2)))
+            stats.append(put(replica, author.version("doc", 2)))
         return lstat(file, **options)
 
     fresh = again()
-    fresh.stamp()
+    fresh.identity()
     with monkeypatch.context() as patched:
         patched.setattr(os, "lstat", late)
         seen = found(fresh)
-    assert looks
-    assert seen == looks[0]
+    assert stats
+    assert seen == stats[0]
 
 
 @pytest.mark.parametrize("first", ["read", "repaired"])
@@ -911,7 +915,7 @@ def test_a_damaged_version_that_looks_like_an_older_one_is_set_aside(replica, pa
         assert replica.quarantined() == ["doc"]
 
 
-def test_an_older_version_does_not_count_when_its_mark_is_cleared_during_a_look(
+def test_an_older_version_does_not_count_when_its_mark_is_cleared_during_a_stat(
     replica, path, again, author, monkeypatch
 ) -> None:
     """The look reads the file, then the mark: in between, a repair put the newest version and cleared the mark."""
@@ -921,7 +925,7 @@ def test_an_older_version_does_not_count_when_its_mark_is_cleared_during_a_look(
     (path / "doc.maif").write_bytes(older)
     assert isinstance(found(replica), Suspect)
     fresh = again()
-    fresh.stamp()
+    fresh.identity()
     both = fresh._index._both
 
     def late(name, known):
@@ -943,27 +947,29 @@ def test_a_version_that_vanishes_while_it_is_suspect_has_a_new_mark(replica, pat
     (path / "doc.maif").unlink()
     with author.version("doc", 1) as old:
         replica.put(old, 0)
-        replica.clear_suspect("doc", old.stand.tag, first)
+        replica.clear_suspect("doc", old.info.tag, first)
     assert isinstance(found(replica), Suspect)
     assert found(replica).mark != first
 
 
 @pytest.mark.parametrize("change", ["saved", "removed", "marked", "tombstone beside it"])
-def test_a_look_at_several_names_sees_what_another_program_changed(
+def test_a_stat_of_several_names_sees_what_another_process_changed(
     replica, path, again, author, change
 ) -> None:
     names = ["a", "b", "c", "doc"]
-    stands = [put(replica, author.version(name, 1)) for name in names]
-    assert replica.stat(names, 0) == stands
+    infos = [put(replica, author.version(name, 1)) for name in names]
+    assert replica.stat(names, 0) == infos
     if change == "saved":
         put(again(), author.version("doc", 2))
     elif change == "removed":
         (path / "doc.maif").unlink()
     elif change == "marked":
-        directory_layout.DirectoryLayout(path).mark("doc", "its writer was killed before it moved the file")
+        directory_layout.DirectoryLayout(path).set_identity(
+            "doc", "its writer was killed before it moved the file"
+        )
     else:
         (path / ".laila/gone/doc.maif").write_bytes(bytes_of(author.version("doc", 2, gone=True)))
     *others, changed = replica.stat(names, 0)
-    assert others == stands[:3]
-    assert changed != stands[3]
+    assert others == infos[:3]
+    assert changed != infos[3]
     assert changed == found(replica)

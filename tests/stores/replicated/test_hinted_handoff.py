@@ -83,7 +83,7 @@ def test_what_could_not_be_paid_is_taken_again(hints: Hints) -> None:
 
 
 def test_too_many_names_become_everything(tmp_path: Path) -> None:
-    hints = Hints(tmp_path, most=10)
+    hints = Hints(tmp_path, limit=10)
     for number in range(11):
         hints.record_hint(A, f"name-{number}")
     assert hints.pending() == {A: [EVERYTHING]}
@@ -97,7 +97,7 @@ def test_too_many_names_become_everything(tmp_path: Path) -> None:
 
 
 def test_names_are_kept_again_after_another_process_delivered_too_many(tmp_path: Path) -> None:
-    hints, other = Hints(tmp_path, most=2), Hints(tmp_path)
+    hints, other = Hints(tmp_path, limit=2), Hints(tmp_path)
 
     def deliver() -> None:
         for hint in other.take(A):

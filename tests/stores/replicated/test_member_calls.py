@@ -12,7 +12,7 @@ from laila.errors import ReplicaError
 from laila.stores.replicated.members import member_connections
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.model.configuration import SignedMembership
-from laila.stores.replicated.model.replica import Begun
+from laila.stores.replicated.model.replica import PendingCall
 from laila.stores.replicated.model.versions import Suspect
 from laila.stores.replicated.register.member_calls import MemberCalls
 from tests.stores.replicated.served_replica import TRUST, Served, membership, served, version
@@ -27,12 +27,12 @@ def link(tmp_path: Path) -> Iterator[Served]:
         yield found
 
 
-def result(begun: Begun[Any] | None) -> Any:
+def result(pending: PendingCall[Any] | None) -> Any:
     """No thread waits on the link for it."""
-    assert begun is not None
-    begun.future.detach()
-    wait_until(lambda: begun.future.done, timeout=60)
-    return begun.result()
+    assert pending is not None
+    pending.future.detach()
+    wait_until(lambda: pending.future.done, timeout=60)
+    return pending.result()
 
 
 def test_identity_and_acknowledgements_are_checked(link: Served, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -40,16 +40,16 @@ def test_identity_and_acknowledgements_are_checked(link: Served, monkeypatch: py
     members = MemberConnections(SignedMembership.read(membership(1), TRUST), lambda _: link.peer, TRUST)
     calls, view, node = MemberCalls(members, lambda id, name: None), members.view, ("one", link.peer)
     copies = [version(name) for name in "ab"]
-    link.peer.stamp()
+    link.peer.identity()
     assert calls.begin_stat(view, "ab", *node) is None
     assert calls.begin_put(view, copies, *node) is None
     assert calls.stat(view, "ab", *node) == [None, None]
-    assert result(calls.begin_put(view, copies, *node)) == [copy.stand.tag for copy in copies]
-    assert result(calls.begin_stat(view, "ab", *node)) == [copy.stand for copy in copies]
+    assert result(calls.begin_put(view, copies, *node)) == [copy.info.tag for copy in copies]
+    assert result(calls.begin_stat(view, "ab", *node)) == [copy.info for copy in copies]
 
-    def forgetful(asker: Any, words: dict[str, Any], buffers: Any) -> Any:
-        lost = {"found": [copies[0].stand.words(), None]}
-        return lost if words["do"] == "look" else link.service(asker, words, buffers)
+    def forgetful(caller: Any, fields: dict[str, Any], buffers: Any) -> Any:
+        lost = {"found": [copies[0].info.encode(), None]}
+        return lost if fields["do"] == "stat" else link.service(caller, fields, buffers)
 
     link.answer = forgetful
     with pytest.raises(ReplicaError):
@@ -60,7 +60,7 @@ def test_identity_and_acknowledgements_are_checked(link: Served, monkeypatch: py
 
 def test_nothing_is_begun_without_a_link(link: Served) -> None:
     assert link.peer.begin_stat("a", 0) is None
-    link.peer.stamp()
+    link.peer.identity()
     assert result(link.peer.begin_stat("a", 0)) == [None]
     link.client.communication.remove_peer(link.server.global_id)
     wait_until(lambda: not link.peer._peer.connected, timeout=60)  # type: ignore[union-attr]

@@ -130,9 +130,9 @@ GOOD: dict[str, Any] = {
 }
 
 
-def signed(author: Author, words: Any, sequence: int = 7, name: str = NAME) -> bytes:
+def signed(author: Author, content: Any, sequence: int = 7, name: str = NAME) -> bytes:
     artifact = create_maif("x")
-    artifact.add_json(words)
+    artifact.add_json(content)
     artifact.name_as(name, sequence=sequence)
     return artifact.to_bytes(key=author.signer)
 
@@ -208,7 +208,7 @@ def test_only_a_newer_membership_of_the_same_store_is_adopted(world: World) -> N
     members = MemberConnections(document(VIEW), world.replica, world.trust)
     assert not members.take(document(VIEW))
     assert not members.take(document(replace(VIEW, number=6)))
-    before = members.crowd.replicas
+    before = members.replicas.by_id
     assert set(before) == {A.id, B.id, C.id, D.id}
     newer = replace(VIEW, number=9, members=(A, B, D), next=())
     assert members.take(document(newer))
@@ -216,7 +216,7 @@ def test_only_a_newer_membership_of_the_same_store_is_adopted(world: World) -> N
     with pytest.raises(MixedReplicas, match="another store"):
         members.take(document(replace(VIEW, store=OTHER, number=20)))
     assert members.view == newer
-    assert set(members.crowd.replicas) == {A.id, B.id, D.id}
+    assert set(members.replicas.by_id) == {A.id, B.id, D.id}
     assert before[C.id].closed  # type: ignore[attr-defined]
     members.close()
 
@@ -236,7 +236,7 @@ def test_new_replicas_become_a_store(world: World) -> None:
         assert (view.number, first.wheres, view.next, view.quorums) == (1, ABC, (), Quorums(2, 2))
         for member in view:
             disk = world.disks[member.where]
-            assert disk.stamp == ReplicaIdentity(view.store, member.id)
+            assert disk.identity == ReplicaIdentity(view.store, member.id)
             assert Acceptor.decode(disk.ballot or b"").replica == member.id
     with world.program(["/c", "/x/../a", "/b"]) as again:
         assert again.view == view
@@ -264,7 +264,7 @@ def test_programs_that_make_one_store_at_once_make_one(world: World) -> None:
         assert len(views) == 5
         assert len({view.store for view in views}) == 1
         for member in views[0]:
-            assert world.disks[member.where].stamp == ReplicaIdentity(views[0].store, member.id)
+            assert world.disks[member.where].identity == ReplicaIdentity(views[0].store, member.id)
         world.disks.clear()
 
 
@@ -281,8 +281,8 @@ def test_a_founder_that_dies_anywhere_leaves_what_another_finishes(world: World)
         with world.program(ABC) as second:
             assert second.view.number == 1
             for member in second.view:
-                stamp = world.disks[member.where].stamp
-                assert stamp == ReplicaIdentity(second.view.store, member.id), limit
+                identity = world.disks[member.where].identity
+                assert identity == ReplicaIdentity(second.view.store, member.id), limit
         world.check()
         limit += 1
     assert limit > 20
@@ -293,13 +293,13 @@ def test_who_is_away_when_a_store_is_made_is_rebuilt_later(world: World) -> None
     world.disks["/c"].away = True
     with world.program(ABC) as first:
         view = first.view
-        assert world.disks["/c"].stamp == ReplicaIdentity()
+        assert world.disks["/c"].identity == ReplicaIdentity()
         world.disks["/c"].away = False
         with world.program(ABC):
             member = view.members[2]
-            stamp = world.disks["/c"].stamp
-            assert stamp == ReplicaIdentity(
-                view.store, member.id, rebuilding=True, incarnation=stamp.incarnation
+            identity = world.disks["/c"].identity
+            assert identity == ReplicaIdentity(
+                view.store, member.id, rebuilding=True, incarnation=identity.incarnation
             )
             assert read_vote(world.replica("/c"))[1] == Acceptor(2, member.id, silent=True)
         assert first.changes.renew().number == 2
@@ -312,16 +312,16 @@ def test_who_was_there_when_a_store_was_made_counts(world: World, monkeypatch: p
     """Also when the others decided before it could vote."""
     decided = bootstrap.decide
 
-    def without_it(*words: Any, **more: Any) -> bytes:
+    def without_it(*arguments: Any, **more: Any) -> bytes:
         world.disks["/c"].away = True
         try:
-            return decided(*words, **more)
+            return decided(*arguments, **more)
         finally:
             world.disks["/c"].away = False
 
     monkeypatch.setattr(bootstrap, "decide", without_it)
     with world.program(ABC) as first:
-        assert world.disks["/c"].stamp == ReplicaIdentity(first.view.store, first.view.members[2].id)
+        assert world.disks["/c"].identity == ReplicaIdentity(first.view.store, first.view.members[2].id)
 
 
 def test_who_is_marked_by_somebody_else_just_now_is_not_rebuilt(world: World) -> None:
@@ -330,7 +330,7 @@ def test_who_is_marked_by_somebody_else_just_now_is_not_rebuilt(world: World) ->
         encode(Configuration(STORE, 1, (A, B, C)), world.signer, world.trust), world.trust
     )
     replica, same = world.replica("/a"), world.replica("/a")
-    replica.cast(None, Acceptor(1).encode())
+    replica.swap_ballot(None, Acceptor(1).encode())
 
     def confirm() -> SignedMembership:
         raise AssertionError("nothing was lost")
@@ -354,15 +354,15 @@ def test_a_lost_disk_is_taken_back_as_one_that_lost_everything(world: World) -> 
         world.disks["/a"].wipe()
         with world.program(ABC) as second:
             assert second.view == first.view
-        stamp = world.disks["/a"].stamp
-        assert stamp == ReplicaIdentity(
-            first.view.store, member.id, rebuilding=True, incarnation=stamp.incarnation
+        identity = world.disks["/a"].identity
+        assert identity == ReplicaIdentity(
+            first.view.store, member.id, rebuilding=True, incarnation=identity.incarnation
         )
-        assert len(stamp.incarnation) == 16
+        assert len(identity.incarnation) == 16
         assert world.numbers()["/a"] == 1
         world.disks["/a"].wipe()
         with world.program(ABC):
-            assert world.disks["/a"].stamp.incarnation not in ("", stamp.incarnation)
+            assert world.disks["/a"].identity.incarnation not in ("", identity.incarnation)
 
 
 def test_two_that_take_a_lost_disk_back_at_once_give_it_one_mark(world: World) -> None:
@@ -375,13 +375,13 @@ def test_two_that_take_a_lost_disk_back_at_once_give_it_one_mark(world: World) -
         marks: list[ReplicaIdentity] = []
 
         def overtake(what: str) -> None:
-            if what == "mark":
+            if what == "set_identity":
                 replica.before = lambda what: None  # type: ignore[method-assign]
                 marks.append(enrol(same, member.id, document, lambda: document))
 
         replica.before = overtake  # type: ignore[method-assign]
         assert enrol(replica, member.id, document, lambda: document) == marks[0]
-        assert world.disks["/a"].stamp == marks[0]
+        assert world.disks["/a"].identity == marks[0]
 
 
 def test_who_knows_an_old_membership_asks_the_members_of_the_newest(world: World) -> None:
@@ -397,13 +397,13 @@ def test_who_knows_an_old_membership_asks_the_members_of_the_newest(world: World
         world.disks["/d"].away = world.disks["/f"].away = True
         with pytest.raises(QuorumLost):
             stale.members.verify_identity(stale.view, id, replica)
-        assert (world.disks["/c"].stamp, world.disks["/c"].ballot) == (ReplicaIdentity(), None)
+        assert (world.disks["/c"].identity, world.disks["/c"].ballot) == (ReplicaIdentity(), None)
         world.disks["/d"].away = world.disks["/f"].away = False
         stale.members.verify_identity(stale.view, id, replica)
         assert read_vote(replica)[1] == Acceptor(8, id, silent=True)
-        assert world.disks["/c"].stamp.rebuilding
+        assert world.disks["/c"].identity.rebuilding
         assert stale.view == other.view
-        assert set(stale.crowd.replicas) == {member.id for member in other.view}
+        assert set(stale.replicas.by_id) == {member.id for member in other.view}
 
 
 def test_a_lost_disk_that_is_no_member_any_more_is_not_enrolled(world: World) -> None:
@@ -412,7 +412,7 @@ def test_a_lost_disk_that_is_no_member_any_more_is_not_enrolled(world: World) ->
         world.disks["/c"].wipe()
         with pytest.raises(MembershipStale, match="/c is no member any more, under membership 3"):
             stale.members.verify_identity(stale.view, stale.view.members[2].id, world.replica("/c"))
-        assert (world.disks["/c"].stamp, world.disks["/c"].ballot) == (ReplicaIdentity(), None)
+        assert (world.disks["/c"].identity, world.disks["/c"].ballot) == (ReplicaIdentity(), None)
         assert stale.view == other.view
 
 
@@ -429,12 +429,12 @@ def open_only(world: World, *wheres: str) -> Configuration:
     return members.view
 
 
-def test_who_only_looks_makes_no_store(world: World) -> None:
+def test_no_store_is_created_without_create(world: World) -> None:
     for wheres in (["/c"], ABC):
         with pytest.raises(QuorumLost, match="none is made.*/c: it is blank") as caught:
             open_only(world, *wheres)
         assert sorted(caught.value.reasons) == wheres
-    assert all((disk.stamp, disk.ballot) == (ReplicaIdentity(), None) for disk in world.disks.values())
+    assert all((disk.identity, disk.ballot) == (ReplicaIdentity(), None) for disk in world.disks.values())
     with world.program(ABC) as program:
         assert open_only(world, *ABC) == program.view
         world.disks["/c"].wipe()
@@ -458,14 +458,14 @@ def test_a_link_to_a_directory_is_that_directory(world: World, tmp_path: Path) -
     with pytest.raises(MixedReplicas, match=f"{wheres[0]} and {wheres[2]} are two names of one place"):
         with world.program(wheres):
             pass
-    assert all(world.disks[where].stamp == ReplicaIdentity() for where in wheres)
+    assert all(world.disks[where].identity == ReplicaIdentity() for where in wheres)
 
 
 def test_disks_that_are_lost_one_after_another_have_votes_after_each(world: World) -> None:
     with world.program(ABC) as program:
         for where in ("/b", "/c", "/a", "/b"):
             world.disks[where].wipe()
-            program.members.vet_again()
+            program.members.expire_identities()
             program.changes.renew()
         assert program.changes.replace("/c", "/d").number == 7
     world.check()
@@ -475,16 +475,16 @@ def lose_two_votes(world: World, program: Program) -> None:
     for where in ("/b", "/c"):
         world.disks[where].wipe()
         with world.program(ABC):
-            assert world.disks[where].stamp.rebuilding
+            assert world.disks[where].identity.rebuilding
 
 
-def test_lost_votes_come_back_on_somebodys_word(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_votes_are_restored_on_request(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """A majority that lost its votes can decide nothing; what is said then blames nobody who is well."""
     monkeypatch.setattr(member_connections, "GRACE", 2.0)
     with world.program(ABC, timeout=10.0) as program:
         lose_two_votes(world, program)
         slow = threading.Event()
-        a = program.crowd.replicas[program.view.members[0].id]
+        a = program.replicas.by_id[program.view.members[0].id]
         a.before = lambda what: what == "ballot" and slow.wait(60)  # type: ignore[attr-defined]
         with pytest.raises(QuorumLost, match="members renew --lost") as caught:
             program.changes.remove("/b")
@@ -509,14 +509,14 @@ def test_a_vote_that_was_begun_is_kept_by_who_gets_a_lost_vote_back(world: World
     with world.program(ABC) as program:
         lose_two_votes(world, program)
         view, a = program.view, program.view.members[0]
-        begun = replace(view, number=2, next=view.members[:2])
-        data = encode(begun, world.signer, world.trust, change="remove /c")
+        pending = replace(view, number=2, next=view.members[:2])
+        data = encode(pending, world.signer, world.trust, change="remove /c")
         ballot = Ballot(7, "who died")
         state = Acceptor(2, a.id, False, ballot, ballot, data)
         world.disks["/a"].ballot = state.encode()
 
-        def without_it(words: str) -> None:
-            world.disks["/a"].away = words.startswith("deciding")
+        def without_it(message: str) -> None:
+            world.disks["/a"].away = message.startswith("deciding")
 
         with pytest.raises(MembershipBusy, match="another change came first: remove /c"):
             replace(program.changes, progress=without_it).renew(lost=True)
@@ -532,7 +532,7 @@ def test_without_a_majority_no_vote_is_given_back(world: World) -> None:
         world.disks["/a"].wipe()
         world.disks["/b"].away = True
         with world.program(ABC):
-            assert world.disks["/a"].stamp == ReplicaIdentity()
+            assert world.disks["/a"].identity == ReplicaIdentity()
             assert world.disks["/a"].ballot is None
 
 
@@ -542,7 +542,7 @@ def test_a_majority_must_answer_to_make_a_store(world: World) -> None:
         with world.program(ABC):
             pass
     assert sorted(caught.value.reasons) == ["/a", "/b"]
-    assert world.disks["/c"].stamp == ReplicaIdentity()
+    assert world.disks["/c"].identity == ReplicaIdentity()
 
 
 def test_one_that_hangs_does_not_keep_a_store_from_being_made(
@@ -563,13 +563,13 @@ def test_one_that_hangs_does_not_keep_a_store_from_being_made(
             [opened(where) for where in ABC], opened, signer=world.signer, trust=world.trust, timeout=30
         ).run()
         assert found.view.number == 1
-        assert len(found.crowd.replicas) == 3
+        assert len(found.replicas.by_id) == 3
     finally:
         release.set()
     found.close()
 
 
-def test_an_unreachable_store_can_be_opened_to_look_at_it(world: World) -> None:
+def test_an_unreachable_store_can_be_opened_for_inspection(world: World) -> None:
     """Reading and writing say which replicas are away; opening does not need them once the members are known."""
     with world.program(ABC) as first:
         world.disks["/a"].away = world.disks["/b"].away = True
@@ -592,7 +592,7 @@ def test_who_is_no_member_is_refused_and_left_as_it_is(world: World, monkeypatch
         with pytest.raises(MixedReplicas, match="/d is no member.*add_replica\\('/d'\\).*members add /d"):
             with world.program([*ABC, "/d"]):
                 pass
-    assert world.disks["/d"].stamp == ReplicaIdentity()
+    assert world.disks["/d"].identity == ReplicaIdentity()
 
 
 def test_a_removed_replica_is_no_member(world: World) -> None:
@@ -620,11 +620,11 @@ def test_the_list_must_be_one(world: World) -> None:
     with pytest.raises(BadConfig, match="need not meet"):
         with world.program(ABC, quorums=Quorums(1, 1)):
             pass
-    assert all(disk.stamp == ReplicaIdentity() for disk in world.disks.values())
+    assert all(disk.identity == ReplicaIdentity() for disk in world.disks.values())
 
 
 @pytest.mark.parametrize(
-    ("listed", "quorums", "words"),
+    ("listed", "quorums", "message"),
     [
         (["/a", "/b"], None, "/c is a member not listed"),
         (["/a"], None, "/b, /c are members not listed"),
@@ -635,7 +635,7 @@ def test_the_list_must_be_one(world: World) -> None:
     ],
 )
 def test_the_membership_counts_where_the_list_differs(
-    world: World, listed: list[str], quorums: Quorums | None, words: str
+    world: World, listed: list[str], quorums: Quorums | None, message: str
 ) -> None:
     with world.program(ABC) as first:
         view = first.view
@@ -644,8 +644,8 @@ def test_the_membership_counts_where_the_list_differs(
     with pytest.warns(MembershipDiffers) as caught:  # noqa: PT031  # what the warning is about has to be looked at
         with world.program(listed, quorums=quorums) as second:
             assert second.view == view
-            assert set(second.crowd.replicas) == {member.id for member in view}
-    assert words in str(caught[0].message)
+            assert set(second.replicas.by_id) == {member.id for member in view}
+    assert message in str(caught[0].message)
     assert "counts (number 1: /a, /b, /c)" in str(caught[0].message)
 
 
@@ -695,9 +695,9 @@ def test_add_remove_and_replace(world: World) -> None:
         assert (view.number, program.wheres) == (7, ["/e", "/c", "/d"])
         assert [one.number for one in program.caught_up] == [2, 4, 6]
         assert [[member.where for member in one.next] for one in program.caught_up][-1] == ["/e", "/c", "/d"]
-        assert set(program.crowd.replicas) == {member.id for member in view}
+        assert set(program.replicas.by_id) == {member.id for member in view}
     assert world.numbers() == {"/a": 7, "/b": 5, "/c": 7, "/d": 7, "/e": 7}
-    assert all(world.disks[member.where].stamp == ReplicaIdentity(store, member.id) for member in view)
+    assert all(world.disks[member.where].identity == ReplicaIdentity(store, member.id) for member in view)
     changes = world.check()
     assert [changes[number].change for number in sorted(changes)] == [
         "made the store",
@@ -769,7 +769,7 @@ def test_a_lost_replica_need_not_be_told(world: World) -> None:
 
 
 @pytest.mark.parametrize(
-    ("call", "error", "words"),
+    ("call", "error", "message"),
     [
         (lambda changes: changes.add("/a"), BadConfig, "/a is a member already"),
         (lambda changes: changes.add("/x/../a"), BadConfig, "is a member already"),
@@ -802,13 +802,13 @@ def test_a_lost_replica_need_not_be_told(world: World) -> None:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_what_cannot_be_done_changes_nothing(
-    world: World, call: Callable[[Any], object], error: type[Exception], words: str
+    world: World, call: Callable[[Any], object], error: type[Exception], message: str
 ) -> None:
     with world.program(["/other"]), world.program(ABC, quorums=Quorums(3, 1)) as program:
         world.disks["/copy"] = world.disks["/a"]
         world.disks["/half"].ballot = Acceptor(1).encode()
         world.disks["/away"].away = True
-        with pytest.raises(error, match=words):
+        with pytest.raises(error, match=message):
             call(program.changes)
         assert program.view.number == 1
     assert world.numbers()["/a"] == 1
@@ -959,7 +959,7 @@ def test_a_change_that_dies_anywhere_is_resumed_or_never_was(world: World, what:
                 CHANGES[what](second)
             resumed += began
             assert (second.view.number, second.wheres) == (3, goal), limit
-            assert not any(world.disks[member.where].stamp.rebuilding for member in second.view)
+            assert not any(world.disks[member.where].identity.rebuilding for member in second.view)
         world.check()
         limit += 3
     assert resumed > 3
@@ -971,7 +971,7 @@ def test_who_finds_a_vote_that_nobody_was_told_of_tells_it(world: World) -> None
     """A program that died between voting and telling: the next change fails, and from then on everybody knows why."""
     with world.program(ABC) as first:
 
-        def die(*words: object) -> None:
+        def die(*arguments: object) -> None:
             raise QuorumLost("this program was killed")
 
         first.members.take = die  # type: ignore[method-assign, assignment]

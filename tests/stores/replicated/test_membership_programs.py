@@ -29,7 +29,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.real
 
 ROOT = Path(__file__).resolve().parents[3]
-PATIENCE = 120.0
+TIMEOUT = 120.0
 SEED = 20
 PAUSE = amount(0.05, 0.0)
 """Seconds between the calls of one writer or reader."""
@@ -38,8 +38,8 @@ PAUSE = amount(0.05, 0.0)
 class Changer:
     """tests.stores.replicated.changing in a process of its own; it begins when `go` is called."""
 
-    def __init__(self, *words: str) -> None:
-        argv = [sys.executable, "-W", "error", "-m", "tests.stores.replicated.changing", *words]
+    def __init__(self, *arguments: str) -> None:
+        argv = [sys.executable, "-W", "error", "-m", "tests.stores.replicated.changing", *arguments]
         self._process = Forked(argv, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self.line() == ["told", "ready"]
 
@@ -70,11 +70,11 @@ class Changer:
 
 
 @contextmanager
-def changers(*words: list[str]) -> Iterator[list[Changer]]:
+def changers(*arguments: list[str]) -> Iterator[list[Changer]]:
     """All ready before one begins."""
     made: list[Changer] = []
     try:
-        for one in words:
+        for one in arguments:
             made.append(Changer(*one))
         yield made
     finally:
@@ -89,7 +89,7 @@ def places(root: Path, count: int) -> list[str]:
 def open_store(wheres: list[str]) -> ReplicatedStore:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", MembershipDiffers)
-        return ReplicatedStore(wheres, background=False, timeout=PATIENCE)
+        return ReplicatedStore(wheres, background=False, timeout=TIMEOUT)
 
 
 def test_processes_that_make_one_store_at_once_make_one(tmp_path: Path) -> None:
@@ -100,9 +100,9 @@ def test_processes_that_make_one_store_at_once_make_one(tmp_path: Path) -> None:
         ends = [program.end() for program in programs]
     assert [end[0] for end in ends] == ["done"] * 5, ends
     assert len({end[1] for end in ends}) == 1, ends
-    stamps = [json.loads(Path(where, ".laila", "replica.json").read_text()) for where in wheres]
-    assert {stamp["store"] for stamp in stamps} == {ends[0][1]}
-    assert [stamp["rebuilding"] for stamp in stamps] == [False] * 3
+    identities = [json.loads(Path(where, ".laila", "replica.json").read_text()) for where in wheres]
+    assert {identity["store"] for identity in identities} == {ends[0][1]}
+    assert [identity["rebuilding"] for identity in identities] == [False] * 3
 
 
 class Traffic:
@@ -137,9 +137,9 @@ class Traffic:
             self.wrong.append(f"{type(error).__name__}: {error}")
 
     def _write(self, store: ReplicatedStore) -> None:
-        chance = random.Random(threading.get_ident())  # noqa: S311  # names, no secrets
+        rng = random.Random(threading.get_ident())  # noqa: S311  # names, no secrets
         while not self._stop.wait(PAUSE):
-            name = f"doc{chance.randrange(6)}"
+            name = f"doc{rng.randrange(6)}"
             artifact = create_maif("writer")
             artifact.add_text(f"{name} at {time.monotonic()}")
             sequence = store.save(name, artifact).sequence
@@ -161,7 +161,7 @@ class Traffic:
 def test_killed_changers_lose_nothing(tmp_path: Path) -> None:
     """kill -9 at random instants of changes, each resumed by somebody else, while others write and read all the time:
     no call fails, no read is older than what was acknowledged, all members end up the same."""
-    chance = random.Random(SEED)  # noqa: S311  # moments, no secrets
+    rng = random.Random(SEED)  # noqa: S311  # moments, no secrets
     wheres = places(tmp_path, 80)
     fresh = iter(wheres[3:])
     with open_store(wheres[:3]) as store, Traffic(wheres[:3]) as traffic:
@@ -178,13 +178,13 @@ def test_killed_changers_lose_nothing(tmp_path: Path) -> None:
             choices = [["remove", listed, oldest]] if len(present) > 2 else []
             if len(present) < 5:
                 choices += [["replace", listed, oldest, new], ["add", listed, new]]
-            words = chance.choice(choices)
-            with changers(words) as (changer,):
+            arguments = rng.choice(choices)
+            with changers(arguments) as (changer,):
                 changer.go()
-                for _ in range(chance.randrange(3, 11)):
+                for _ in range(rng.randrange(3, 11)):
                     line = changer.line()
                     assert line[:1] != ["failed"], line
-                time.sleep(chance.random() * 0.02)
+                time.sleep(rng.random() * 0.02)
                 changer.kill()
                 end = changer.end()
                 assert end[:1] != ["failed"], end
@@ -196,8 +196,8 @@ def test_killed_changers_lose_nothing(tmp_path: Path) -> None:
                 other.resume_change()
             store.resume_change()
             assert store.view.next == ()
-            assert store.view.number in (before, before + 2), words
-        wait_until(lambda: traffic.wrong or min(traffic.saves, traffic.loads) > 20, timeout=PATIENCE)
+            assert store.view.number in (before, before + 2), arguments
+        wait_until(lambda: traffic.wrong or min(traffic.saves, traffic.loads) > 20, timeout=TIMEOUT)
     assert not traffic.wrong
     assert killed
     assert resumed

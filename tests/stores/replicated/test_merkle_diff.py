@@ -22,7 +22,7 @@ from tests.support.effort import amount
 WRITER = "a" * 64
 
 
-def stand(name: str, sequence: int, *, gone: bool = False) -> VersionInfo:
+def info(name: str, sequence: int, *, gone: bool = False) -> VersionInfo:
     digest = hashlib.sha256(f"{name} {sequence}".encode()).hexdigest()
     return VersionInfo(Tag(sequence, WRITER, digest), digest, gone, 1000, 1.0)
 
@@ -53,25 +53,25 @@ class Wood(MemoryReplica):
 
 
 @contextmanager
-def crowd_of(*woods: Wood) -> Iterator[tuple[ReplicaGroup, list[str]]]:
+def group_of(*woods: Wood) -> Iterator[tuple[ReplicaGroup, list[str]]]:
     replicas = {"abcdef"[place]: wood for place, wood in enumerate(woods)}
-    crowd = ReplicaGroup(replicas)
+    group = ReplicaGroup(replicas)
     try:
-        yield crowd, list(replicas)
+        yield group, list(replicas)
     finally:
         for wood in woods:
             wood.close()
-        crowd.close()
+        group.close()
 
 
 def compared(*woods: Wood, timeout: float = 600.0) -> tuple[dict[str, dict[str, Found]], TreeWalk]:
-    with crowd_of(*woods) as (crowd, ids):
-        walk = TreeWalk(crowd, ids, timeout=timeout)
+    with group_of(*woods) as (group, ids):
+        walk = TreeWalk(group, ids, timeout=timeout)
         return {one.name: dict(one.found) for one in walk}, walk
 
 
 def names(count: int) -> dict[str, Found]:
-    return {f"name-{number}": stand(f"name-{number}", 1) for number in range(count)}
+    return {f"name-{number}": info(f"name-{number}", 1) for number in range(count)}
 
 
 def test_replicas_that_agree_cost_one_exchange_each() -> None:
@@ -83,10 +83,10 @@ def test_replicas_that_agree_cost_one_exchange_each() -> None:
     assert (sum(wood.sent for wood in woods), walk.names, walk.share) == (0, 10_000, 1.0)
 
 
-def test_three_of_very_many_names_are_found_by_a_look_at_a_few_hundred() -> None:
+def test_three_of_very_many_names_are_found_by_comparing_a_few_hundred() -> None:
     entries = names(amount(20_000, 100_000))
     woods = [Wood(entries) for _ in range(3)]
-    newer, gone = stand("name-5", 2), stand("name-17777", 2, gone=True)
+    newer, gone = info("name-5", 2), info("name-17777", 2, gone=True)
     woods[0].tree.set("name-5", newer)
     woods[1].tree.set("name-14000", None)
     woods[2].tree.set("name-17777", gone)
@@ -113,14 +113,14 @@ def test_a_blank_replica_is_asked_no_more_than_once() -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_it_finds_what_a_comparison_of_all_names_finds(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where a part is small on one replica and large on another."""
-    chance = random.Random(seed)  # noqa: S311  # to be had again
-    base = names(chance.choice([0, 5, 32, 33, 40, 300, 2000]))
+    rng = random.Random(seed)  # noqa: S311  # to be had again
+    base = names(rng.choice([0, 5, 32, 33, 40, 300, 2000]))
     sides: list[dict[str, Found]] = []
-    for _ in range(chance.choice([2, 3, 5])):
+    for _ in range(rng.choice([2, 3, 5])):
         side = dict(base)
-        for _ in range(chance.choice([0, 1, 10, 400])):
-            name = f"name-{chance.randrange(2500)}"
-            one: Found = chance.choice([stand(name, 2), stand(name, 3, gone=True), Suspect("damaged"), None])
+        for _ in range(rng.choice([0, 1, 10, 400])):
+            name = f"name-{rng.randrange(2500)}"
+            one: Found = rng.choice([info(name, 2), info(name, 3, gone=True), Suspect("damaged"), None])
             side.pop(name, None)
             if one is not None:
                 side[name] = one
@@ -152,7 +152,7 @@ def test_an_exchange_is_bounded() -> None:
 @pytest.mark.parametrize("after", [0, 1])
 def test_one_that_cannot_be_asked_is_left_out(after: int) -> None:
     entries = names(3_000)
-    woods = [Wood(entries), Wood(entries), Wood({**entries, "more": stand("more", 1)})]
+    woods = [Wood(entries), Wood(entries), Wood({**entries, "more": info("more", 1)})]
     woods[1].fails_at = after
     found, walk = compared(*woods)
     assert {name: set(have) for name, have in found.items()} == {"more": {"a", "c"}}
@@ -178,24 +178,24 @@ def test_one_that_hangs_is_left_out_after_its_time() -> None:
     ],
 )
 def test_an_answer_that_cannot_be_leaves_its_sender_out(answer: list[MerkleNode]) -> None:
-    class Liar(Wood):
+    class InvalidPeer(Wood):
         def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
             return answer
 
-    found, walk = compared(Liar({}), Wood(names(5)), Wood(names(6)))
+    found, walk = compared(InvalidPeer({}), Wood(names(5)), Wood(names(6)))
     assert list(found) == ["name-5"]
     assert list(walk.unreachable) == ["a"]
 
 
 def test_names_of_another_part_are_no_answer() -> None:
-    class Liar(Wood):
+    class InvalidPeer(Wood):
         def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
             if prefixes == [""]:
                 return super().branches(prefixes)
             entries = tuple(names(3).items())
             return [MerkleNode(prefix, b"?" * 16, 3, entries=entries) for prefix in prefixes]
 
-    found, walk = compared(Liar(names(500)), Wood(names(499)), Wood(names(499)))
+    found, walk = compared(InvalidPeer(names(500)), Wood(names(499)), Wood(names(499)))
     assert found == {}
     assert list(walk.unreachable) == ["a"]
 
@@ -203,8 +203,8 @@ def test_names_of_another_part_are_no_answer() -> None:
 def test_it_can_be_given_up() -> None:
     over = threading.Event()
     woods = [Wood(names(5_000)), Wood({})]
-    with crowd_of(*woods) as (crowd, ids):
-        walk = TreeWalk(crowd, ids, stop=over.is_set)
+    with group_of(*woods) as (group, ids):
+        walk = TreeWalk(group, ids, stop=over.is_set)
         first: TreeDifference | None = next(iter(walk))
         assert first is not None
         over.set()

@@ -13,15 +13,15 @@ from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionI
 from laila.stores.replicated.storage.merkle_tree import DIGEST, NOTHING, SMALL_PART, NameTree, hash_of
 
 
-def stand(number: int, gone: bool = False) -> VersionInfo:
+def info(number: int, gone: bool = False) -> VersionInfo:
     digest = hashlib.sha256(b"%d %d" % (number, gone)).hexdigest()
     return VersionInfo(Tag(number, "ab" * 32, digest), "cd" * 32, gone, 100, 1.0)
 
 
 NAMES = st.integers(0, 400).map(lambda number: f"n{number}")
 """Few, so that maps overlap; enough for parts of several levels."""
-STANDS = st.builds(stand, st.integers(0, 3), st.booleans())
-MAPS = st.dictionaries(NAMES, STANDS, max_size=120)
+INFOS = st.builds(info, st.integers(0, 3), st.booleans())
+MAPS = st.dictionaries(NAMES, INFOS, max_size=120)
 
 
 def differing(one: NameTree, other: NameTree, prefix: str = "") -> dict[str, tuple[Found, Found]]:
@@ -43,7 +43,7 @@ def differing(one: NameTree, other: NameTree, prefix: str = "") -> dict[str, tup
 
 
 def filled(count: int) -> NameTree:
-    return NameTree((f"name-{number}", stand(number)) for number in range(count))
+    return NameTree((f"name-{number}", info(number)) for number in range(count))
 
 
 @settings(max_examples=60, deadline=None)
@@ -57,14 +57,14 @@ def test_digests_are_equal_when_the_maps_are(
 
 
 @settings(max_examples=60, deadline=None)
-@given(MAPS, st.dictionaries(NAMES, st.none() | STANDS, max_size=60), st.randoms())
+@given(MAPS, st.dictionaries(NAMES, st.none() | INFOS, max_size=60), st.randoms())
 def test_a_tree_does_not_show_how_it_came_to_be(
-    map: dict[str, VersionInfo], changes: dict[str, Found], chance
+    map: dict[str, VersionInfo], changes: dict[str, Found], rng
 ) -> None:
     """Set, replaced and removed in any order, with digests asked for in between: as if built at once."""
     tree = NameTree(map.items())
     steps = list(changes.items())
-    chance.shuffle(steps)
+    rng.shuffle(steps)
     for name, found in steps:
         tree.set(name, found)
         tree.branch("")
@@ -77,7 +77,7 @@ def test_a_tree_does_not_show_how_it_came_to_be(
 
 
 @settings(max_examples=40, deadline=None)
-@given(MAPS, st.dictionaries(NAMES, st.none() | STANDS, max_size=5))
+@given(MAPS, st.dictionaries(NAMES, st.none() | INFOS, max_size=5))
 def test_walking_down_finds_exactly_the_differences(
     map: dict[str, VersionInfo], changes: dict[str, Found]
 ) -> None:
@@ -114,8 +114,8 @@ def test_trees_of_several_levels_agree_on_their_parts() -> None:
 def test_small_parts_come_with_their_names() -> None:
     names = [f"n{number}" for number in range(SMALL_PART + 1)]
     small, large = (
-        NameTree((name, stand(1)) for name in names[:-1]),
-        NameTree((name, stand(1)) for name in names),
+        NameTree((name, info(1)) for name in names[:-1]),
+        NameTree((name, info(1)) for name in names),
     )
     assert len(small.branch("").entries) == SMALL_PART
     assert not small.branch("").branches
@@ -126,10 +126,10 @@ def test_small_parts_come_with_their_names() -> None:
 def test_a_part_below_a_leaf_is_told_as_if_it_were_one() -> None:
     """A replica with more names there asks for smaller parts than this one keeps."""
     name = "doc"
-    tree = NameTree([(name, stand(1)), ("other", stand(2))])
+    tree = NameTree([(name, info(1)), ("other", info(2))])
     prefix = hash_of(name).hex()
     for length in (2, 8, 64):
-        assert tree.branch(prefix[:length]).entries == ((name, stand(1)),)
+        assert tree.branch(prefix[:length]).entries == ((name, info(1)),)
         assert tree.branch(prefix[:length]).digest == tree.branch(prefix).digest
 
 
@@ -146,12 +146,12 @@ def test_nothing_has_a_digest_of_its_own() -> None:
 
 def test_what_is_unsure_differs_from_everything() -> None:
     """From each stand, from nothing, and from what is unsure elsewhere for the same reason."""
-    unsure, map = Suspect("it was damaged"), {f"n{number}": stand(number) for number in range(100)}
+    suspect, map = Suspect("it was damaged"), {f"n{number}": info(number) for number in range(100)}
     trees = [NameTree(map.items()) for _ in range(2)]
     for tree in trees:
-        tree.set("n7", unsure)
-    assert differing(*trees) == {"n7": (unsure, unsure)}
-    assert differing(trees[0], NameTree(map.items())) == {"n7": (unsure, map["n7"])}
+        tree.set("n7", suspect)
+    assert differing(*trees) == {"n7": (suspect, suspect)}
+    assert differing(trees[0], NameTree(map.items())) == {"n7": (suspect, map["n7"])}
     assert trees[0].branch("").digest == trees[0].branch("").digest
 
 
@@ -175,6 +175,6 @@ def test_only_what_changed_is_computed_again(monkeypatch: pytest.MonkeyPatch) ->
     computed[0] = 0
     tree.branch("")
     assert computed[0] == 0
-    tree.set("name-7", stand(999))
+    tree.set("name-7", info(999))
     tree.branch("")
     assert 1 <= computed[0] <= 4

@@ -70,19 +70,19 @@ class World:
 
     def deliver(self, message: Message, answer: Respond, *, again: bool = False) -> World:
         """One message arrives; `again`: and stays under way, so that it may arrive twice."""
-        place, id, words = message
+        place, id, payload = message
         messages = self.messages if again else self.messages - {message}
-        if isinstance(words, Prepare | Accept):
+        if isinstance(payload, Prepare | Accept):
             acceptors = dict(self.acceptors)
-            acceptors[id], said = answer(acceptors[id], id, words)
+            acceptors[id], reply = answer(acceptors[id], id, payload)
             accepted = self.accepted
-            if isinstance(said, Accepted) and isinstance(words, Accept):
-                accepted = accepted | {(words.ballot, words.document, id)}
-            if words.ballot == self.proposers[place].ballot:
-                messages = messages | {(place, id, said)}
+            if isinstance(reply, Accepted) and isinstance(payload, Accept):
+                accepted = accepted | {(payload.ballot, payload.document, id)}
+            if payload.ballot == self.proposers[place].ballot:
+                messages = messages | {(place, id, reply)}
             states = tuple(acceptors.items())
             return replace(self, acceptors=states, messages=messages, accepted=accepted)
-        proposer, event = self.proposers[place].hear(id, words)
+        proposer, event = self.proposers[place].hear(id, payload)
         learned = self.learned
         if isinstance(event, Accept):
             messages = messages | {(place, id, event) for id, _ in self.acceptors}
@@ -146,10 +146,10 @@ def _following(now: World, answer: Respond) -> Iterator[World]:
         after = now.deliver(message, answer)
         answers = after.messages - now.messages
         lost = replace(after, messages=after.messages - answers)
-        if any(isinstance(words, Promise) for _, _, words in answers):
+        if any(isinstance(payload, Promise) for _, _, payload in answers):
             yield lost
-        for _, _, words in answers:
-            lost = lost.deliver((place, id, words), answer)
+        for _, _, payload in answers:
+            lost = lost.deliver((place, id, payload), answer)
         yield lost
 
 
@@ -160,15 +160,15 @@ def _key(one: World) -> object:
     for id, state in one.acceptors:
         assert state is not None
         requests = frozenset(
-            (place, words)
-            for place, whose, words in one.messages
+            (place, payload)
+            for place, whose, payload in one.messages
             if whose == id
-            and isinstance(words, Prepare | Accept)
-            and (state.promised is None or words.ballot >= state.promised)
+            and isinstance(payload, Prepare | Accept)
+            and (state.promised is None or payload.ballot >= state.promised)
         )
         accepted = frozenset((ballot, document) for ballot, document, whose in one.accepted if whose == id)
         heard = tuple(
-            (frozenset(said[1:] for said in proposer.promises if said[0] == id), id in proposer.votes)
+            (frozenset(reply[1:] for reply in proposer.promises if reply[0] == id), id in proposer.votes)
             for proposer in one.proposers
         )
         abouts.append((state.promised, state.accepted, state.document, requests, accepted, heard))
@@ -217,7 +217,7 @@ class Stubborn(Proposer):
 
     __slots__ = ()
 
-    def _free(self, promises: object) -> bytes:
+    def _value_to_propose(self, promises: object) -> bytes:
         return self.document
 
 
@@ -226,7 +226,7 @@ class Backwards(Proposer):
 
     __slots__ = ()
 
-    def _free(self, promises: object) -> bytes:
+    def _value_to_propose(self, promises: object) -> bytes:
         accepted = [(ballot, document) for _, ballot, document in self.promises if ballot is not None]
         return min(accepted)[1] if accepted else self.document
 
@@ -252,8 +252,8 @@ def accept_from_all(state: Acceptor | None, id: str, request: Request) -> tuple[
 def forget_what_was_accepted(
     state: Acceptor | None, id: str, request: Request
 ) -> tuple[Acceptor | None, Answer]:
-    after, said = respond(state, id, request)
-    return after, Promise(said.ballot) if isinstance(said, Promise) else said
+    after, reply = respond(state, id, request)
+    return after, Promise(reply.ballot) if isinstance(reply, Promise) else reply
 
 
 @pytest.mark.parametrize(
@@ -302,8 +302,8 @@ def test_a_replica_that_lost_its_vote_abstains(lost: bool) -> None:
         while isinstance(follows, Prepare | Accept):
             asked, follows = follows, None
             for id in reach:
-                states[id], said = respond(states[id], id, asked)
-                proposer, event = proposer.hear(id, said)
+                states[id], reply = respond(states[id], id, asked)
+                proposer, event = proposer.hear(id, reply)
                 follows = follows or event
         return follows.document if follows else None
 
@@ -320,39 +320,39 @@ LOW, HIGH = Ballot(1, "p"), Ballot(2, "p")
 
 
 def test_the_steps_of_an_acceptor() -> None:
-    state, said = respond(Acceptor(1, "a"), "a", Prepare(2, HIGH))
-    assert said == Promise(HIGH)
+    state, reply = respond(Acceptor(1, "a"), "a", Prepare(2, HIGH))
+    assert reply == Promise(HIGH)
     assert respond(state, "a", Prepare(2, HIGH)) == (state, Promise(HIGH))
     assert respond(state, "a", Prepare(2, LOW)) == (state, Rejected(HIGH))
     assert respond(state, "a", Accept(2, LOW, b"low")) == (state, Rejected(HIGH))
-    state, said = respond(state, "a", Accept(2, HIGH, b"high"))
-    assert said == Accepted(HIGH)
+    state, reply = respond(state, "a", Accept(2, HIGH, b"high"))
+    assert reply == Accepted(HIGH)
     above = Ballot(3, "o")
-    state, said = respond(state, "a", Prepare(2, above))
-    assert said == Promise(above, HIGH, b"high")
+    state, reply = respond(state, "a", Prepare(2, above))
+    assert reply == Promise(above, HIGH, b"high")
     assert state == Acceptor(2, "a", promised=above, accepted=HIGH, document=b"high")
 
 
 def test_a_number_that_is_over_is_not_voted_on() -> None:
     """The next number begins anew; the one before is answered with the number that is being decided."""
     state: Acceptor | None = Acceptor(2, "a", promised=HIGH, accepted=HIGH, document=b"two")
-    state, said = respond(state, "a", Prepare(3, LOW))
-    assert (state, said) == (Acceptor(3, "a", promised=LOW), Promise(LOW))
+    state, reply = respond(state, "a", Prepare(3, LOW))
+    assert (state, reply) == (Acceptor(3, "a", promised=LOW), Promise(LOW))
     assert respond(state, "a", Accept(2, HIGH, b"late")) == (state, Superseded(3))
 
 
 def test_who_has_no_vote_abstains() -> None:
     for state in (None, Acceptor(2, "other"), Acceptor(2, "a", silent=True), Acceptor(1)):
-        after, said = respond(state, "a", Prepare(2, LOW))
+        after, reply = respond(state, "a", Prepare(2, LOW))
         assert after == state
-        assert isinstance(said, Abstains)
-    state, said = respond(Acceptor(2, "a", silent=True), "a", Prepare(3, LOW))
-    assert (state, said) == (Acceptor(3, "a", promised=LOW), Promise(LOW))
+        assert isinstance(reply, Abstains)
+    state, reply = respond(Acceptor(2, "a", silent=True), "a", Prepare(3, LOW))
+    assert (state, reply) == (Acceptor(3, "a", promised=LOW), Promise(LOW))
 
 
 def test_only_number_one_is_voted_on_without_an_identity() -> None:
-    state, said = respond(None, "listed first", Prepare(1, LOW))
-    assert (state, said) == (Acceptor(1, promised=LOW), Promise(LOW))
+    state, reply = respond(None, "listed first", Prepare(1, LOW))
+    assert (state, reply) == (Acceptor(1, promised=LOW), Promise(LOW))
     assert isinstance(respond(Acceptor(0, "added"), "listed first", Prepare(1, LOW))[1], Abstains)
 
 
@@ -400,22 +400,22 @@ class Table:
     def __init__(self, ids: str, hung: str = "") -> None:
         self.replicas = {id: MemoryReplica(f"/{id}") for id in ids}
         for id, replica in self.replicas.items():
-            assert replica.cast(None, Acceptor(1, id).encode())
+            assert replica.swap_ballot(None, Acceptor(1, id).encode())
         self.released = threading.Event()
         for id in hung:
             self.replicas[id].before = lambda what: self.released.wait(60) and None  # type: ignore[method-assign]
-        self.crowd = ReplicaGroup(self.replicas)
+        self.group = ReplicaGroup(self.replicas)
 
     def decide(self, document: bytes, number: int = 2, timeout: float = 60.0) -> bytes:
         where = {id: replica.where for id, replica in self.replicas.items()}
-        return decide(self.crowd, [list(self.replicas)], number, document, timeout=timeout, where=where)
+        return decide(self.group, [list(self.replicas)], number, document, timeout=timeout, where=where)
 
     def __enter__(self) -> Table:
         return self
 
     def __exit__(self, *error: object) -> None:
         self.released.set()
-        self.crowd.close()
+        self.group.close()
 
 
 def test_all_who_propose_at_once_get_the_same_document() -> None:
@@ -472,20 +472,20 @@ def test_an_answer_that_was_lost_after_the_fact_is_no_second_vote() -> None:
     """A cast that took place and then failed is repeated by the next ballot, and finds itself."""
     replicas = {id: Flaky(f"/{id}") for id in "abc"}
     for id, replica in replicas.items():
-        replica.cast(None, Acceptor(1, id).encode())
-    crowd = ReplicaGroup(replicas)
+        replica.swap_ballot(None, Acceptor(1, id).encode())
+    group = ReplicaGroup(replicas)
     for replica in replicas.values():
         replica.failures = 2
-    assert decide(crowd, ["abc"], 2, b"first", timeout=60) == b"first"
-    assert decide(crowd, ["abc"], 2, b"second", timeout=60) == b"first"
-    crowd.close()
+    assert decide(group, ["abc"], 2, b"first", timeout=60) == b"first"
+    assert decide(group, ["abc"], 2, b"second", timeout=60) == b"first"
+    group.close()
 
 
 class Flaky(MemoryReplica):
     failures = 0
 
-    def cast(self, before: bytes | None, after: bytes) -> bool:
-        done = super().cast(before, after)
+    def swap_ballot(self, before: bytes | None, after: bytes) -> bool:
+        done = super().swap_ballot(before, after)
         if self.failures:
             self.failures -= 1
             raise StorageError("the answer was lost")
@@ -495,13 +495,13 @@ class Flaky(MemoryReplica):
 def test_a_step_that_was_overtaken_begins_again() -> None:
     """Between reading and swapping another proposer steps in: the answer is the one of its state."""
     replica = MemoryReplica("/a")
-    replica.cast(None, Acceptor(1, "a").encode())
+    replica.swap_ballot(None, Acceptor(1, "a").encode())
     before = replica.ballot()
 
     def overtake(what: str) -> None:
-        if what == "cast":
+        if what == "swap_ballot":
             replica.before = lambda what: None  # type: ignore[method-assign]
-            assert MemoryReplica.cast(replica, before, Acceptor(2, "a", promised=HIGH).encode())
+            assert MemoryReplica.swap_ballot(replica, before, Acceptor(2, "a", promised=HIGH).encode())
 
     replica.before = overtake  # type: ignore[method-assign]
     assert vote(replica, "a", Prepare(2, LOW)) == Rejected(HIGH)
@@ -510,7 +510,7 @@ def test_a_step_that_was_overtaken_begins_again() -> None:
 def test_a_damaged_vote_does_not_count_and_does_not_stop_the_others() -> None:
     with Table("abc") as table:
         replica = table.replicas["a"]
-        assert replica.cast(replica.ballot(), b"damaged")
+        assert replica.swap_ballot(replica.ballot(), b"damaged")
         assert table.decide(b"document") == b"document"
         assert read_vote(replica) == (b"damaged", None)
         reset(replica, b"damaged", Acceptor(2, "a", silent=True))

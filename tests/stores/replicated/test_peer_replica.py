@@ -37,7 +37,7 @@ from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated.model.replica import Health, Replica
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo
-from laila.stores.replicated.remote import replica_messages as words_module
+from laila.stores.replicated.remote import replica_messages as messages_module
 from laila.stores.replicated.remote import replica_service as service_module
 from laila.stores.replicated.remote.peer_replica import TRIES, PeerReplica
 from laila.stores.replicated.remote.replica_service import ReplicaService
@@ -94,12 +94,12 @@ def opened(place: str, trust: TrustSet) -> Replica:
         "ballot",
         "membership",
         "opened_again",
-        "vouchers",
+        "certificates",
         "branches",
         "damaged_bytes",
         "tombstone",
         "mark_is_settled",
-        "stamp",
+        "identity",
         "names_are",
         "closed_one",
     ]
@@ -146,10 +146,10 @@ def fetched(link: Served, name: str, number: int = 0) -> bytes:
 def test_a_copy_of_any_size_goes_there_and_back(link: Served, size: int) -> None:
     with version("a", size=size) as copy:
         data = bytes_of(copy)
-        assert link.peer.put(copy, 0) == copy.stand
+        assert link.peer.put(copy, 0) == copy.info
     assert (link.directory / "a.maif").read_bytes() == data
     assert fetched(link, "a") == data
-    assert len(link.service.under_way._items) == 0
+    assert len(link.service.transfers._items) == 0
     assert link.peer.fetch("b", 0) is None
 
 
@@ -160,7 +160,7 @@ def test_many_copies_go_at_the_same_time_over_one_link(link: Served) -> None:
 
     def work(copy: Any) -> None:
         try:
-            assert link.peer.put(copy, 0) == copy.stand
+            assert link.peer.put(copy, 0) == copy.info
             assert fetched(link, copy.name) == bytes_of(copy)
         except BaseException as error:
             failures.append(error)
@@ -173,15 +173,15 @@ def test_many_copies_go_at_the_same_time_over_one_link(link: Served) -> None:
     for copy in copies:
         copy.close()
     assert failures == []
-    assert len(link.service.under_way._items) == 0
+    assert len(link.service.transfers._items) == 0
     assert link.peer.names(0).live == sorted(copy.name for copy in copies)
 
 
 def test_an_older_version_is_not_taken_and_need_not_travel(link: Served) -> None:
     with version("a", 1, 9 * MIB) as older, version("a", 2, 9 * MIB) as newer:
-        assert link.peer.put(newer, 0) == newer.stand
+        assert link.peer.put(newer, 0) == newer.info
         taken = link.service.counts["bytes_in"]
-        assert link.peer.put(older, 0) == newer.stand
+        assert link.peer.put(older, 0) == newer.info
         assert link.service.counts["bytes_in"] == taken
 
 
@@ -201,21 +201,21 @@ with served(Path({path!r})) as link, copy:
         link.peer.put(small, 0)
         link.peer.fetch("small", 0).close()
     gc.collect()
-    before, most, done = private(), 0.0, threading.Event()
+    before, limit, done = private(), 0.0, threading.Event()
     def watch():
-        global most
+        global limit
         while not done.wait(0.005):
-            most = max(most, private())
+            limit = max(limit, private())
     watcher = threading.Thread(target=watch)
     watcher.start()
     link.peer.put(copy, 0)
-    up, most = most - before, 0.0
+    up, limit = limit - before, 0.0
     fetched = link.peer.fetch("big", 0)
     done.set()
     watcher.join()
-    assert fetched.stand == copy.stand
+    assert fetched.info == copy.info
     fetched.close()
-    print(up, most - before)
+    print(up, limit - before)
 """
 
 
@@ -231,28 +231,17 @@ def test_memory_is_bounded_to_a_few_pieces_on_both_sides(tmp_path: Path) -> None
     assert down < 64, f"{down} MiB to fetch 160"
 
 
-def test_several_copies_are_one_question_and_single_ones_for_an_older_node(link: Served) -> None:
-    """That node knows neither `puts` nor delegations. It is asked again after its next stamp."""
-    asked, older = [], True
+def test_several_copies_are_one_request(link: Served) -> None:
+    asked = []
 
-    def answer(asker: Any, words: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
-        asked.append(words["do"])
-        if older and words["do"] == "puts":
-            raise BadValue("a replica has no operation 'puts'")
-        return link.service(asker, words | ({"delegation": None} if older else {}), buffers)
-
-    def questions(sequence: int) -> list[str]:
-        asked.clear()
-        copies = [version(name, sequence) for name in "ab"]
-        assert link.peer.put_many(copies, 0) == [copy.stand for copy in copies] == link.replica.stat("ab", 0)
-        return asked
+    def answer(caller: Any, fields: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
+        asked.append(fields["do"])
+        return link.service(caller, fields, buffers)
 
     link.answer = answer
-    assert questions(1) == ["puts", "put", "put"]
-    assert questions(2) == ["put", "put"]
-    older = False
-    link.peer.stamp()
-    assert questions(3) == ["puts"]
+    copies = [version(name) for name in "ab"]
+    assert link.peer.put_many(copies, 0) == [copy.info for copy in copies] == link.replica.stat("ab", 0)
+    assert asked == ["puts"]
 
 
 def test_a_node_knows_the_versions_that_their_writer_sends(
@@ -262,7 +251,7 @@ def test_a_node_knows_the_versions_that_their_writer_sends(
     monkeypatch.setattr(
         link.replica, "put_many", lambda copies, number: came.extend(copies) or put_many(copies, number)
     )
-    link.peer.stamp()
+    link.peer.identity()
     link.peer.put(version("a"), 0)
     link.peer.put_many([version("b"), VersionFile.of_bytes("c", bytes_of(version("c")), TRUST)], 0)
     assert [copy.name for copy in came if copy.intact_for is TRUST] == ["a", "b"]
@@ -276,15 +265,15 @@ def test_long_lists_come_page_by_page(link: Served, monkeypatch: pytest.MonkeyPa
     for name in names:
         with version(name) as copy:
             link.replica.put(copy, 0)
-    monkeypatch.setattr(service_module, "LISTED", 5)
-    monkeypatch.setattr("laila.stores.replicated.remote.peer_replica.NAMES", 7)
-    monkeypatch.setattr(service_module, "WEIGHT", 1)
+    monkeypatch.setattr(service_module, "MAX_LISTED", 5)
+    monkeypatch.setattr("laila.stores.replicated.remote.peer_replica.MAX_NAMES", 7)
+    monkeypatch.setattr(service_module, "MAX_ANSWER_SIZE", 1)
     prefixes = ["", *(f"{number:02x}" for number in range(256)), "abcd"]
     assert link.peer.names(0).live == names
     assert link.peer.stat([*names, "other"], 0) == link.replica.stat([*names, "other"], 0)
     assert link.peer.stat([], 0) == []
     assert link.peer.branches(prefixes[:9]) == link.replica.branches(prefixes[:9])
-    monkeypatch.setattr(service_module, "WEIGHT", words_module.WEIGHT)
+    monkeypatch.setattr(service_module, "MAX_ANSWER_SIZE", messages_module.MAX_ANSWER_SIZE)
     assert link.peer.branches(prefixes) == link.replica.branches(prefixes)
     assert link.peer.branches([]) == []
 
@@ -302,7 +291,7 @@ def test_damage_is_found_set_aside_and_healed_over_the_link(
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
-    assert link.peer.check("a", 0) == Health(copies["a"].stand, True)
+    assert link.peer.check("a", 0) == Health(copies["a"].info, True)
     assert not link.peer.check("c", 0).valid
     healths = dict(link.peer.scrub())
     assert {name: health.valid for name, health in healths.items()} == {name: name != "c" for name in "abcde"}
@@ -311,14 +300,14 @@ def test_damage_is_found_set_aside_and_healed_over_the_link(
     with pytest.raises(ArtifactError):
         link.peer.fetch("c", 0)
     link.peer.put(copies["c"], 0)
-    clear_suspect(link.peer, copies["c"].stand.tag, "c")
-    assert link.peer.stat(["c"], 0) == [copies["c"].stand]
+    clear_suspect(link.peer, copies["c"].info.tag, "c")
+    assert link.peer.stat(["c"], 0) == [copies["c"].info]
     link.peer.mark_suspect("d", "it is not what the others have")
     assert isinstance(link.peer.stat(["d"], 0)[0], Suspect)
     clear_suspect(link.peer, None, "e")
     for copy in copies.values():
         copy.close()
-    wait_until(lambda: len(link.service.under_way._items) == 0, timeout=60)
+    wait_until(lambda: len(link.service.transfers._items) == 0, timeout=60)
 
 
 def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -328,9 +317,9 @@ def test_a_scrub_that_is_given_up_leaves_nothing(link: Served, monkeypatch: pyte
             link.replica.put(copy, 0)
     scrub = link.peer.scrub()
     assert next(scrub)[0] == "a"
-    assert len(link.service.under_way._items) == 1
+    assert len(link.service.transfers._items) == 1
     scrub.close()  # type: ignore[attr-defined]  # a generator
-    wait_until(lambda: len(link.service.under_way._items) == 0, timeout=60)
+    wait_until(lambda: len(link.service.transfers._items) == 0, timeout=60)
 
 
 # ---- what changes, and what goes away, in the middle ----
@@ -351,52 +340,52 @@ def test_a_file_that_is_rewritten_in_place_during_a_download_is_fetched_again(li
         data, path = bytes_of(newer), link.directory / "a.maif"
         fetches, reads = itertools.count(1), itertools.count(1)
 
-        def answer(asker: Any, words: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
-            if words["do"] == "read" and next(reads) == 2:
+        def answer(caller: Any, fields: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
+            if fields["do"] == "read" and next(reads) == 2:
                 os.truncate(path, CHUNK)
-            if words["do"] == "fetch" and next(fetches) == 2:
+            if fields["do"] == "fetch" and next(fetches) == 2:
                 path.write_bytes(data)
-            return link.service(asker, words, buffers)
+            return link.service(caller, fields, buffers)
 
         link.answer = answer
         assert fetched(link, "a") == data
-        assert len(link.service.under_way._items) == 0
+        assert len(link.service.transfers._items) == 0
 
 
 def test_bytes_that_change_all_the_time_are_no_version(link: Served) -> None:
     with version("a", 1, 9 * MIB) as copy:
         link.replica.put(copy, 0)
-    begun = 0
+    pending = 0
 
-    def answer(asker: Any, words: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
-        nonlocal begun
-        begun += words["do"] == "fetch"
-        found = link.service(asker, words, buffers)
-        if words["do"] == "read" and isinstance(found, ServiceAnswer):
+    def answer(caller: Any, fields: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
+        nonlocal pending
+        pending += fields["do"] == "fetch"
+        found = link.service(caller, fields, buffers)
+        if fields["do"] == "read" and isinstance(found, ServiceAnswer):
             return ServiceAnswer(found.fields, [bytes(len(found.buffers[0]))])
         return found
 
     link.answer = answer
     with pytest.raises(ArtifactCorrupt):
         link.peer.fetch("a", 0)
-    assert begun == TRIES
-    wait_until(lambda: len(link.service.under_way._items) == 0, timeout=60)
+    assert pending == TRIES
+    wait_until(lambda: len(link.service.transfers._items) == 0, timeout=60)
 
 
 def test_a_copy_that_was_dropped_there_is_begun_again_but_not_for_ever(link: Served) -> None:
-    def forget(word: str, times: int) -> None:
+    def forget(op: str, times: int) -> None:
         """Drop what is under way before every second question of this word."""
 
         def act(count: int) -> None:
             if count % 2 == 0 and count <= 2 * times:
-                for token in list(link.service.under_way._items):
-                    link.service.under_way.drop((link.client.global_id, ""), token)
+                for token in list(link.service.transfers._items):
+                    link.service.transfers.drop((link.client.global_id, ""), token)
 
-        link.before(word, act)
+        link.before(op, act)
 
     with version("a", 1, 9 * MIB) as copy, version("a", 2, 9 * MIB) as newer:
         forget("piece", 1)
-        assert link.peer.put(copy, 0) == copy.stand
+        assert link.peer.put(copy, 0) == copy.info
         forget("read", 1)
         assert fetched(link, "a") == bytes_of(copy)
         forget("read", 1000)
@@ -405,7 +394,7 @@ def test_a_copy_that_was_dropped_there_is_begun_again_but_not_for_ever(link: Ser
         forget("piece", 1000)
         with pytest.raises(PeerLost, match=WHERE):
             link.peer.put(newer, 0)
-        assert link.replica.stat(["a"], 0) == [copy.stand]
+        assert link.replica.stat(["a"], 0) == [copy.info]
 
 
 CHILD = """
@@ -435,12 +424,12 @@ def test_a_peer_that_is_killed_in_the_middle_of_an_upload_leaves_nothing(tmp_pat
         child = subprocess.Popen([sys.executable, "-c", script])
         try:
             assert arrived.wait(150)
-            assert len(link.service.under_way._items) == 1
+            assert len(link.service.transfers._items) == 1
         finally:
             child.kill()
             child.wait(120)
         go_on.set()
-        wait_until(lambda: len(link.service.under_way._items) == 0, timeout=120)
+        wait_until(lambda: len(link.service.transfers._items) == 0, timeout=120)
         assert sorted(path for path in link.directory.rglob("*") if path.is_file()) == files
         assert link.replica.stat(["a"], 0) == [None]
 
@@ -459,13 +448,13 @@ def test_a_node_that_goes_in_the_middle_is_named_and_found_again(tmp_path: Path)
             link.peer.put(copy, 0)
         closers[0].join(120)
         with pytest.raises(LinkError, match=re.escape(WHERE)):
-            link.peer.stamp()
+            link.peer.identity()
         # Another node of that name: the peer is looked up anew at each question.
         with node("server", limits=CALM) as (again, protocol):
             again.services.offer(SERVICE, link.service)
             link.client.communication.add_tcpip_peer("127.0.0.1", protocol.port, SECRET)
             link.client.communication.remove_peer(link.server.global_id)
-            assert link.peer.put(copy, 0) == copy.stand
+            assert link.peer.put(copy, 0) == copy.info
             assert fetched(link, "a") == bytes_of(copy)
 
 
@@ -475,7 +464,7 @@ def test_a_node_that_goes_in_the_middle_is_named_and_found_again(tmp_path: Path)
 def test_a_node_that_serves_no_such_replica_says_what_to_set(link: Served) -> None:
     other = PeerReplica("laila://server/other", link.peer.connect, "replica/other", trust=TRUST)
     with pytest.raises(StorageError, match=r"laila://server/other.*LAILA_REPLICAS.*other=/"):
-        other.stamp()
+        other.identity()
 
 
 def test_a_peer_that_is_not_there_is_named(link: Served) -> None:
@@ -489,30 +478,30 @@ def test_a_peer_that_is_not_there_is_named(link: Served) -> None:
 def test_access_rules_say_who_may_ask(link: Served) -> None:
     link.server.communication.access.add("deny client service:replica/store")
     asked = []
-    link.answer = lambda *question: asked.append(question) or link.service(*question)
+    link.answer = lambda *request: asked.append(request) or link.service(*request)
     with version("a") as small, version("a", size=9 * MIB) as large:
         for call in (
             lambda: link.peer.put(small, 0),
             lambda: link.peer.put(large, 0),
             lambda: link.peer.fetch("a", 0),
-            link.peer.stamp,
+            link.peer.identity,
             lambda: link.peer.names(0),
         ):
             with pytest.raises(AccessDenied, match="service:replica/store"):
                 call()
         assert not asked
         link.server.communication.access.add("allow client read,write service:replica/store")
-        assert link.peer.put(small, 0) == small.stand
+        assert link.peer.put(small, 0) == small.info
 
 
 def test_an_answer_that_does_not_come_is_not_waited_for(tmp_path: Path) -> None:
     release = threading.Event()
     with served(tmp_path / "replica", timeout=0.3) as link:
-        link.answer = lambda asker, words, buffers: release.wait(150) and {}
+        link.answer = lambda caller, fields, buffers: release.wait(150) and {}
         try:
             started = time.monotonic()
             with pytest.raises(DeadlineExceeded, match=r"laila://server/store gave no answer within 0.3 s"):
-                link.peer.stamp()
+                link.peer.identity()
             assert time.monotonic() - started < 60
         finally:
             release.set()
@@ -533,11 +522,11 @@ def test_who_is_told_to_come_back_comes_back(link: Served) -> None:
     link.before("check", asked.append)
     threads = [
         threading.Thread(target=lambda: found.append(link.peer.check("a", 0)))
-        for _ in range(service_module.LOOKS + 2)
+        for _ in range(service_module.MAX_CHECKS + 2)
     ]
     for thread in threads:
         thread.start()
-    for _ in range(service_module.LOOKS):
+    for _ in range(service_module.MAX_CHECKS):
         assert inside.acquire(timeout=120)
     wait_until(
         lambda: len(asked) > len(threads) + 1, timeout=120, what="the others were sent away, and asked again"
@@ -555,8 +544,8 @@ def test_a_relayed_node_serves_as_well(link: Served) -> None:
         link.client.services.offer(SERVICE, link.service)
         replica = PeerReplica("laila://client/store", lambda: via.at("client"), SERVICE, trust=TRUST)
         with version("a", size=9 * MIB) as copy:
-            assert replica.put(copy, 0) == copy.stand
-            assert replica.stat(["a"], 0) == [copy.stand]
+            assert replica.put(copy, 0) == copy.info
+            assert replica.stat(["a"], 0) == [copy.info]
             back = replica.fetch("a", 0)
             assert back is not None
             with back:
@@ -565,31 +554,31 @@ def test_a_relayed_node_serves_as_well(link: Served) -> None:
 
 # ---- who lies ----
 
-STAND = [3, HASH, HASH, HASH, False, 100, 1.0]
+INFO = [3, HASH, HASH, HASH, False, 100, 1.0]
 LARGE = [3, HASH, HASH, HASH, False, 9 * MIB, 1.0]
 NONSENSE: list[tuple[str, Any, Any]] = [
-    ("stamp", (), {}),
-    ("stamp", (), {"stamp": ["a", "b"]}),
-    ("stamp", (), {"stamp": ["a", "b", 1]}),
+    ("identity", (), {}),
+    ("identity", (), {"identity": ["a", "b"]}),
+    ("identity", (), {"identity": ["a", "b", 1]}),
     ("membership", (), {"document": "text"}),
     ("ballot", (), {"state": 7}),
-    ("cast", (None, b"x"), {"cast": 1}),
+    ("swap_ballot", (None, b"x"), {"done": 1}),
     ("stat", (["a", "b"], 0), {"found": [None]}),
     ("stat", (["a"], 0), {"found": [None, None]}),
     ("stat", (["a"], 0), {"found": "none"}),
     ("stat", (["a"], 0), {"found": [7]}),
     ("stat", (["a"], 0), {"found": [["x"] * 7]}),
-    ("stat", (["a"], 0), {"found": [[True, *STAND[1:]]]}),
-    ("stat", (["a"], 0), {"found": [[*STAND[:1], "A" * 64, *STAND[2:]]]}),
-    ("stat", (["a"], 0), {"found": [[-1, *STAND[1:]]]}),
-    ("fetch", ("a", 0), {"stand": 7}),
-    ("fetch", ("a", 0), {"stand": STAND}),
-    ("fetch", ("a", 0), ServiceAnswer({"stand": STAND}, [b"x" * 99])),
-    ("fetch", ("a", 0), ServiceAnswer({"stand": STAND}, [b"x" * 50, b"x" * 50])),
-    ("fetch", ("a", 0), ServiceAnswer({"stand": LARGE}, [b"x" * CHUNK])),
-    ("fetch", ("a", 0), ServiceAnswer({"stand": LARGE, "loan": 7}, [b"x" * CHUNK])),
-    ("fetch", ("a", 0), ServiceAnswer({"stand": LARGE, "loan": "x"}, [b"x" * 9 * MIB])),
-    ("fetch", ("a", 0), ServiceAnswer({"stand": LARGE, "loan": "x"}, [b"x" * CHUNK])),
+    ("stat", (["a"], 0), {"found": [[True, *INFO[1:]]]}),
+    ("stat", (["a"], 0), {"found": [[*INFO[:1], "A" * 64, *INFO[2:]]]}),
+    ("stat", (["a"], 0), {"found": [[-1, *INFO[1:]]]}),
+    ("fetch", ("a", 0), {"info": 7}),
+    ("fetch", ("a", 0), {"info": INFO}),
+    ("fetch", ("a", 0), ServiceAnswer({"info": INFO}, [b"x" * 99])),
+    ("fetch", ("a", 0), ServiceAnswer({"info": INFO}, [b"x" * 50, b"x" * 50])),
+    ("fetch", ("a", 0), ServiceAnswer({"info": LARGE}, [b"x" * CHUNK])),
+    ("fetch", ("a", 0), ServiceAnswer({"info": LARGE, "download": 7}, [b"x" * CHUNK])),
+    ("fetch", ("a", 0), ServiceAnswer({"info": LARGE, "download": "x"}, [b"x" * 9 * MIB])),
+    ("fetch", ("a", 0), ServiceAnswer({"info": LARGE, "download": "x"}, [b"x" * CHUNK])),
     ("branches", ([""],), {"branches": []}),
     ("branches", ([""],), {"branches": [["ab", b"d" * 16, 0, b"", []]]}),
     ("branches", ([""],), {"branches": [["", b"d", 0, b"", []]]}),
@@ -598,26 +587,26 @@ NONSENSE: list[tuple[str, Any, Any]] = [
     ("branches", ([""],), {"branches": [["", b"d" * 16, 1, b"", [["../a", None]]]]}),
     ("branches", (["ff"],), {"branches": [["ff", b"d" * 16, 1, b"", [["a", None]]]]}),
     ("branches", ([""],), {"branches": [["", b"d" * 16, 0, b"", []]] * 2}),
-    ("names", (0,), {"names": ["b", "a"], "more": False, "unsure": []}),
-    ("names", (0,), {"names": ["a", "a"], "more": False, "unsure": []}),
-    ("names", (0,), {"names": [], "more": True, "unsure": []}),
-    ("names", (0,), {"names": ["a"], "more": True, "unsure": []}),
-    ("names", (0,), {"names": ["../a"], "more": False, "unsure": []}),
-    ("names", (0,), {"names": ["a"], "unsure": []}),
+    ("names", (0,), {"names": ["b", "a"], "more": False, "suspect": []}),
+    ("names", (0,), {"names": ["a", "a"], "more": False, "suspect": []}),
+    ("names", (0,), {"names": [], "more": True, "suspect": []}),
+    ("names", (0,), {"names": ["a"], "more": True, "suspect": []}),
+    ("names", (0,), {"names": ["../a"], "more": False, "suspect": []}),
+    ("names", (0,), {"names": ["a"], "suspect": []}),
     ("names", (0,), {"names": ["a"], "more": False}),
-    ("names", (0,), {"names": ["a", "b"], "more": False, "unsure": ["b"]}),
-    ("names", (0,), {"names": ["a", "c"], "more": False, "unsure": ["d", "b"]}),
+    ("names", (0,), {"names": ["a", "b"], "more": False, "suspect": ["b"]}),
+    ("names", (0,), {"names": ["a", "c"], "more": False, "suspect": ["d", "b"]}),
     ("quarantined", (), {"names": [1], "more": False}),
     ("check", ("a", 0), {"health": [None, "yes", ""]}),
     ("check", ("a", 0), {"health": [None, True]}),
     ("check", ("a", 0), {}),
-    ("put_many", ([version("a"), version("b")], 0), {"stands": [STAND]}),
-    ("put_many", ([version("a", 9), version("b")], 0), {"stands": [STAND, STAND]}),
+    ("put_many", ([version("a"), version("b")], 0), {"infos": [INFO]}),
+    ("put_many", ([version("a", 9), version("b")], 0), {"infos": [INFO, INFO]}),
 ]  # fmt: skip
 
 
 @pytest.fixture(scope="module")
-def liar(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
+def invalid_peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     with served(tmp_path_factory.mktemp("liar") / "replica") as found:
         yield found
 
@@ -626,79 +615,81 @@ def liar(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     ("call", "arguments", "answer"), NONSENSE, ids=lambda part: str(part).partition("<")[0][:40]
 )
 def test_an_answer_that_cannot_be_is_an_error_of_that_node(
-    liar: Served, call: str, arguments: tuple[Any, ...], answer: Any
+    invalid_peer: Served, call: str, arguments: tuple[Any, ...], answer: Any
 ) -> None:
-    liar.answer = lambda asker, words, buffers: answer
+    invalid_peer.answer = lambda caller, fields, buffers: answer
     with pytest.raises(ProtocolError, match=re.escape(WHERE)):
-        getattr(liar.peer, call)(*arguments)
+        getattr(invalid_peer.peer, call)(*arguments)
 
 
 @pytest.mark.parametrize("size", [100, 9 * MIB])
-def test_an_acknowledgement_is_for_what_was_put_or_for_something_newer(liar: Served, size: int) -> None:
+def test_an_acknowledgement_is_for_what_was_put_or_for_something_newer(
+    invalid_peer: Served, size: int
+) -> None:
     with version("a", 3, size) as copy:
-        stand = copy.stand
+        info = copy.info
         older = VersionInfo(Tag(2, HASH, HASH), HASH, False, 100, 1.0)
-        other = VersionInfo(stand.tag, HASH, False, stand.size, stand.at)
+        other = VersionInfo(info.tag, HASH, False, info.size, info.at)
         newer = VersionInfo(Tag(4, HASH, HASH), HASH, True, 100, 1.0)
-        for lie in (older, other):
-            liar.answer = lambda asker, words, buffers, lie=lie: {"stand": lie.words()}
+        for invalid in (older, other):
+            invalid_peer.answer = lambda caller, fields, buffers, invalid=invalid: {"info": invalid.encode()}
             with pytest.raises(ProtocolError, match="acknowledged"):
-                liar.peer.put(copy, 0)
-        liar.answer = lambda asker, words, buffers: {"stand": newer.words()}
-        assert liar.peer.put(copy, 0) == newer
+                invalid_peer.peer.put(copy, 0)
+        invalid_peer.answer = lambda caller, fields, buffers: {"info": newer.encode()}
+        assert invalid_peer.peer.put(copy, 0) == newer
 
 
-def test_forged_and_exchanged_bytes_are_never_handed_on(liar: Served) -> None:
-    def show(stand: VersionInfo, data: bytes) -> None:
-        liar.answer = lambda asker, words, buffers: ServiceAnswer({"stand": stand.words()}, [data])
+def test_forged_and_exchanged_bytes_are_never_handed_on(invalid_peer: Served) -> None:
+    def show(info: VersionInfo, data: bytes) -> None:
+        invalid_peer.answer = lambda caller, fields, buffers: ServiceAnswer({"info": info.encode()}, [data])
 
     with (
         version("a", 3) as copy,
         version("a", 2) as older,
         version("a", 3, key=Identity.ephemeral()) as forged,
     ):
-        show(forged.stand, bytes_of(forged))
+        show(forged.info, bytes_of(forged))
         with pytest.raises(UntrustedSigner):
-            liar.peer.fetch("a", 0)
+            invalid_peer.peer.fetch("a", 0)
         data = bytearray(bytes_of(copy))
         data[len(data) // 2] ^= 1
-        show(copy.stand, bytes(data))
+        show(copy.info, bytes(data))
         with pytest.raises(ArtifactCorrupt):
-            liar.peer.fetch("a", 0)
-        raised = VersionInfo(Tag(9, *copy.stand.words()[1:3]), *copy.stand.words()[3:])
+            invalid_peer.peer.fetch("a", 0)
+        raised = VersionInfo(Tag(9, *copy.info.encode()[1:3]), *copy.info.encode()[3:])
         show(raised, bytes_of(copy))
         with pytest.raises(ProtocolError, match="announced"):
-            liar.peer.fetch("a", 0)
+            invalid_peer.peer.fetch("a", 0)
         if older.size == copy.size:
-            show(copy.stand, bytes_of(older))
+            show(copy.info, bytes_of(older))
             with pytest.raises(ProtocolError, match="announced"):
-                liar.peer.fetch("a", 0)
-        show(copy.stand, bytes_of(copy))
+                invalid_peer.peer.fetch("a", 0)
+        show(copy.info, bytes_of(copy))
         with pytest.raises(ArtifactError, match="moved"):
-            liar.peer.fetch("b", 0)
-        with liar.peer.fetch("a", 0) or pytest.fail("nothing came") as found:
+            invalid_peer.peer.fetch("b", 0)
+        with invalid_peer.peer.fetch("a", 0) or pytest.fail("nothing came") as found:
             assert bytes_of(found) == bytes_of(copy)
 
 
-def test_errors_that_make_no_sense_are_not_handed_on_as_they_are(liar: Served) -> None:
+def test_errors_that_make_no_sense_are_not_handed_on_as_they_are(invalid_peer: Served) -> None:
     def fail(error: BaseException) -> None:
-        def answer(asker: Any, words: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
+        def answer(caller: Any, fields: dict[str, Any], buffers: Sequence[Buffer]) -> Any:
             raise error
 
-        liar.answer = answer
+        invalid_peer.answer = answer
 
     fail(MembershipStale("newer", number="7", document=b""))  # type: ignore[arg-type]  # what a liar would say
     with pytest.raises(ProtocolError, match=WHERE):
-        liar.peer.stat(["a"], 0)
+        invalid_peer.peer.stat(["a"], 0)
     fail(MembershipStale("newer", number=7, document=None))  # type: ignore[arg-type]  # as above
     with pytest.raises(ProtocolError, match=WHERE):
-        liar.peer.stat(["a"], 0)
+        invalid_peer.peer.stat(["a"], 0)
     fail(RuntimeError("a bug there"))
     with pytest.raises(StorageError, match=f"{WHERE}.*a bug there"):
-        liar.peer.stat(["a"], 0)
+        invalid_peer.peer.stat(["a"], 0)
     fail(BadValue("no such word"))
     with pytest.raises(BadValue, match="no such word"):
-        liar.peer.stat(["a"], 0)
+        invalid_peer.peer.stat(["a"], 0)
 
 
 def test_who_is_trusted_is_the_reader_s_own_affair(link: Served) -> None:

@@ -31,8 +31,8 @@ from laila.stores.replicated.storage.pool_layout import PART, NameRecord
 from laila.stores.replicated.storage.pool_replica import PoolReplica
 from tests.locks.servers import RedisServer, running, started
 from tests.stores.replicated.hammer import put_versions
-from tests.stores.replicated.replica_conformance import PATIENCE, ROOT, ReplicaConformance, found, held
-from tests.stores.replicated.versions import ME, STAMP, Author, bytes_of, clear_suspect, put, trust_of
+from tests.stores.replicated.replica_conformance import ROOT, TIMEOUT, ReplicaConformance, found, held
+from tests.stores.replicated.versions import IDENTITY, ME, Author, bytes_of, clear_suspect, put, trust_of
 
 pytestmark = pytest.mark.real
 
@@ -45,7 +45,7 @@ class Owning(PoolReplica):
 
     def close(self) -> None:
         super().close()
-        self._shelf._pool.close()
+        self._layout._pool.close()
 
 
 def in_sqlite(place: str, trust: TrustSet) -> Replica:
@@ -157,7 +157,7 @@ def pool() -> Iterator[MemoryPool]:
 @pytest.fixture
 def replica(pool: MemoryPool, trust: TrustSet) -> Iterator[PoolReplica]:
     with contextlib.closing(PoolReplica(pool, trust, where="pool:memory")) as replica:
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         yield replica
 
 
@@ -188,16 +188,16 @@ def test_a_reader_whose_bytes_were_removed_gets_the_newer_ones(pool, trust, auth
             slot = super()._slot(name, writing=writing)
             if self.left:
                 self.left -= 1
-                put(other, author.version(name, slot.stand.sequence + 1))
+                put(other, author.version(name, slot.info.sequence + 1))
             return slot
 
     with contextlib.closing(PoolReplica(pool, trust, where="pool:memory")) as other:
-        other.mark(STAMP)
+        other.set_identity(IDENTITY)
         put(other, author.version("doc", 1))
         with contextlib.closing(Overtaken(pool, trust, where="pool:memory")) as replica:
             copy = replica.fetch("doc", 0)
             with copy:
-                assert copy.stand.sequence == 4
+                assert copy.info.sequence == 4
             replica.left = 1
             assert replica.check("doc", 0) == Health(found(other), True)
             assert found(replica).sequence == 5
@@ -215,35 +215,35 @@ def test_readers_among_writers_see_whole_versions_that_only_rise(pool, trust, au
                 copy = replica.fetch("doc", 0)
                 if copy is not None:
                     with copy:
-                        assert copy.stand.sequence >= highest
-                        highest = copy.stand.sequence
+                        assert copy.info.sequence >= highest
+                        highest = copy.info.sequence
         return highest
 
     with contextlib.closing(PoolReplica(pool, trust, where="pool:memory")) as replica:
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         with ThreadPoolExecutor(4) as threads:
             reading = [threads.submit(read) for _ in range(2)]
             try:
                 writing = [
                     threads.submit(put_versions, replica, who, "doc", 1, 60, 1) for who in (author, another)
                 ]
-                assert [each.result(PATIENCE)["wrong"] for each in writing] == [[], []]
+                assert [each.result(TIMEOUT)["wrong"] for each in writing] == [[], []]
             finally:
                 stop.set()
-            assert all(each.result(PATIENCE) for each in reading)
+            assert all(each.result(TIMEOUT) for each in reading)
     assert len(bodies(pool)) == 1
 
 
 def test_bytes_that_are_missing_are_noticed(pool, replica, author):
     """When they are read, checked, or put again; that heals it."""
     with author.version("doc", 1) as copy:
-        stand = replica.put(copy, 0)
+        info = replica.put(copy, 0)
         pool.delete_many(bodies(pool))
         assert not replica.check("doc", 0).valid
-        assert replica.put(copy, 0) == stand
+        assert replica.put(copy, 0) == info
     assert isinstance(found(replica), Suspect), "the mark stays until it is settled"
-    clear_suspect(replica, stand.tag)
-    assert replica.check("doc", 0) == Health(stand, True)
+    clear_suspect(replica, info.tag)
+    assert replica.check("doc", 0) == Health(info, True)
     pool.delete_many(bodies(pool))
     with pytest.raises(ArtifactError, match="not there any more"):
         replica.fetch("doc", 0)
@@ -258,28 +258,28 @@ def test_a_slot_that_cannot_be_read_counts_for_nothing(pool, replica, author, he
     assert isinstance(found(replica), Suspect)
     assert isinstance(replica.branches([""])[0].entries[0][1], Suspect)
     with author.version("doc", 2) as copy:
-        assert replica.put(copy, 0) == copy.stand
-        clear_suspect(replica, copy.stand.tag)
-        assert found(replica) == copy.stand
+        assert replica.put(copy, 0) == copy.info
+        clear_suspect(replica, copy.info.tag)
+        assert found(replica) == copy.info
 
 
 def test_a_slot_that_the_pool_itself_finds_damaged_counts_for_nothing(tmp_path, trust, author):
     """Here a file pool, whose checksum fails: the other names are as before."""
     with FilesystemPool(tmp_path / "pool") as pool:
         with contextlib.closing(PoolReplica(pool, trust, where="pool:files")) as replica:
-            replica.mark(STAMP)
-            stands = {name: put(replica, author.version(name, 1)) for name in ("a", "doc", "z")}
+            replica.set_identity(IDENTITY)
+            infos = {name: put(replica, author.version(name, 1)) for name in ("a", "doc", "z")}
             path = pool._file(b"replica/store/head/doc")
             data = bytearray(path.read_bytes())
             data[-3] ^= 1
             path.write_bytes(data)
             looked = replica.stat(["a", "doc", "z"], 0)
-            assert [looked[0], looked[2]] == [stands["a"], stands["z"]]
+            assert [looked[0], looked[2]] == [infos["a"], infos["z"]]
             assert isinstance(looked[1], Suspect)
             with author.version("doc", 1) as copy:
-                assert replica.put(copy, 0) == copy.stand
-                clear_suspect(replica, copy.stand.tag)
-                assert replica.stat(list(stands), 0) == list((stands | {"doc": copy.stand}).values())
+                assert replica.put(copy, 0) == copy.info
+                clear_suspect(replica, copy.info.tag)
+                assert replica.stat(list(infos), 0) == list((infos | {"doc": copy.info}).values())
             path = pool._file(b"replica/store/stamp")
             path.write_bytes(path.read_bytes()[:-1])
             with pytest.raises(StorageError, match="damaged"):
@@ -293,7 +293,7 @@ def test_bytes_that_nobody_names_are_swept_when_they_are_old(pool, replica, auth
     replica.mark_suspect("bad", "somebody said so")
     kept = bodies(pool)
     with author.version("doc", 2) as copy:
-        on_its_way = replica._shelf.store(copy)
+        on_its_way = replica._layout.store(copy)
     assert len(bodies(pool)) == 3
     list(replica.scrub())
     list(replica.scrub())
@@ -301,14 +301,14 @@ def test_bytes_that_nobody_names_are_swept_when_they_are_old(pool, replica, auth
     monkeypatch.setattr(pool_module, "STRAY", -1.0)
     list(replica.scrub())
     assert bodies(pool) == kept
-    assert not replica._shelf.whole(on_its_way)
+    assert not replica._layout.whole(on_its_way)
     assert replica.quarantined() == ["bad"]
 
 
 def test_a_slow_put_writes_bytes_again_that_were_swept_meanwhile(pool, replica, author, monkeypatch):
     """Its first bytes are old when the last ones come."""
     put(replica, author.version("doc", 1))
-    clock, store, stored = time.time, replica._shelf.store, []
+    clock, store, stored = time.time, replica._layout.store, []
 
     def slowly(copy):
         slot = store(copy)
@@ -318,12 +318,12 @@ def test_a_slow_put_writes_bytes_again_that_were_swept_meanwhile(pool, replica, 
         stored.append(slot)
         return slot
 
-    monkeypatch.setattr(replica._shelf, "store", slowly)
-    stand = put(replica, author.version("doc", 2))
+    monkeypatch.setattr(replica._layout, "store", slowly)
+    info = put(replica, author.version("doc", 2))
     assert len(stored) == 2
     assert replica.check("doc", 0).valid is False  # marked: a repair compares it with the others
-    clear_suspect(replica, stand.tag)
-    assert replica.check("doc", 0) == Health(stand, True)
+    clear_suspect(replica, info.tag)
+    assert replica.check("doc", 0) == Health(info, True)
 
 
 def test_what_is_in_quarantine_can_be_read_by_people(pool, replica, author):
@@ -338,20 +338,20 @@ def test_what_is_in_quarantine_can_be_read_by_people(pool, replica, author):
 def test_a_full_pool_is_enospc_and_the_old_version_stays(trust, author):
     with MemoryPool(max_bytes=20_000) as pool:
         with contextlib.closing(PoolReplica(pool, trust, where="pool:small")) as replica:
-            replica.mark(STAMP)
-            stand = put(replica, author.version("doc", 1))
+            replica.set_identity(IDENTITY)
+            info = put(replica, author.version("doc", 1))
             with author.version("doc", 2, "x" * 30_000) as copy, pytest.raises(StorageError) as caught:
                 replica.put(copy, 0)
             assert caught.value.reason == "ENOSPC"
-            assert replica.check("doc", 0) == Health(stand, True)
+            assert replica.check("doc", 0) == Health(info, True)
             assert len(bodies(pool)) == 1
 
 
 def test_stores_in_one_pool_do_not_see_each_other(pool, replica, trust, author):
     with contextlib.closing(PoolReplica(pool, trust, where="pool:memory", store="other")) as other:
         put(replica, author.version("doc", 1))
-        assert other.stamp().replica == ""
-        other.mark(replace(STAMP, store="another-store"))
+        assert other.identity().replica == ""
+        other.set_identity(replace(IDENTITY, store="another-store"))
         assert found(other) is None
         assert other.names(0).live == []
 
@@ -374,16 +374,16 @@ def test_a_server_that_comes_back_empty_counts_for_nothing(trust, author):
     """And while it is away every call is a StorageError."""
     with contextlib.closing(started(RedisServer)) as own, RedisPool(own.url) as pool:
         with contextlib.closing(PoolReplica(pool, trust, where="pool:redis")) as replica:
-            replica.mark(STAMP)
+            replica.set_identity(IDENTITY)
             put(replica, author.version("doc", 1))
             own.stop()
             with author.version("doc", 2) as copy:
-                for call in (lambda: found(replica), lambda: replica.put(copy, 0), replica.stamp, replica.ballot,
+                for call in (lambda: found(replica), lambda: replica.put(copy, 0), replica.identity, replica.ballot,
                              lambda: list(replica.scrub()), lambda: replica.fetch("doc", 0)):  # fmt: skip
                     with pytest.raises(StorageError):
                         call()
             own.start()
-            assert replica.stamp() == ReplicaIdentity()
+            assert replica.identity() == ReplicaIdentity()
             assert isinstance(found(replica), Suspect)
             with pytest.raises(ArtifactError):
                 replica.fetch("doc", 0)
@@ -393,7 +393,7 @@ def test_what_was_acknowledged_survives_kill_9(tmp_path, trust, author):
     """At random instants: the version is the acknowledged one or the next, whole, and nothing is suspected."""
     place, acknowledged = str(tmp_path / "pool"), 0
     with contextlib.closing(in_sqlite(place, trust)) as replica:
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         for seed in range(6):
             with subprocess.Popen(
                 [sys.executable, "-m", "tests.stores.replicated.test_pool_replica", place, str(acknowledged + 1)],
@@ -449,7 +449,7 @@ def lossy(trust):
         contextlib.closing(Lossy()) as pool,
         contextlib.closing(PoolReplica(pool, trust, where="p")) as replica,
     ):
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         yield pool, replica
 
 
@@ -459,19 +459,19 @@ def test_a_put_whose_answer_was_lost_keeps_its_bytes(lossy, author):
     put(replica, author.version("doc", 1))
     pool.lose = "/head/"
     with author.version("doc", 2) as copy:
-        assert replica.put(copy, 0) == copy.stand
-        assert replica.stat(["doc"], 0) == [copy.stand]
+        assert replica.put(copy, 0) == copy.info
+        assert replica.stat(["doc"], 0) == [copy.info]
         assert replica.check("doc", 0).valid
     assert len([key for key in pool.keys() if "/body/" in key]) == 1  # noqa: SIM118  # a pool
 
 
 def test_a_put_that_may_come_yet_keeps_its_bytes(lossy, author):
     pool, replica = lossy
-    stand = put(replica, author.version("doc", 1))
+    info = put(replica, author.version("doc", 1))
     pool.lose, pool.done = "/head/", False
     with author.version("doc", 2) as copy, pytest.raises(StorageError, match="the link broke"):
         replica.put(copy, 0)
-    assert replica.stat(["doc"], 0) == [stand]
+    assert replica.stat(["doc"], 0) == [info]
     assert replica.check("doc", 0).valid
     assert len([key for key in pool.keys() if "/body/" in key]) == 2  # noqa: SIM118  # a pool
 
@@ -499,21 +499,21 @@ def test_what_is_set_aside_without_an_answer_is_in_quarantine(lossy, author):
     assert any("/body/" in key for key in pool.keys())  # noqa: SIM118  # a pool
 
 
-def test_a_look_at_a_slot_that_cannot_be_read_changes_nothing(tmp_path, trust, author):
+def test_a_stat_of_an_unreadable_slot_changes_nothing(tmp_path, trust, author):
     """It may be whole again in the next instant; to replace it is for a put, or a scrub."""
     with (
         FilesystemPool(tmp_path / "pool") as pool,
         contextlib.closing(PoolReplica(pool, trust, where="p")) as replica,
     ):
-        replica.mark(STAMP)
-        stand = put(replica, author.version("doc", 1))
+        replica.set_identity(IDENTITY)
+        info = put(replica, author.version("doc", 1))
         path = pool._file(b"replica/store/head/doc")
         data = path.read_bytes()
         path.write_bytes(data[:-3] + bytes([data[-3] ^ 1]) + data[-2:])
         assert isinstance(replica.stat(["doc"], 0)[0], Suspect)
-        assert replica.names(0).unsure == ["doc"]
+        assert replica.names(0).suspect == ["doc"]
         path.write_bytes(data)
-        assert replica.stat(["doc"], 0) == [stand]
+        assert replica.stat(["doc"], 0) == [info]
         path.write_bytes(data[:-3] + bytes([data[-3] ^ 1]) + data[-2:])
         assert not dict(replica.scrub())["doc"].valid
         assert path.read_bytes() != data, "now it has a mark"

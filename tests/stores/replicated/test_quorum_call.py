@@ -10,8 +10,8 @@ import pytest
 from laila.errors import Busy, PeerLost, StorageError, Unreachable
 from laila.futures import Future
 from laila.stores.replicated.model import quorum_call
-from laila.stores.replicated.model.quorum_call import ReplicaGroup, surely_not
-from laila.stores.replicated.model.replica import PARALLEL, Begun
+from laila.stores.replicated.model.quorum_call import ReplicaGroup, not_executed
+from laila.stores.replicated.model.replica import PARALLEL, PendingCall
 from tests.stores.replicated.memory_replica import MemoryReplica
 
 
@@ -19,14 +19,14 @@ def test_a_replica_answers_again_when_threads_can_be_started_again(monkeypatch: 
     def refuse(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    crowd = ReplicaGroup({"a": MemoryReplica("a")})
+    group = ReplicaGroup({"a": MemoryReplica("a")})
     with monkeypatch.context() as patched:
         patched.setattr(threading.Thread, "start", refuse)
         for _ in range(PARALLEL):
-            answers = crowd.ask("a", lambda id, _: id, 60)
+            answers = group.ask("a", lambda id, _: id, 60)
             assert isinstance(answers.failed["a"], Busy)
-    assert crowd.ask("a", lambda id, _: id, 60).got == {"a": "a"}
-    crowd.close()
+    assert group.ask("a", lambda id, _: id, 60).got == {"a": "a"}
+    group.close()
 
 
 def test_an_error_that_is_the_cause_of_its_context_ends_the_call() -> None:
@@ -39,20 +39,20 @@ def test_an_error_that_is_the_cause_of_its_context_ends_the_call() -> None:
         except RuntimeError:
             raise cause from None
 
-    crowd = ReplicaGroup({"a": MemoryReplica("a")})
+    group = ReplicaGroup({"a": MemoryReplica("a")})
     ended = threading.Event()
 
     def ask() -> None:
-        assert isinstance(crowd.ask("a", fail, 60).failed["a"], ValueError)
+        assert isinstance(group.ask("a", fail, 60).failed["a"], ValueError)
         ended.set()
 
     threading.Thread(target=ask, daemon=True).start()
     assert ended.wait(60)
-    crowd.close()
+    group.close()
 
 
-def begun(future: Future) -> Begun[str]:
-    return Begun(future, future.wait)
+def pending(future: Future) -> PendingCall[str]:
+    return PendingCall(future, future.wait)
 
 
 def test_a_begun_call_needs_no_thread_and_one_that_fails_is_repeated_in_one() -> None:
@@ -60,12 +60,12 @@ def test_a_begun_call_needs_no_thread_and_one_that_fails_is_repeated_in_one() ->
     good.resolve("begun")
     bad.reject(Busy("ask again"))
     futures = {"a": good, "b": bad}
-    with ReplicaGroup({id: MemoryReplica(id) for id in "abc"}) as crowd:
-        answers = crowd.ask(
+    with ReplicaGroup({id: MemoryReplica(id) for id in "abc"}) as group:
+        answers = group.ask(
             "abc",
             lambda id, _: "called",
             60,
-            begin=lambda id, _: begun(futures[id]) if id in futures else None,
+            begin=lambda id, _: pending(futures[id]) if id in futures else None,
         )
     assert answers.got == {"a": "begun", "b": "called", "c": "called"}
 
@@ -86,22 +86,22 @@ def test_a_call_that_may_have_run_is_not_reported_as_one_that_has_not(
     def call(id: str, replica: object) -> str:
         raise second
 
-    with ReplicaGroup({"a": MemoryReplica("a")}) as crowd:
-        assert not surely_not(crowd.ask("a", call, 60, begin=lambda *_: begun(lost)).failed["a"])
+    with ReplicaGroup({"a": MemoryReplica("a")}) as group:
+        assert not not_executed(group.ask("a", call, 60, begin=lambda *_: pending(lost)).failed["a"])
 
 
 def test_a_call_is_repeated_after_an_interrupt_but_not_in_a_forked_child(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     called, future = threading.Event(), Future()
-    with ReplicaGroup({"a": MemoryReplica("a")}) as crowd:
-        crowd.ask("a", lambda *_: called.set(), 0, begin=lambda *_: begun(future))
+    with ReplicaGroup({"a": MemoryReplica("a")}) as group:
+        group.ask("a", lambda *_: called.set(), 0, begin=lambda *_: pending(future))
         with monkeypatch.context() as child:
-            child.setattr(crowd._queues["a"], "_pid", 0)
+            child.setattr(group._queues["a"], "_pid", 0)
             future.reject(MAYBE)
-        assert not crowd._queues["a"]._threads
+        assert not group._queues["a"]._threads
         future = Future()
-        crowd.ask("a", lambda *_: called.set(), 0, begin=lambda *_: begun(future))
+        group.ask("a", lambda *_: called.set(), 0, begin=lambda *_: pending(future))
         with pytest.raises(KeyboardInterrupt):
             future.reject(KeyboardInterrupt())
         assert called.wait(60)
@@ -109,29 +109,29 @@ def test_a_call_is_repeated_after_an_interrupt_but_not_in_a_forked_child(
 
 def test_a_forked_child_does_not_wait_for_the_calls_of_its_parent(monkeypatch: pytest.MonkeyPatch) -> None:
     future = Future()
-    with ReplicaGroup({"a": MemoryReplica("a")}) as crowd:
-        crowd.ask("a", lambda *_: None, 0, begin=lambda *_: begun(future))
+    with ReplicaGroup({"a": MemoryReplica("a")}) as group:
+        group.ask("a", lambda *_: None, 0, begin=lambda *_: pending(future))
         with monkeypatch.context() as child:
-            child.setattr(crowd._queues["a"], "_pid", 0)
+            child.setattr(group._queues["a"], "_pid", 0)
             child.setattr(quorum_call, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=None))
-            crowd._queues["a"].settle(60.0)
+            group._queues["a"].settle(60.0)
         future.resolve("late")
 
 
 def test_few_calls_are_begun_for_a_replica_that_hangs_and_closing_waits_for_them() -> None:
     futures: list[Future] = []
 
-    def begin(id: str, replica: object) -> Begun[str]:
+    def begin(id: str, replica: object) -> PendingCall[str]:
         futures.append(Future())
-        return begun(futures[-1])
+        return pending(futures[-1])
 
-    crowd = ReplicaGroup({"a": MemoryReplica("a")})
+    group = ReplicaGroup({"a": MemoryReplica("a")})
     for _ in range(3 * PARALLEL):
-        crowd.ask("a", lambda id, _: id, 0, begin=begin)
+        group.ask("a", lambda id, _: id, 0, begin=begin)
     assert len(futures) == PARALLEL
     answering = threading.Timer(0.05, lambda: [future.resolve("late") for future in futures])
     answering.start()
-    crowd.close(grace=60)
+    group.close(grace=60)
     assert all(future.done for future in futures)
     answering.join()
 
@@ -141,7 +141,7 @@ def test_an_interrupt_while_a_call_is_begun_leaves_nothing_for_closing_to_wait_f
         def add_done_callback(self, callback: object) -> None:
             raise KeyboardInterrupt
 
-    with ReplicaGroup({"a": MemoryReplica("a")}) as crowd:
+    with ReplicaGroup({"a": MemoryReplica("a")}) as group:
         with pytest.raises(KeyboardInterrupt):
-            crowd.ask("a", lambda id, _: id, 0, begin=lambda *_: begun(Interrupted()))
-        assert not crowd._queues["a"]._begun
+            group.ask("a", lambda id, _: id, 0, begin=lambda *_: pending(Interrupted()))
+        assert not group._queues["a"]._pending

@@ -33,7 +33,7 @@ from laila.errors import (
 from laila.peering.transport.identity import Identity
 from laila.stores.replicated.model import quorum_call
 from laila.stores.replicated.model.configuration import Quorums
-from laila.stores.replicated.model.quorum_call import HEAVIEST
+from laila.stores.replicated.model.quorum_call import MAX_QUEUED_BYTES
 from laila.stores.replicated.model.replica import Listing
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo
@@ -68,7 +68,7 @@ def test_what_was_saved_is_loaded_and_all_replicas_have_the_same_bytes(three: Cl
     client.save("plan", "one")
     client.save("plan", "two")
     assert client.text("plan") == "two"
-    three.settle_down()
+    three.close_clients()
     assert len({three.file(id, "plan").read_bytes() for id in (A, B, C)}) == 1
 
 
@@ -170,7 +170,7 @@ def test_a_read_writes_back_so_that_no_later_read_is_older(three: Cluster) -> No
     """The version is on one replica only: who reads it puts it on a majority before it returns it."""
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     writer = three.client()
     for id in (B, C):
         three.replicas[id].faults = {"put": StorageError("no space", reason="ENOSPC")}
@@ -189,7 +189,7 @@ def test_a_version_that_too_few_have_is_not_shown(three: Cluster) -> None:
     """A load says why, and what to do; that no save works is another error."""
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     for id in (B, C):
         three.replicas[id].faults = {"put": StorageError("it is read-only", reason="EROFS")}
     with pytest.raises(QuorumLost):
@@ -202,7 +202,7 @@ def test_a_version_that_too_few_have_is_not_shown(three: Cluster) -> None:
 def test_a_read_does_not_wait_for_a_replica_that_hangs(three: Cluster) -> None:
     client = three.client(timeout=300)
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     for hanging in (A, B, C):
         client = three.client(timeout=300)
         three.replicas[hanging].hold()
@@ -224,7 +224,7 @@ def test_who_hangs_for_ever_is_reported_at_the_deadline(three: Cluster) -> None:
 def test_a_damaged_replica_is_read_around_and_healed(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one " * 500)
-    three.settle_down()
+    three.close_clients()
     for damaged in (A, B, C):
         path = three.file(damaged, "plan")
         data = bytearray(path.read_bytes())
@@ -244,23 +244,23 @@ def test_a_damaged_replica_is_read_around_and_healed(three: Cluster) -> None:
             ),
             "the damaged file is good again",
         )
-        three.settle_down()
+        three.close_clients()
 
 
 def test_a_forger_is_not_believed(three: Cluster, tmp_path: Path) -> None:
     """A replica that shows what a stranger signed, or says that it has what it cannot show, does not count."""
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     stranger = Signer(Identity.ephemeral())
     made = create_maif("x")
     made.add_text("forged")
     made.name_as("plan", sequence=9)
     forged = VersionFile.encode("plan", made, stranger, TrustSet([stranger]))
-    liar = VersionInfo(Tag(2**40, "f" * 64, "f" * 64), "f" * 64, False, 100, 0.0)
+    invalid_peer = VersionInfo(Tag(2**40, "f" * 64, "f" * 64), "f" * 64, False, 100, 0.0)
     for id in (A, B, C):
         three.replicas[id].faults = {
-            "stat": lambda method, *arguments: [liar],
+            "stat": lambda method, *arguments: [invalid_peer],
             "fetch": lambda method, *arguments: forged,
         }
         reader = three.client()
@@ -274,13 +274,13 @@ def test_a_replica_that_went_back_is_told_so(three: Cluster) -> None:
     """It acknowledged version 2 and has version 1 again: it does not count, until it was healed."""
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     old = three.file(A, "plan").read_bytes()
     client = three.client()
     client.save("plan", "two")
     three.replicas[A].calls.clear()
     wait_until(lambda: three.file(A, "plan").read_bytes() != old, "the second version is there")
-    three.replicas[A].faults = {"stat": lambda method, names, number: [_stand_of(old, three.trust)]}
+    three.replicas[A].faults = {"stat": lambda method, names, number: [_info_of(old, three.trust)]}
     three.replicas[A].faults["fetch"] = lambda method, name, number: VersionFile.of_bytes(
         "plan", old, three.trust
     )
@@ -292,25 +292,25 @@ def test_a_replica_that_went_back_is_told_so(three: Cluster) -> None:
         client.text("plan")
 
 
-def _stand_of(data: bytes, trust: TrustSet) -> VersionInfo:
+def _info_of(data: bytes, trust: TrustSet) -> VersionInfo:
     with VersionFile.of_bytes("plan", data, trust) as copy:
-        return copy.stand
+        return copy.info
 
 
 @pytest.mark.parametrize("names", [("plan",), ()], ids=["one name", "all names"])
 def test_a_quorum_that_went_back_is_noticed_by_who_saw_more(three: Cluster, names: tuple[str, ...]) -> None:
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     old = three.file(A, "plan").read_bytes()
     client = three.client()
     client.save("plan", "two")
-    three.settle_down()  # else the reader writes back, and then refuses those replicas by their acknowledgements
+    three.close_clients()  # else the reader writes back, and then refuses those replicas by their acknowledgements
     reader = three.client()
     assert reader.text("plan") == "two"
     for id in (A, B, C):
         three.replicas[id].faults = {
-            "stat": lambda method, names, number: [_stand_of(old, three.trust)],
+            "stat": lambda method, names, number: [_info_of(old, three.trust)],
             "fetch": lambda method, name, number: VersionFile.of_bytes("plan", old, three.trust),
         }
     with pytest.raises(RolledBack, match="has version 1.*saw version 2"):
@@ -322,7 +322,7 @@ def test_a_quorum_that_went_back_is_noticed_by_who_saw_more(three: Cluster, name
 def test_forgotten_stays_forgotten(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     client = three.client()
     three.replicas[C].down(Unavailable("away"))
     client.forget("plan")
@@ -340,11 +340,11 @@ def test_forgotten_stays_forgotten(three: Cluster) -> None:
 def test_a_replica_that_missed_a_forget_is_owed_it_and_healed(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     client = three.client()
     three.replicas[C].down(Unavailable("away"))
     client.forget("plan")
-    three.settle_down()
+    three.close_clients()
     assert client.owed == {(C, "plan")}
     three.replicas[C].up()
 
@@ -363,12 +363,12 @@ def test_while_the_members_change_a_save_needs_both_groups(
 ) -> None:
     """Else a cancelled change loses what only the next members have, and a finished one what only the old ones have."""
     with cluster(tmp_path, signer, trust, 5) as five:
-        everybody = five.view.members
-        five.view = replace(five.view, members=everybody[:3], next=(everybody[0], *everybody[3:]))
+        all_members = five.view.members
+        five.view = replace(five.view, members=all_members[:3], next=(all_members[0], *all_members[3:]))
         client = five.client(timeout=5.0)
         client.save("plan", "one")
         for number in full:
-            five.replicas[everybody[number].id].faults = {"put": StorageError("no space", reason="ENOSPC")}
+            five.replicas[all_members[number].id].faults = {"put": StorageError("no space", reason="ENOSPC")}
         with pytest.raises(QuorumLost):
             client.save("plan", "two")
 
@@ -389,7 +389,7 @@ def test_the_bytes_come_from_this_machine_when_it_has_them(
 ) -> None:
     monkeypatch.setattr(quorum_register, "HEDGE", 60.0)  # on a slow machine, another one would be asked too
     three.client().save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     for id, replica in three.replicas.items():
         replica.remote = id != near  # type: ignore[misc]
         replica.calls.clear()
@@ -492,19 +492,19 @@ def test_concurrent_writers_and_readers_see_one_register(three: Cluster) -> None
                 found = Tag(0, "", "")
             else:
                 with copy:
-                    found = copy.stand.tag
+                    found = copy.info.tag
             if found.sequence < floor or (last is not None and found < last):
                 errors.append(f"read {found} after {last}, acknowledged was {floor}")
             last = found
 
     def break_things() -> None:
-        chance = random.Random(7)  # noqa: S311  repeatable on purpose
+        rng = random.Random(7)  # noqa: S311  repeatable on purpose
         while not stop.is_set():
-            victim = three.replicas[chance.choice((A, B, C))]
+            victim = three.replicas[rng.choice((A, B, C))]
             victim.down(Unreachable("a while"))
-            time.sleep(chance.uniform(0, 0.02))
+            time.sleep(rng.uniform(0, 0.02))
             victim.up()
-            time.sleep(chance.uniform(0, 0.02))
+            time.sleep(rng.uniform(0, 0.02))
 
     writers = [threading.Thread(target=write, args=(client,)) for client in clients[:2]]
     others = [threading.Thread(target=read, args=(client,)) for client in clients[2:]]
@@ -523,7 +523,7 @@ def test_concurrent_writers_and_readers_see_one_register(three: Cluster) -> None
 def test_an_unsure_replica_counts_again_after_it_was_given_the_newest(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     three.replicas[A].replica.mark_suspect("plan", "a test says so")
     [found] = three.replicas[A].replica.stat(["plan"], 1)
     assert isinstance(found, Suspect)
@@ -539,10 +539,10 @@ def test_an_unsure_replica_counts_again_after_it_was_given_the_newest(three: Clu
 def test_a_replica_that_acknowledges_a_save_with_an_older_version_does_not_count(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     old = three.file(A, "plan").read_bytes()
     for id in (B, C):
-        three.replicas[id].faults = {"put": lambda method, copy, number: _stand_of(old, three.trust)}
+        three.replicas[id].faults = {"put": lambda method, copy, number: _info_of(old, three.trust)}
     client = three.client(timeout=5.0)
     with pytest.raises(QuorumLost):
         client.save("plan", "two")
@@ -553,11 +553,11 @@ def test_a_replica_that_cannot_show_what_it_reports_does_not_count(three: Cluste
     """A and B acknowledged version 2. B went back and is damaged, C missed it, and A answers late: it is waited for."""
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     old = three.file(C, "plan").read_bytes()
     three.replicas[C].down(Unavailable("away"))
     three.client().save("plan", "two")
-    three.settle_down()
+    three.close_clients()
     three.replicas[C].up()
     three.replicas[C].remote = True  # type: ignore[misc]  # so B is asked for the bytes first
 
@@ -566,7 +566,7 @@ def test_a_replica_that_cannot_show_what_it_reports_does_not_count(three: Cluste
         raise ArtifactCorrupt("it is damaged")
 
     three.replicas[B].faults = {
-        "stat": lambda method, names, number: [_stand_of(old, three.trust)],
+        "stat": lambda method, names, number: [_info_of(old, three.trust)],
         "fetch": damaged,
     }
     three.replicas[A].hold()
@@ -576,7 +576,7 @@ def test_a_replica_that_cannot_show_what_it_reports_does_not_count(three: Cluste
 def test_a_lost_directory_is_no_empty_one(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     shutil.rmtree(three.replicas[A].where)
     client = three.client()
     assert client.text("plan") == "one"
@@ -589,7 +589,7 @@ def test_what_is_said_of_a_name_is_put_back_first(three: Cluster) -> None:
     """A tombstone that only one replica has: who is told that the name is gone may rely on it."""
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     client = three.client()
     for id in (B, C):
         three.replicas[id].faults = {"put": StorageError("no space", reason="ENOSPC")}
@@ -609,7 +609,7 @@ def test_what_is_said_of_a_name_is_put_back_first(three: Cluster) -> None:
 def test_a_lone_claim_is_no_fact(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     tombstone = VersionInfo(Tag(2, "f" * 64, "f" * 64), "f" * 64, True, 100, 0.0)
     three.replicas[A].faults = {
         "stat": lambda method, names, number: [tombstone for _ in names],
@@ -627,7 +627,7 @@ def test_a_replica_is_told_once_that_it_went_back(three: Cluster) -> None:
     """Its mark stands for it from then on: what it is given again is good."""
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     old = three.file(A, "plan").read_bytes()
     client = three.client()
     client.save("plan", "two")
@@ -642,7 +642,7 @@ def test_a_replica_is_told_once_that_it_went_back(three: Cluster) -> None:
             return method(*arguments)
         if arguments[0] == "plan":
             return VersionFile.of_bytes("plan", old, three.trust)
-        return [_stand_of(old, three.trust)]
+        return [_info_of(old, three.trust)]
 
     three.replicas[A].faults = {"stat": went_back, "fetch": went_back}
     wait_until(lambda: client.text("plan") == "two" and told.get("mark_suspect"), "it was told")
@@ -661,7 +661,7 @@ def test_a_replica_is_told_once_that_it_went_back(three: Cluster) -> None:
 def test_a_load_does_not_return_before_a_majority_has_what_it_returns(three: Cluster) -> None:
     client = three.client()
     client.save("plan", "one")
-    three.settle_down()
+    three.close_clients()
     writer = three.client()
     for id in (B, C):
         three.replicas[id].faults = {"put": StorageError("no space", reason="ENOSPC")}
@@ -779,15 +779,13 @@ def test_a_name_that_cannot_be_stored_fails_no_other_name_of_its_round(three: Cl
     for replica in three.replicas.values():
         replica.faults = {"put": put}
     client = three.client(timeout=600)
-    monkeypatch.setattr(
-        client.register, "under_the_view", lambda work, *_, **__: work(three.view)
-    )  # no retry
+    monkeypatch.setattr(client.register, "with_retries", lambda work, *_, **__: work(three.view))  # no retry
     puts = client.register.rounds._puts
     with ThreadPoolExecutor(4) as pool:
         pool.submit(client.save, "first", "text")
         wait_until(lambda: calls(three, "put") == 3, "the first round runs")
         saves = {name: pool.submit(client.save, name, name) for name in ("a", "bad", "z")}
-        wait_until(lambda: puts._next is not None and len(puts._next.questions) == 3, "the others wait")
+        wait_until(lambda: puts._next is not None and len(puts._next.requests) == 3, "the others wait")
         go.set()
     assert isinstance(saves["bad"].exception(), QuorumLost)
     assert [saves[name].exception() or three.client().text(name) for name in "az"] == ["a", "z"]
@@ -797,14 +795,14 @@ def test_a_replica_that_hangs_holds_few_bytes(three: Cluster) -> None:
     """Its queue is bounded; further calls are refused, and become hints."""
     client = three.client()
     client.save("plan-0", "first")
-    three.settle_down()
+    three.close_clients()
     client = three.client()
     three.replicas[C].hold()
     text = "x" * (3 << 20)
     for number in range(40):
         client.save(f"plan-{number % 4}", text + str(number))
-    queue = client.register.crowd._queues[C]
-    assert sum(round.weight for round, _ in list(queue._work)) <= HEAVIEST
+    queue = client.register.replicas._queues[C]
+    assert sum(round.weight for round, _ in list(queue._work)) <= MAX_QUEUED_BYTES
     assert any(id == C for id, _ in client.owed)
     three.replicas[C].release()
 
@@ -814,8 +812,8 @@ def test_more_saves_at_once_than_may_wait_for_a_dead_replica(
     three: Cluster, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The replicas are sound and only busy: nothing is refused."""
-    monkeypatch.setattr(quorum_call, "MOST", 4)
-    monkeypatch.setattr(quorum_call, "HEAVIEST", 4 << 20)
+    monkeypatch.setattr(quorum_call, "MAX_QUEUED_CALLS", 4)
+    monkeypatch.setattr(quorum_call, "MAX_QUEUED_BYTES", 4 << 20)
 
     def slow(method: Any, *arguments: Any) -> Any:
         time.sleep(0.1)

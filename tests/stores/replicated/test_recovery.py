@@ -85,14 +85,14 @@ def test_it_waits_for_a_member_that_is_not_reachable_yet(
 ) -> None:
     lose_disks(*places[1:])
     store, errors = open_store(), [Unreachable("the name does not resolve") for _ in range(2)]
-    stamp = LoggedReplica.stamp
+    identity = LoggedReplica.identity
 
-    def late_stamp(replica: LoggedReplica) -> Any:
+    def late_identity(replica: LoggedReplica) -> Any:
         if replica.where == str(places[2]) and errors:
             raise errors.pop()
-        return stamp(replica)
+        return identity(replica)
 
-    monkeypatch.setattr(LoggedReplica, "stamp", late_stamp)
+    monkeypatch.setattr(LoggedReplica, "identity", late_identity)
     assert store.recover() == [str(place) for place in places[1:]]
     assert load(store, "kept") == "first"
 

@@ -61,10 +61,10 @@ def version(name: str, signer: Signer, sequence: int = 1, *, gone: bool = False)
     return VersionFile.encode(name, artifact, signer, TrustSet([signer]))
 
 
-def test_whoever_signed_what_is_here_is_vouched_for_under_every_secret(open_replica: Opener) -> None:
+def test_every_signer_is_certified_under_every_secret(open_replica: Opener) -> None:
     writers = [Signer.of(Identity.ephemeral(), OLD) for _ in range(3)]
     old = open_replica(TrustSet(secret=OLD))
-    old.mark(ReplicaIdentity("5" * 32, "1" * 32))
+    old.set_identity(ReplicaIdentity("5" * 32, "1" * 32))
     for number in range(120):  # more than one leaf of the digest tree
         with version(f"name{number}", writers[number % 2], gone=number % 7 == 0) as copy:
             old.put(copy, 0)
@@ -77,25 +77,25 @@ def test_whoever_signed_what_is_here_is_vouched_for_under_every_secret(open_repl
     assert renew(changing, both, (NEW, OLD), 0) == 0, "they are vouched for already"
 
     after = open_replica(TrustSet(secret=NEW))
-    after.stamp()
-    after.vouchers()
+    after.identity()
+    after.certificates()
     for name in ("name1", "name2", "last"):
         copy = after.fetch(name, 0) or pytest.fail("nothing came")
         with copy:
             assert copy.artifact().get_content_list()[0]["text"].endswith(name)
 
 
-def test_a_signer_who_is_not_believed_is_not_vouched_for(open_replica: Opener) -> None:
+def test_an_untrusted_signer_is_not_certified(open_replica: Opener) -> None:
     """Also when what lies there says so: whoever reaches a disk or a pool knows no secret by that."""
     stranger = Signer.of(Identity.ephemeral(), new_secret())
     theirs = open_replica(TrustSet([stranger]))
-    theirs.mark(ReplicaIdentity("5" * 32, "1" * 32))
+    theirs.set_identity(ReplicaIdentity("5" * 32, "1" * 32))
     with version("report", stranger) as copy:
         theirs.put(copy, 0)
     both = TrustSet(secret=NEW, also_accept=[OLD])
     changing = open_replica(both)
     assert renew(changing, both, (NEW, OLD), 0) == 0
-    assert changing.vouchers() == []
+    assert changing.certificates() == []
 
 
 def test_a_store_is_read_and_written_under_the_new_secret_by_who_knows_only_that(tmp_path: Path) -> None:
@@ -132,7 +132,7 @@ def test_a_store_is_read_and_written_under_the_new_secret_by_who_knows_only_that
         store.load("a")
 
 
-def test_without_it_nothing_is_believed_under_another_secret(tmp_path: Path) -> None:
+def test_without_renewal_nothing_is_trusted_under_another_secret(tmp_path: Path) -> None:
     places = [tmp_path / place for place in ("one", "two", "three")]
     with ReplicatedStore(places, identity=Identity.ephemeral(), secret=OLD, background=False) as store:
         store.save("a", _text("first"))
@@ -149,10 +149,10 @@ def test_a_book_is_bounded_and_reads_back_what_is_whole() -> None:
     assert (
         digest_certificates(pairs) == digest_certificates(reversed(pairs)) != digest_certificates(pairs[:2])
     )
-    book = KeyCertificates()
-    book.add((number.to_bytes(32, "big"), b"v" * 64) for number in range(MAX_CERTIFICATES + 5))
-    assert len(book) == len(book.pairs()) == MAX_CERTIFICATES
-    assert book.pairs()[3] in book
+    certificate_file = KeyCertificates()
+    certificate_file.add((number.to_bytes(32, "big"), b"v" * 64) for number in range(MAX_CERTIFICATES + 5))
+    assert len(certificate_file) == len(certificate_file.pairs()) == MAX_CERTIFICATES
+    assert certificate_file.pairs()[3] in certificate_file
 
 
 def _text(text: str) -> Artifact:

@@ -36,7 +36,7 @@ class Bench:
     """A cluster, and the means to put into its replicas what a history of accidents would have left there."""
 
     cluster: Cluster
-    crowd: ReplicaGroup
+    group: ReplicaGroup
     repair: Repair
     rebuilt: list[int]
 
@@ -73,10 +73,10 @@ class Bench:
             else:
                 file.unlink()
         fresh = Faulty(DirectoryReplica(where, self.cluster.trust))
-        fresh.mark(ReplicaIdentity(STORE, id, rebuilding=True))
+        fresh.set_identity(ReplicaIdentity(STORE, id, rebuilding=True))
         self.cluster.replicas[id] = fresh
-        self.crowd.dismiss(id)
-        self.crowd.admit(id, fresh)
+        self.group.dismiss(id)
+        self.group.admit(id, fresh)
         self.cluster.rebuilding.add(id)
 
 
@@ -91,15 +91,15 @@ def bench_of(folder: Path, count: int = 3, **quorums: int) -> Iterator[Bench]:
     signer = Signer(Identity.ephemeral())
     trust = TrustSet([signer])
     with cluster(folder, signer, trust, count, **quorums) as made:
-        crowd = ReplicaGroup(made.replicas)
+        group = ReplicaGroup(made.replicas)
         rebuilt: list[int] = []
-        repair = Repair(QuorumRegister(made.members(crowd)), rebuilt=lambda: rebuilt.append(1))
+        repair = Repair(QuorumRegister(made.members(group)), rebuilt=lambda: rebuilt.append(1))
         try:
-            yield Bench(made, crowd, repair, rebuilt)
+            yield Bench(made, group, repair, rebuilt)
         finally:
             for replica in made.replicas.values():
                 replica.release()
-            crowd.close()
+            group.close()
 
 
 def where(bench: Bench, *ids: str) -> set[str]:
@@ -115,7 +115,7 @@ def test_replicas_that_agree_are_only_compared(bench: Bench) -> None:
         bench.plant(f"name-{number}", 1, A, B, C)
     report = bench.repair.run()
     assert report.ok
-    assert (report.looked, report.transferred, report.repairs) == (40, 0, 0)
+    assert (report.checked, report.transferred, report.repairs) == (40, 0, 0)
     assert [calls(bench, what) for what in ("branches", "stat", "fetch", "put")] == [3, 0, 0, 0]
 
 
@@ -140,13 +140,13 @@ def test_each_replica_gets_what_it_lacks_and_nothing_else_travels(bench: Bench) 
         ("name-11", "stale"),
         ("name-20", "stale"),
         ("unfinished", "missing"),
-        ("name-30", "unsure"),
+        ("name-30", "suspect"),
     }
     assert (report.transferred, calls(bench, "put")) == (7, 7)
     assert report.repairs == 7
-    assert report.looked in (201, 202)
-    for name, stand in newest.items():
-        assert bench.found(name) == [stand] * 3
+    assert report.checked in (201, 202)
+    for name, info in newest.items():
+        assert bench.found(name) == [info] * 3
     assert not bench.cluster.file(B, "name-20").exists()
     assert bench.same()
     assert report.behind == {
@@ -176,7 +176,7 @@ def test_damaged_bytes_are_found_by_a_scrub_and_repaired(bench: Bench) -> None:
     seen: list[Progress] = []
     report = scrub(bench.repair, progress=seen.append)
     assert report.ok, report
-    assert (report.looked, report.bytes > 30 * 3 * 1000) == (90, True)
+    assert (report.checked, report.bytes > 30 * 3 * 1000) == (90, True)
     assert {(one.name, one.replica) for one in report.damaged} == {
         ("name-3", bench.replicas[A].where),
         ("name-7", bench.replicas[C].where),
@@ -195,7 +195,7 @@ def test_a_scrub_goes_on_without_one_that_fails(bench: Bench) -> None:
     bench.plant("plan", 1, A, B, C)
     bench.replicas[B].faults["scrub"] = StorageError("the disk is gone")
     report = scrub(bench.repair)
-    assert (report.looked, report.ok) == (2, False)
+    assert (report.checked, report.ok) == (2, False)
     assert report.unreachable == {bench.replicas[B].where: "the disk is gone"}
 
 
@@ -209,7 +209,7 @@ def test_a_blank_replica_is_rebuilt_and_counts_again(bench: Bench) -> None:
     assert set(report.rebuilt) == where(bench, C)
     assert bench.rebuilt == [1]
     assert (report.transferred, report.repairs) == (61, 61)
-    assert bench.replicas[C].stamp() == ReplicaIdentity(STORE, C)
+    assert bench.replicas[C].identity() == ReplicaIdentity(STORE, C)
     assert bench.same()
     assert bench.found("gone")[0] == bench.found("gone")[2]
 
@@ -222,8 +222,8 @@ def test_a_replica_does_not_count_while_a_name_is_missing_on_it(bench: Bench) ->
     def fails_for_one(put: Any, copy: VersionFile, number: int) -> VersionInfo:
         if copy.name == "name-4":
             raise StorageError("no space left")
-        stand: VersionInfo = put(copy, number)
-        return stand
+        info: VersionInfo = put(copy, number)
+        return info
 
     bench.replicas[C].faults["put"] = fails_for_one
     report = bench.repair.run()
@@ -231,11 +231,11 @@ def test_a_replica_does_not_count_while_a_name_is_missing_on_it(bench: Bench) ->
         ("name-4", bench.replicas[C].where, "no space left")
     ]
     assert (report.ok, report.rebuilt, bench.rebuilt) == (False, [], [])
-    assert bench.replicas[C].stamp().rebuilding
+    assert bench.replicas[C].identity().rebuilding
     assert report.left[bench.replicas[C].where] == 1
     bench.replicas[C].up()
     assert bench.repair.run().rebuilt
-    assert not bench.replicas[C].stamp().rebuilding
+    assert not bench.replicas[C].identity().rebuilding
 
 
 @pytest.mark.parametrize("away", ["down", "rebuilding"])
@@ -249,7 +249,7 @@ def test_a_replica_does_not_count_without_a_quorum_of_the_others(bench: Bench, a
         bench.blank(B)
     report = bench.repair.run()
     assert not report.rebuilt
-    assert bench.replicas[C].stamp().rebuilding
+    assert bench.replicas[C].identity().rebuilding
     assert not report.ok
 
 
@@ -287,9 +287,9 @@ def test_a_new_member_catches_up_before_it_counts(bench: Bench, members: list[st
     for number in range(10):
         bench.plant(f"name-{number}", 1, *members)
     bench.blank(C)
-    everybody = bench.cluster.view.members
-    old = tuple(member for member in everybody if member.id in members)
-    new = tuple(member for member in everybody if member.id in {*members, C})
+    all_members = bench.cluster.view.members
+    old = tuple(member for member in all_members if member.id in members)
+    new = tuple(member for member in all_members if member.id in {*members, C})
     bench.cluster.view = replace(bench.cluster.view, members=old, next=new)
     report = bench.repair.run()
     assert report.ok, report
@@ -326,7 +326,7 @@ def test_it_does_not_count_when_only_those_were_compared_who_may_know_less(bench
     bench.replicas[B].down(Unreachable("it is not there"))
     report = bench.repair.run()
     assert (report.failed, report.rebuilt) == ([], [])
-    assert bench.replicas[C].stamp().rebuilding
+    assert bench.replicas[C].identity().rebuilding
 
 
 def test_one_whose_disk_was_exchanged_meanwhile_is_not_marked(bench: Bench) -> None:
@@ -334,14 +334,14 @@ def test_one_whose_disk_was_exchanged_meanwhile_is_not_marked(bench: Bench) -> N
     bench.blank(C)
     asked = []
 
-    def another(stamp: Any) -> ReplicaIdentity:
+    def another(identity: Any) -> ReplicaIdentity:
         asked.append(1)
-        return stamp() if len(asked) == 1 else ReplicaIdentity()
+        return identity() if len(asked) == 1 else ReplicaIdentity()
 
-    bench.replicas[C].faults["stamp"] = another
+    bench.replicas[C].faults["identity"] = another
     assert not bench.repair.run().rebuilt
     bench.replicas[C].up()
-    assert bench.replicas[C].stamp().rebuilding
+    assert bench.replicas[C].identity().rebuilding
 
 
 def test_one_that_lost_everything_again_is_not_marked(bench: Bench) -> None:
@@ -351,18 +351,18 @@ def test_one_that_lost_everything_again_is_not_marked(bench: Bench) -> None:
     again = ReplicaIdentity(STORE, C, rebuilding=True, incarnation="another")
 
     def exchanged(put: Any, copy: VersionFile, number: int) -> VersionInfo:
-        stand: VersionInfo = put(copy, number)
-        bench.replicas[C].replica.mark(again)
-        return stand
+        info: VersionInfo = put(copy, number)
+        bench.replicas[C].replica.set_identity(again)
+        return info
 
     bench.replicas[C].faults["put"] = exchanged
     report = bench.repair.run()
     assert not report.rebuilt
     assert "exchanged meanwhile" in report.unreachable[bench.replicas[C].where]
-    assert bench.replicas[C].stamp() == again
+    assert bench.replicas[C].identity() == again
     bench.replicas[C].up()
     assert bench.repair.run().rebuilt
-    assert bench.replicas[C].stamp() == replace(again, rebuilding=False)
+    assert bench.replicas[C].identity() == replace(again, rebuilding=False)
 
 
 def test_one_that_loses_everything_before_it_is_marked_is_not_marked(bench: Bench) -> None:
@@ -371,14 +371,14 @@ def test_one_that_loses_everything_before_it_is_marked_is_not_marked(bench: Benc
     bench.blank(C)
     again = ReplicaIdentity(STORE, C, rebuilding=True, incarnation="another")
 
-    def exchanged(mark: Any, stamp: ReplicaIdentity, before: ReplicaIdentity | None) -> bool:
-        bench.replicas[C].replica.mark(again)
-        done: bool = mark(stamp, before)
+    def exchanged(mark: Any, identity: ReplicaIdentity, before: ReplicaIdentity | None) -> bool:
+        bench.replicas[C].replica.set_identity(again)
+        done: bool = mark(identity, before)
         return done
 
-    bench.replicas[C].faults["mark"] = exchanged
+    bench.replicas[C].faults["set_identity"] = exchanged
     assert not bench.repair.run().rebuilt
-    assert bench.replicas[C].stamp() == again
+    assert bench.replicas[C].identity() == again
 
 
 def test_nobody_is_rebuilt_from_one_that_lost_everything_meanwhile(bench: Bench) -> None:
@@ -386,12 +386,14 @@ def test_nobody_is_rebuilt_from_one_that_lost_everything_meanwhile(bench: Bench)
     bench.blank(C)
 
     def exchanged(branches: Any, prefixes: list[str]) -> Any:
-        bench.replicas[B].replica.mark(ReplicaIdentity(STORE, B, rebuilding=True, incarnation="another"))
+        bench.replicas[B].replica.set_identity(
+            ReplicaIdentity(STORE, B, rebuilding=True, incarnation="another")
+        )
         return branches(prefixes)
 
     bench.replicas[B].faults["branches"] = exchanged
     assert not bench.repair.run().rebuilt
-    assert bench.replicas[C].stamp().rebuilding
+    assert bench.replicas[C].identity().rebuilding
 
 
 def test_nobody_is_rebuilt_while_a_name_is_in_doubt(bench: Bench) -> None:
@@ -401,14 +403,14 @@ def test_nobody_is_rebuilt_while_a_name_is_in_doubt(bench: Bench) -> None:
     bench.replicas[A].mark_suspect("plan", "it was damaged")
     report = bench.repair.run()
     assert (report.unknown, report.rebuilt) == (1, [])
-    assert bench.replicas[C].stamp().rebuilding
+    assert bench.replicas[C].identity().rebuilding
 
 
 def test_a_blank_one_that_nobody_named_is_left_alone(bench: Bench) -> None:
     """It may be a disk that is not mounted."""
     bench.plant("plan", 1, A, B, C)
     bench.plant("more", 1, A, B)
-    bench.replicas[C].faults["stamp"] = lambda stamp: ReplicaIdentity()
+    bench.replicas[C].faults["identity"] = lambda identity: ReplicaIdentity()
     report = bench.repair.run()
     assert not report.ok
     assert "blank" in report.unreachable[bench.replicas[C].where]
@@ -417,7 +419,7 @@ def test_a_blank_one_that_nobody_named_is_left_alone(bench: Bench) -> None:
 
 def test_a_replica_of_another_store_is_left_alone(bench: Bench) -> None:
     bench.plant("more", 1, A, B)
-    bench.replicas[C].faults["stamp"] = lambda stamp: ReplicaIdentity("6" * 32, C)
+    bench.replicas[C].faults["identity"] = lambda identity: ReplicaIdentity("6" * 32, C)
     report = bench.repair.run()
     assert "of store 666" in report.unreachable[bench.replicas[C].where]
     assert bench.found("more")[2] is None
@@ -437,12 +439,12 @@ def test_an_unsure_replica_counts_again_only_after_a_quorum_of_the_others(bench:
 def test_what_became_unsure_after_the_read_is_read_again(bench: Bench) -> None:
     """Its answer may have been one of the quorum's, so that quorum says nothing of what it lost."""
     bench.plant("plan", 1, B)
-    stand = bench.plant("plan", 2, A, C)
-    looks = []
+    info = bench.plant("plan", 2, A, C)
+    stats = []
 
     def loses_it(stat: Any, names: list[str], number: int) -> list[Found]:
-        looks.append(names)
-        if len(looks) == 2:  # the first one is the read's, the second one is just before it is put
+        stats.append(names)
+        if len(stats) == 2:  # the first one is the read's, the second one is just before it is put
             bench.replicas[B].replica.mark_suspect("plan", "it was damaged just now")
         found: list[Found] = stat(names, number)
         return found
@@ -462,17 +464,17 @@ def test_what_became_unsure_after_the_read_is_read_again(bench: Bench) -> None:
     )
     bench.replicas[B].faults["stat"] = loses_it
     bench.replicas[B].faults["fetch"] = lambda fetch, name, number: (
-        looks.append([name]) or fetch(name, number)
+        stats.append([name]) or fetch(name, number)
     )
     report = bench.repair.run()
     assert report.ok, report
     assert (len(reads), settled) == (2, [2])
-    assert bench.found("plan") == [stand] * 3
+    assert bench.found("plan") == [info] * 3
 
 
 def test_what_was_lost_again_after_the_read_is_read_again(bench: Bench) -> None:
     """It was unsure before and is unsure now, and between it was whole, lost that, and has another mark."""
-    stand = bench.plant("plan", 2, A, B, C)
+    info = bench.plant("plan", 2, A, B, C)
     bench.replicas[B].mark_suspect("plan", "it was damaged")
     marks: list[str] = []
     settled: list[str] = []
@@ -490,8 +492,8 @@ def test_what_was_lost_again_after_the_read_is_read_again(bench: Bench) -> None:
         if len(marks) == 1:
             assert copy is not None
             bench.replicas[B].replica.put(copy, 1)
-            bench.replicas[B].replica.clear_suspect("plan", stand.tag, marks[0])
-            assert bench.found("plan")[1] == stand
+            bench.replicas[B].replica.clear_suspect("plan", info.tag, marks[0])
+            assert bench.found("plan")[1] == info
             bench.replicas[B].replica.mark_suspect("plan", "it was damaged again")
             marks.append(mark_of_b())
         return copy
@@ -505,7 +507,7 @@ def test_what_was_lost_again_after_the_read_is_read_again(bench: Bench) -> None:
     assert bench.repair.run().ok
     assert marks[0] != marks[1]
     assert settled == [marks[1]]
-    assert bench.found("plan") == [stand] * 3
+    assert bench.found("plan") == [info] * 3
 
 
 def test_one_that_nobody_else_ever_had_is_settled_without_bytes(bench: Bench) -> None:
@@ -540,8 +542,8 @@ def test_one_that_goes_away_in_the_middle_is_given_up(bench: Bench) -> None:
         fails[0] += 1
         if fails[0] > 5:
             raise StorageError("the disk is gone")
-        stand: VersionInfo = put(copy, number)
-        return stand
+        info: VersionInfo = put(copy, number)
+        return info
 
     bench.replicas[C].faults["put"] = gone
     report = bench.repair.run()
@@ -584,7 +586,7 @@ def test_chosen_names(bench: Bench) -> None:
     seen: list[Progress] = []
     report = bench.repair.run(["first", "first", "nobody"], progress=seen.append)
     assert report.ok, report
-    assert (report.looked, report.transferred) == (2, 1)
+    assert (report.checked, report.transferred) == (2, 1)
     assert bench.found("first") == [first] * 3
     assert bench.found("second")[2] is None
     assert (seen[-1].done, seen[-1].total) == (2, 2)
@@ -598,7 +600,7 @@ def test_chosen_names_on_one_that_is_being_rebuilt(bench: Bench) -> None:
     report = bench.repair.run(["plan"])
     assert report.ok, report
     assert bench.cluster.file(C, "plan").exists()
-    assert bench.replicas[C].stamp().rebuilding  # one name is not all
+    assert bench.replicas[C].identity().rebuilding  # one name is not all
 
 
 def test_only_some_replicas(bench: Bench) -> None:
@@ -610,16 +612,16 @@ def test_only_some_replicas(bench: Bench) -> None:
 
 
 def test_a_large_copy_is_fetched_once_and_put_to_all(bench: Bench) -> None:
-    stand = bench.plant("film", 1, A, size=12 << 20)
+    info = bench.plant("film", 1, A, size=12 << 20)
     report = bench.repair.run()
     assert report.ok, report
     assert calls(bench, "fetch") <= 3  # a quorum read tries one; then the one that has it is asked
-    assert (calls(bench, "put"), report.bytes) == (2, 2 * stand.size)
+    assert (calls(bench, "put"), report.bytes) == (2, 2 * info.size)
     assert bench.same()
 
 
 def test_a_put_that_comes_late_is_given_up_and_the_next_repair_does_it(bench: Bench) -> None:
-    stand = bench.plant("film", 1, A, B, size=6 << 20)
+    info = bench.plant("film", 1, A, B, size=6 << 20)
     bench.repair.timeout = 4.0
     late = threading.Event()
     ended = threading.Event()
@@ -637,10 +639,10 @@ def test_a_put_that_comes_late_is_given_up_and_the_next_repair_does_it(bench: Be
     assert "no answer" in report.unreachable[bench.replicas[C].where]
     late.set()
     assert ended.wait(60)
-    assert bench.found("film") == [stand, stand, None]
+    assert bench.found("film") == [info, info, None]
     bench.repair.timeout = 60.0
     assert bench.repair.run().ok
-    assert bench.found("film") == [stand] * 3
+    assert bench.found("film") == [info] * 3
 
 
 def test_forged_bytes_are_not_spread(bench: Bench) -> None:
@@ -652,10 +654,10 @@ def test_forged_bytes_are_not_spread(bench: Bench) -> None:
     artifact.name_as("plan", sequence=9)
     forged = VersionFile.encode("plan", artifact, stranger, TrustSet([stranger]))
     bench.replicas[C].faults["fetch"] = lambda fetch, name, number: forged
-    bench.replicas[C].faults["stat"] = lambda stat, names, number: [forged.stand]
+    bench.replicas[C].faults["stat"] = lambda stat, names, number: [forged.info]
     real = bench.replicas[C].replica.branches([""])[0]
-    lie = type(real)("", b"?" * 16, 1, entries=(("plan", forged.stand),))
-    bench.replicas[C].faults["branches"] = lambda branches, prefixes: [lie]
+    invalid = type(real)("", b"?" * 16, 1, entries=(("plan", forged.info),))
+    bench.replicas[C].faults["branches"] = lambda branches, prefixes: [invalid]
     bench.repair.run()
     forged.close()
     assert bench.found("plan") == [honest] * 3
@@ -697,7 +699,7 @@ def test_one_may_be_away_while_the_next_members_catch_up(joint: Bench, away: str
     assert all(joint.found("name-3")[at] is not None for at in range(4) if f"{at:032x}" != away)
 
 
-@pytest.mark.parametrize("what", ["branches", "stamp", ""])
+@pytest.mark.parametrize("what", ["branches", "identity", ""])
 def test_catching_up_without_those_that_have_it_is_none(joint: Bench, what: str) -> None:
     """C and D agree that there is nothing."""
     for id in (A, B):
@@ -737,13 +739,13 @@ def test_so_many_of_the_next_members_must_take_everything(
     joint: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However many failures a report lists."""
-    monkeypatch.setattr("laila.stores.replicated.repair.repair.LISTED", 1)
+    monkeypatch.setattr("laila.stores.replicated.repair.repair.MAX_LISTED", 1)
 
     def full(put: Any, copy: VersionFile, number: int) -> VersionInfo:
         if copy.name == "name-7":
             raise StorageError("no space left")
-        stand: VersionInfo = put(copy, number)
-        return stand
+        info: VersionInfo = put(copy, number)
+        return info
 
     joint.replicas[D].faults["put"] = full
     assert judge(joint) == ""  # B and C have it
@@ -783,8 +785,8 @@ def test_it_works_while_writers_write(bench: Bench) -> None:
         writer.join()
     assert all(report.ok for report in reports), reports
     assert bench.repair.run().ok
-    for name, stand in wrote.items():
-        assert bench.found(name) == [stand] * 3
+    for name, info in wrote.items():
+        assert bench.found(name) == [info] * 3
     assert bench.same()
 
 
@@ -837,9 +839,9 @@ def test_giving_up_does_not_wait_for_one_that_hangs(bench: Bench) -> None:
     def hangs(put: Any, copy: VersionFile, number: int) -> VersionInfo:
         cancel.set()
         bench.replicas[C].hold()
-        bench.replicas[C].stamp()
-        stand: VersionInfo = put(copy, number)
-        return stand
+        bench.replicas[C].identity()
+        info: VersionInfo = put(copy, number)
+        return info
 
     bench.replicas[C].faults["put"] = hangs
     bench.repair.timeout = 300.0
@@ -914,8 +916,8 @@ def test_reports_are_plain_for_json(bench: Bench) -> None:
     bench.plant("plan", 1, A, B)
     report = bench.repair.run()
     assert isinstance(report, RepairReport)
-    words = json.loads(json.dumps(report.as_dict()))
-    assert words["ok"] is True
-    assert words["repaired"] == [
+    fields = json.loads(json.dumps(report.as_dict()))
+    assert fields["ok"] is True
+    assert fields["repaired"] == [
         {"name": "plan", "replica": bench.replicas[C].where, "version": 1, "was": "missing"}
     ]

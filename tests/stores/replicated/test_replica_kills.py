@@ -36,30 +36,30 @@ class Told:
     failures: list[str] = field(default_factory=list)
 
     def read(self, path: Path) -> None:
-        begun: dict[str, dict[str, Any]] = {}
+        pending: dict[str, dict[str, Any]] = {}
         for line in path.read_text().splitlines():
-            words = json.loads(line)
-            if "id" in words:
-                begun[words["id"]] = words
-            elif "did" in words:
-                self._ended(path.stem, begun.pop(words["did"]), words)
-            elif "failed" in words:
-                self.failures.append(words["error"])
-        for words in begun.values():
-            if words["do"] == "save":
-                self._wrote(path.stem, words, None)
+            fields = json.loads(line)
+            if "id" in fields:
+                pending[fields["id"]] = fields
+            elif "did" in fields:
+                self._ended(path.stem, pending.pop(fields["did"]), fields)
+            elif "failed" in fields:
+                self.failures.append(fields["error"])
+        for fields in pending.values():
+            if fields["do"] == "save":
+                self._wrote(path.stem, fields, None)
 
-    def _ended(self, client: str, begun: dict[str, Any], ended: dict[str, Any]) -> None:
+    def _ended(self, client: str, pending: dict[str, Any], ended: dict[str, Any]) -> None:
         end = float(ended["at"])
-        if begun["do"] == "save":
-            self._wrote(client, begun, end)
-        elif begun["do"] == "load":
-            self.reads.append(got(client, begun["name"], ended["value"], begun["at"], end))
+        if pending["do"] == "save":
+            self._wrote(client, pending, end)
+        elif pending["do"] == "load":
+            self.reads.append(got(client, pending["name"], ended["value"], pending["at"], end))
         else:
-            self.forgotten.add(begun["name"])
+            self.forgotten.add(pending["name"])
 
-    def _wrote(self, client: str, begun: dict[str, Any], end: float | None) -> None:
-        what = (client, client, "write", begun["name"], begun["value"], None, begun["at"])
+    def _wrote(self, client: str, pending: dict[str, Any], end: float | None) -> None:
+        what = (client, client, "write", pending["name"], pending["value"], None, pending["at"])
         self.writes.append(Op(*what, math.inf if end is None else end, UNKNOWN if end is None else OK))
 
 

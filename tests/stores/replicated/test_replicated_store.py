@@ -128,8 +128,8 @@ def test_what_is_no_store(tmp_path: Path, places: list[str]) -> None:
         (places, {"timeout": 0}, "timeout"),
         (places, {"timeout": "soon"}, "timeout"),
     ]
-    for replicas, options, words in wrong:
-        with pytest.raises(BadConfig, match=words):
+    for replicas, options, message in wrong:
+        with pytest.raises(BadConfig, match=message):
             ReplicatedStore(replicas, **options)
     assert not any(Path(place).exists() for place in places)
 
@@ -376,8 +376,8 @@ with ReplicatedStore(places) as store:
     assert store.repair().ok
 author = default_identity()
 key = author.key.public_key().public_bytes_raw().hex()
-words = ["replicas", "status", "--replica", ",".join(places), "--trust", key]
-main(words)  # as root, who can read the modules that it imports
+arguments = ["replicas", "status", "--replica", ",".join(places), "--trust", key]
+main(arguments)  # as root, who can read the modules that it imports
 os.environ["LAILA_STATE_DIR"] = state = f"{ground}/reader"
 os.mkdir(state)
 os.chown(state, 65534, 65534)
@@ -389,7 +389,7 @@ with ReplicatedStore(places, trust=TrustSet([author])) as store:
     assert not store.exists("gone")
     assert all(row["valid"] and not row["error"] for row in store.verify_replicas("doc").values())
     assert [row["state"] for row in store.status()["replicas"]] == ["ok"] * 3
-sys.exit(main(words))
+sys.exit(main(arguments))
 """
 
 
@@ -420,7 +420,7 @@ def test_a_put_does_not_make_a_directory_that_vanished_just_before(
     with ReplicatedStore(places, background=False) as store:
         monkeypatch.setattr(DirectoryLayout, "make_housekeeping", late)
         store.save("plan", artifact("one"))
-        store._register.rounds.settle_down("plan", 60)
+        store._register.rounds.wait_for_puts("plan", 60)
     assert not Path(places[0]).exists()
 
 
@@ -491,7 +491,7 @@ def test_comparing_all_names_reads_no_content(store: ReplicatedStore, places: li
     assert list(store.compare().unreachable) == [places[2]]
 
 
-def test_a_majority_that_lost_a_name_needs_somebody_s_word(places: list[str]) -> None:
+def test_a_name_that_a_majority_lost_must_be_accepted(places: list[str]) -> None:
     """Two of three lost it: the third is not believed by itself, until somebody says so."""
     with ReplicatedStore(places, background=False) as store:
         store.save("plan", artifact("one"))
@@ -661,13 +661,13 @@ def test_clocks_hours_apart_decide_nothing(places: list[str], monkeypatch: pytes
 @contextlib.contextmanager
 def served(root: Path, name: str) -> Iterator[tuple[DefaultPolicy, int]]:
     """A node in this process that serves a replica called "store"."""
-    with node(name) as (policy, door):
+    with node(name) as (policy, listener):
         trust = TrustSet([policy.identity], secret=SECRET)
         replica = DirectoryReplica(root / name, trust)
         service = ReplicaService(replica, trust, alive=policy.communication.is_connected)
         policy.services.offer("replica/store", service)
         try:
-            yield policy, door.port
+            yield policy, listener.port
         finally:
             service.close()
             replica.close()
@@ -821,16 +821,16 @@ def test_a_copied_pool_is_told_from_its_original_by_its_file(tmp_path: Path) -> 
     assert opened("renamed.db") == "a.db"
 
 
-def test_a_stamp_without_a_home_is_read_and_gets_one(places: list[str]) -> None:
+def test_an_identity_without_a_home_is_read_and_gets_one(places: list[str]) -> None:
     """Older versions of laila wrote no home."""
     with ReplicatedStore(places) as store:
         store.save("plan", artifact("one"))
-    stamp = Path(places[0], ".laila", "replica.json")
-    words = json.loads(stamp.read_text())
-    stamp.write_text(json.dumps({key: value for key, value in words.items() if key != "home"}))
+    identity = Path(places[0], ".laila", "replica.json")
+    fields = json.loads(identity.read_text())
+    identity.write_text(json.dumps({key: value for key, value in fields.items() if key != "home"}))
     with ReplicatedStore(places) as store:
         assert text(store.load("plan")) == "one"
-    assert json.loads(stamp.read_text()) == words
+    assert json.loads(identity.read_text()) == fields
 
 
 def test_over_peers_by_name_with_the_program_s_own_links(nodes: list[tuple[DefaultPolicy, int]]) -> None:

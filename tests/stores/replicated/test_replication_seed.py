@@ -98,6 +98,6 @@ def test_its_usage_runs_on_our_store(tmp_path: Path) -> None:
     assert len(set(files(tmp_path))) == 1
 
     reader = tmp_path / "reader.py"
-    looking = usage[: usage.index("artifact = ")] + usage[usage.index("# Check replicas") :]
-    reader.write_text(definition + looking + "assert store.load('important-data').verify()\n")
+    checking = usage[: usage.index("artifact = ")] + usage[usage.index("# Check replicas") :]
+    reader.write_text(definition + checking + "assert store.load('important-data').verify()\n")
     assert run_in_private_data(reader, tmp_path) == FINE

@@ -19,10 +19,10 @@ from laila.stores.replicated.storage.directory_replica import DirectoryReplica
 from laila.stores.replicated.store import ReplicatedStore
 from laila.stores.shared import store_directory
 from tests.stores.replicated.versions import (
+    IDENTITY,
     ME,
     NEW_SECRET,
     OLD_SECRET,
-    STAMP,
     Author,
     bytes_of,
     put,
@@ -39,11 +39,11 @@ def start(
     tmp_path: Path, trust: TrustSet, author: Author, another: Author, monkeypatch: pytest.MonkeyPatch
 ) -> Start:
     """Opens a replica that two writers filled. Returns the state of its names, and how many heads it read."""
-    monkeypatch.setattr(index, "WORTH_SAVING", 4)
+    monkeypatch.setattr(index, "MIN_CHANGES_TO_SAVE", 4)
     for limit in ("SETTLED", "SETTLED_COARSE"):
         monkeypatch.setattr(store_directory, limit, 0.0)
     with contextlib.closing(DirectoryReplica(tmp_path / "replica", trust)) as replica:
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         for number, name in enumerate(NAMES):
             put(replica, (author, another)[number % 2].version(name, 1, gone=number > 9))
         replica.names(0)
@@ -76,7 +76,7 @@ def test_files_that_changed_meanwhile_are_read(start: Start, tmp_path: Path, aut
     (tmp_path / "replica" / "name-6.maif").write_bytes(b"damaged")
     (tmp_path / "replica" / "name-7.maif").unlink()
     found, _ = start()
-    assert [found[name] for name in newer] == [copy.stand for copy in newer.values()]
+    assert [found[name] for name in newer] == [copy.info for copy in newer.values()]
     assert isinstance(found["name-6"], Suspect)
     assert "name-7" not in found
 
@@ -112,7 +112,7 @@ def test_an_index_that_others_may_write_is_not_used(start: Start, state: Path) -
 def test_a_store_keeps_the_index_in_its_own_state(
     tmp_path: Path, state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(index, "WORTH_SAVING", 1)
+    monkeypatch.setattr(index, "MIN_CHANGES_TO_SAVE", 1)
     with ReplicatedStore([tmp_path / "replica"], state=tmp_path / "own") as store:
         store.save("a", create_maif("writer"))
         store.names()

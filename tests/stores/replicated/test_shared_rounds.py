@@ -28,24 +28,24 @@ class Asking:
     def __init__(self, pool: ThreadPoolExecutor) -> None:
         self.pool = pool
         self.rounds = SharedRounds(self.run)
-        self.begun: queue.Queue[tuple[int, list[str]]] = queue.Queue()
+        self.pending: queue.Queue[tuple[int, list[str]]] = queue.Queue()
         self.go = threading.Event()
 
-    def run(self, view: Configuration, questions: Sequence[str], limit: TimeLimit) -> Responses[list[str]]:
+    def run(self, view: Configuration, requests: Sequence[str], limit: TimeLimit) -> Responses[list[str]]:
         go = self.go
-        self.begun.put((view.number, list(questions)))
+        self.pending.put((view.number, list(requests)))
         assert go.wait(60)
-        if "fail" in questions:
+        if "fail" in requests:
             raise KeyboardInterrupt
-        return Responses({"a": [question.upper() for question in questions]})
+        return Responses({"a": [request.upper() for request in requests]})
 
-    def ask(self, question: str, view: Configuration = VIEW, seconds: float = 600) -> Future[Any]:
-        return self.pool.submit(self.rounds.ask, view, question, TimeLimit(seconds))
+    def ask(self, request: str, view: Configuration = VIEW, seconds: float = 600) -> Future[Any]:
+        return self.pool.submit(self.rounds.ask, view, request, TimeLimit(seconds))
 
-    def wait(self, question: str, view: Configuration = VIEW) -> Future[Any]:
+    def wait(self, request: str, view: Configuration = VIEW) -> Future[Any]:
         """Ask, and return when the question waits for its round."""
-        future = self.ask(question, view)
-        wait_until(lambda: question in getattr(self.rounds._next, "questions", ()), timeout=60)
+        future = self.ask(request, view)
+        wait_until(lambda: request in getattr(self.rounds._next, "requests", ()), timeout=60)
         return future
 
 
@@ -56,46 +56,46 @@ def asking(monkeypatch: pytest.MonkeyPatch) -> Iterator[Asking]:
     with ThreadPoolExecutor(8) as pool:
         made = Asking(pool)
         first = made.ask("first")
-        assert made.begun.get(timeout=60) == (1, ["first"])
+        assert made.pending.get(timeout=60) == (1, ["first"])
         yield made
         made.go.set()
     assert first.result() == (Responses({"a": "FIRST"}), True)
 
 
-def test_questions_that_come_during_a_round_share_the_next_one(asking: Asking) -> None:
-    futures = [asking.wait(question) for question in "xyz"]
+def test_requests_that_come_during_a_round_share_the_next_one(asking: Asking) -> None:
+    futures = [asking.wait(request) for request in "xyz"]
     asking.go.set()
     assert [future.result(60) for future in futures] == [(Responses({"a": one}), False) for one in "XYZ"]
-    assert asking.begun.get(timeout=60) == (1, ["x", "y", "z"])
-    assert asking.begun.empty()
+    assert asking.pending.get(timeout=60) == (1, ["x", "y", "z"])
+    assert asking.pending.empty()
 
 
-def test_a_round_that_runs_takes_no_question(asking: Asking) -> None:
+def test_a_running_round_takes_no_request(asking: Asking) -> None:
     first, asking.go = asking.go, threading.Event()
     asking.wait("x")
     first.set()
-    assert asking.begun.get(timeout=60) == (1, ["x"])
+    assert asking.pending.get(timeout=60) == (1, ["x"])
     later = asking.wait("y")
     asking.go.set()
     assert later.exception(60) is None
-    assert asking.begun.get(timeout=1) == (1, ["y"])
+    assert asking.pending.get(timeout=1) == (1, ["y"])
 
 
 def test_a_slow_round_is_not_waited_for(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shared_rounds, "LINGER", 0.0)
     asking.ask("x")
-    assert asking.begun.get(timeout=30) == (1, ["x"])
+    assert asking.pending.get(timeout=30) == (1, ["x"])
 
 
-def test_questions_that_waited_in_vain_are_not_asked_together(asking: Asking) -> None:
+def test_requests_that_waited_in_vain_are_not_sent_together(asking: Asking) -> None:
     rounds = asking.rounds
     round = rounds._open(VIEW, TimeLimit(0.0), time.monotonic())
-    round.questions += ["x", "y"]
+    round.requests += ["x", "y"]
     rounds._lead(round)
-    assert (round.answers, asking.begun.empty()) == (Responses(), True)
+    assert (round.answers, asking.pending.empty()) == (Responses(), True)
 
 
-def test_a_round_without_a_leading_thread_stops_no_later_question(asking: Asking) -> None:
+def test_a_round_without_a_leading_thread_stops_no_later_request(asking: Asking) -> None:
     """As after Ctrl-C between two lines, or in a forked child."""
     now = time.monotonic()
     asking.rounds._open(VIEW, TimeLimit(600.0), now - 601)
@@ -104,13 +104,13 @@ def test_a_round_without_a_leading_thread_stops_no_later_question(asking: Asking
 
 
 def test_a_round_has_one_membership_and_a_limit(asking: Asking, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_rounds, "TOGETHER", 2)
-    for question in "xyz":
-        asking.wait(question)
-    assert asking.begun.get(timeout=60) == (1, ["x", "y"])
+    monkeypatch.setattr(shared_rounds, "MAX_BATCH", 2)
+    for request in "xyz":
+        asking.wait(request)
+    assert asking.pending.get(timeout=60) == (1, ["x", "y"])
     asking.wait("newer", replace(VIEW, number=2))
     asking.go.set()
-    assert sorted(asking.begun.get(timeout=60) for _ in range(2)) == [(1, ["z"]), (2, ["newer"])]
+    assert sorted(asking.pending.get(timeout=60) for _ in range(2)) == [(1, ["z"]), (2, ["newer"])]
 
 
 def test_the_others_ask_again_when_the_leading_thread_is_interrupted(asking: Asking) -> None:
@@ -121,6 +121,6 @@ def test_the_others_ask_again_when_the_leading_thread_is_interrupted(asking: Ask
     assert asking.ask("y").result(60) == (Responses({"a": "Y"}), True)
 
 
-def test_a_question_ends_at_its_own_deadline(asking: Asking) -> None:
+def test_a_request_ends_at_its_own_deadline(asking: Asking) -> None:
     asking.wait("x")
     assert asking.ask("y", seconds=0.01).result(60) == (Responses(silent={"a"}), False)

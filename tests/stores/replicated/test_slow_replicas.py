@@ -202,6 +202,6 @@ def test_loads_begin_no_second_upload_to_a_replica_that_is_behind(nodes: Nodes) 
         view, copy = store.view, store._register.read("model")
         [behind] = [id for id, where in view.where.items() if f":{nodes.lines[2].port}/" in where]
         for _ in range(3):
-            store._register._heal(view, "model", copy, [behind], {})
+            store._register._read_repair(view, "model", copy, [behind], {})
         wait_until(lambda: nodes.count("puts") >= 3 and nodes.idle, timeout=120)
         assert nodes.lines[2].forwarded["up"] < 2 * SIZE

@@ -16,7 +16,7 @@ from laila.artifacts import Signer, create_maif
 from laila.common import buffers
 from laila.common.system.mounts import mount_of
 from laila.stores.replicated.model import upload_order, version_file
-from laila.stores.replicated.model.upload_order import FAST, LONGEST, SILENT, Piece, UploadOrder
+from laila.stores.replicated.model.upload_order import FAST_RATE, LONGEST, SILENT, Piece, UploadOrder
 from laila.stores.replicated.model.version_file import SMALL, VersionFile
 from laila.stores.replicated.store import ReplicatedStore
 from tests.stores.replicated.served_replica import ME, TRUST, bytes_of, served, version
@@ -69,7 +69,7 @@ def test_the_last_upload_goes_on_when_a_quorum_has_the_copy(uploads: Uploads) ->
 
 def test_an_upload_pauses_only_while_the_slowest_of_the_quorum_is_fast(uploads: Uploads) -> None:
     uploads.send(0, 0, 0, 0, 1, 1, 2, 2, 2, 2)
-    assert uploads.now == 2 * SIZE / FAST
+    assert uploads.now == 2 * SIZE / FAST_RATE
 
 
 def test_a_failed_upload_is_not_waited_for(uploads: Uploads) -> None:
@@ -82,7 +82,7 @@ def test_a_failed_upload_is_not_waited_for(uploads: Uploads) -> None:
 def test_a_quick_start_does_not_excuse_an_upload_that_hangs(
     uploads: Uploads, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upload_order, "FAST", 1.0)
+    monkeypatch.setattr(upload_order, "FAST_RATE", 1.0)
     uploads.send(0, 0, 0, 0, 1, 1, 1, 1)
     uploads.blocks[0].close()
     uploads.send(2, 2, 2, 2)
@@ -91,7 +91,7 @@ def test_a_quick_start_does_not_excuse_an_upload_that_hangs(
 
 @pytest.mark.parametrize(("deadline", "pause"), [(30.0, LONGEST), (2.0, 0.2), (-1.0, 0.0)])
 def test_no_upload_pauses_for_long(deadline: float, pause: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upload_order, "FAST", 1.0)
+    monkeypatch.setattr(upload_order, "FAST_RATE", 1.0)
     monkeypatch.setattr(upload_order, "SILENT", 1000.0)
     with ExitStack() as stack:
         uploads = Uploads(stack, deadline)
@@ -114,7 +114,7 @@ def test_a_save_succeeds_while_one_of_the_first_nodes_hangs_at_the_end(tmp_path:
 
 
 def test_the_end_of_the_quorum_wakes_the_last_upload(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upload_order, "FAST", 1.0)
+    monkeypatch.setattr(upload_order, "FAST_RATE", 1.0)
     for limit in ("LONGEST", "SILENT"):
         monkeypatch.setattr(upload_order, limit, 1000.0)
     asked, sent = threading.Semaphore(0), list[Piece]()

@@ -26,7 +26,7 @@ from laila.cli.replica_table import status_lines
 from laila.errors import ArtifactError, MembershipStale, QuorumLost, StorageError
 from laila.maif import create_maif, load_maif
 from laila.peering.transport.identity import Identity
-from laila.stores.replicated.model.replica import ANY, RESTORED, SHARED, Replica
+from laila.stores.replicated.model.replica import ANY, MAX_BATCHED_SIZE, RESTORED, Replica
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import Suspect, VersionInfo
 from laila.stores.replicated.storage import directory_replica, logged_replica, stored_replica, write_ahead_log
@@ -35,7 +35,7 @@ from laila.stores.replicated.storage.logged_replica import LoggedReplica
 from laila.stores.replicated.storage.write_ahead_log import DATA, INDEX
 from tests.stores.replicated import test_directory_replica
 from tests.stores.replicated.replica_conformance import found, held
-from tests.stores.replicated.versions import ME, STAMP, Author, bytes_of, clear_suspect, trust_of
+from tests.stores.replicated.versions import IDENTITY, ME, Author, bytes_of, clear_suspect, trust_of
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
@@ -47,7 +47,7 @@ Opener = Callable[..., LoggedReplica]
 @pytest.fixture(autouse=True)
 def always_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """A checkpoint comes only when the test asks for it."""
-    monkeypatch.setattr(logged_replica, "BUSY", 0)
+    monkeypatch.setattr(logged_replica, "BUSY_THRESHOLD", 0)
     monkeypatch.setattr(logged_replica, "QUIET", 600.0)
     monkeypatch.setattr(logged_replica, "_PATIENCE", 120.0)
 
@@ -70,7 +70,7 @@ class Served(LoggedReplica):
 
 
 def opened(place: str, trust: TrustSet) -> Replica:
-    logged_replica.BUSY = 0  # in another process
+    logged_replica.BUSY_THRESHOLD = 0  # in another process
     return Served(place, trust)
 
 
@@ -97,7 +97,7 @@ class TestLogged(test_directory_replica.TestDirectory):
 @pytest.fixture
 def without_zeros(monkeypatch: pytest.MonkeyPatch) -> None:
     """A segment ends with its last record."""
-    monkeypatch.setattr(write_ahead_log, "AHEAD", 0)
+    monkeypatch.setattr(write_ahead_log, "PREALLOCATION", 0)
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def path(tmp_path: Path) -> Path:
 @pytest.fixture
 def node(path: Path, trust: TrustSet) -> Iterator[Served]:
     with contextlib.closing(Served(path, trust)) as replica:
-        replica.mark(STAMP)
+        replica.set_identity(IDENTITY)
         yield replica
 
 
@@ -202,10 +202,10 @@ def test_files_follow_by_themselves_and_at_the_end(
 def test_only_a_busy_node_logs_and_only_small_versions_from_their_writer(
     node: Served, path: Path, author: Author, other: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(logged_replica, "BUSY", 2)
+    monkeypatch.setattr(logged_replica, "BUSY_THRESHOLD", 2)
     node.put_many([author.version(name, 1) for name in "ab"], 0)
     node.put_many([author.version(name, 1) for name in "cde"], 0)
-    node.put(author.version("large", 1, size=SHARED), 0)
+    node.put(author.version("large", 1, size=MAX_BATCHED_SIZE), 0)
     LoggedReplica.put_many(node, [author.version("repaired", 1)], 0)
     program, direct = other(), [author.version(name, 1) for name in "xyz"]
     for copy in direct:
@@ -223,7 +223,7 @@ def test_a_node_with_a_slow_disk_is_busy_too_until_the_saves_pause(
         clock.now += 2 * logged_replica.QUIET
         return put_together(copies)
 
-    monkeypatch.setattr(logged_replica, "BUSY", 2)
+    monkeypatch.setattr(logged_replica, "BUSY_THRESHOLD", 2)
     monkeypatch.setattr(logged_replica, "time", clock)
     monkeypatch.setattr(node, "_put_together", slowly)
     for name in "abc":
@@ -243,14 +243,14 @@ def test_another_program_sees_the_log_and_leaves_it_to_its_writer(
     program = other()
     for sequence in (1, 2):
         node.put(copy := author.version("a", sequence), 0)
-        assert (found(program, "a"), held(program, "a")) == (copy.stand, bytes_of(copy))
+        assert (found(program, "a"), held(program, "a")) == (copy.info, bytes_of(copy))
         assert program.names(0).live == ["a"]
-        assert program.branches([""])[0].entries == (("a", copy.stand),)
+        assert program.branches([""])[0].entries == (("a", copy.info),)
     assert files(path) == {}
     node.put(copy := author.version("a", 3), 0)
     node.checkpoint()
     (part,) = program.branches([""])
-    assert (part.entries, program._log.segments) == ((("a", copy.stand),), {})
+    assert (part.entries, program._log.segments) == ((("a", copy.info),), {})
 
 
 def test_a_comparison_does_not_lose_a_name_whose_checkpoint_comes_in_between(
@@ -295,7 +295,7 @@ def test_a_record_that_a_power_failure_tore_is_left_out(
         program = other(left)
         assert sequences(program, "a") == [1 + (tail is second)], number
         program.close()
-        assert (segments(left), other(left).stamp().rebuilding) == ([], False)
+        assert (segments(left), other(left).identity().rebuilding) == ([], False)
 
 
 def flipped(at: int) -> Callable[[bytes], bytes]:
@@ -358,7 +358,7 @@ def test_after_damage_to_the_log_only_the_names_that_it_may_have_touched_are_sus
     for _ in "before", "after it was set aside":
         with contextlib.closing(other(left)) as program:
             assert states(program, "abcd") == expected
-    assert other(left).stamp().rebuilding == (expected == "????")
+    assert other(left).identity().rebuilding == (expected == "????")
     assert (left / ".laila" / "quarantine" / f"{segment.name}.log").read_bytes() == data
     assert other(left).quarantined() == [f"{segment.name}.log"]
     assert files(left).keys() == set("abc"), "intact files stay in their places"
@@ -406,7 +406,7 @@ def test_a_segment_without_an_index_is_read(
         return struct.pack(">II", len(body), zlib.crc32(body)) + body
 
     copies = [author.version(name, 1) for name in "ab"]
-    versions = record(msgpack.packb([(one.name, one.stand.words(), bytes_of(one)) for one in copies]))
+    versions = record(msgpack.packb([(one.name, one.info.encode(), bytes_of(one)) for one in copies]))
     data = record((16 + len(versions)).to_bytes(8)) + versions + bytes(1000)
     (path / ".laila" / "log" / ("0" * 32)).write_bytes(flipped(700)(data) if damaged else data)
     assert states(other(), "abc") == ("???" if damaged else "11-")
@@ -425,7 +425,7 @@ def test_a_full_index_ends_its_segment(
 def test_a_segment_that_cannot_be_read_is_damage(node: Served, path: Path, make: Any) -> None:
     make(path / ".laila" / "log" / ("0" * 32))
     node.checkpoint()
-    assert (node.stamp().rebuilding, segments(path)) == (True, [])
+    assert (node.identity().rebuilding, segments(path)) == (True, [])
 
 
 @pytest.mark.parametrize("on_purpose", [False, True])
@@ -438,8 +438,8 @@ def test_a_program_that_saw_a_logged_version_misses_it(
     assert sequences(program, "a") == [1]
     segments(left)[0].unlink()
     if on_purpose:
-        other(left).mark(replace(STAMP, incarnation=f"{RESTORED}1"))
-        program.stamp()
+        other(left).set_identity(replace(IDENTITY, incarnation=f"{RESTORED}1"))
+        program.identity()
     assert type(found(program, "a")) is (type(None) if on_purpose else Suspect)
 
 
@@ -472,7 +472,7 @@ def test_a_name_that_cannot_be_marked_is_suspect_all_the_same(
     left = damaged_copy(logged, flipped(-99))
     full_disk(monkeypatch, directory_replica)
     program = other(left)
-    assert (states(program, "abc"), program.names(0).unsure) == ("22?", ["c"])
+    assert (states(program, "abc"), program.names(0).suspect) == ("22?", ["c"])
     assert "damaged in the write-ahead log" in program.check("c", 0).error
     with pytest.raises(ArtifactError, match="damaged in the write-ahead log"):
         program.fetch("c", 0)
@@ -491,7 +491,7 @@ def store_after_crash(
         store.verify_replicas("old")
         store.save("recent", create_maif("writer"))
         wait_until(
-            lambda: all(states(one, ["recent"]) == "1" for one in store._members.crowd.replicas.values()),
+            lambda: all(states(one, ["recent"]) == "1" for one in store._members.replicas.by_id.values()),
             timeout=60,
         )
         logs = {segment: segment.read_bytes() for place in places for segment in segments(place)}
@@ -569,7 +569,7 @@ def test_a_forged_version_in_the_log_does_not_count(
     node: Served, path: Path, author: Author, other: Opener
 ) -> None:
     good = author.version("a", 1)
-    assert node._log.append([VersionFile("b", good.stand, bytes_of(good))])
+    assert node._log.append([VersionFile("b", good.info, bytes_of(good))])
     left = crashed(path)
     program = other(left)
     assert isinstance(found(program, "b"), Suspect)
@@ -590,7 +590,7 @@ def test_on_a_full_disk_logged_versions_stay_and_can_be_read(
         with pytest.raises(StorageError, match="ENOSPC"):  # the log does not grow without a limit
             node.put(author.version("a", 3), 0)
         assert (held(node, "a"), node.names(0).live, len(segments(path))) == (bytes_of(copy), ["a"], 2)
-        assert (node.check("a", 0).found, node.only_in_log()) == (copy.stand, ["a"])
+        assert (node.check("a", 0).found, node.only_in_log()) == (copy.info, ["a"])
     node.close()
     assert (files(path), segments(path), node.only_in_log()) == ({"a": 2}, [], [])
 
@@ -615,7 +615,7 @@ def test_a_put_that_the_log_cannot_take_is_written_to_its_file(
     if full:
         full_disk(monkeypatch, write_ahead_log)
     else:
-        monkeypatch.setattr(write_ahead_log, "_LONGEST", 1000)
+        monkeypatch.setattr(write_ahead_log, "_MAX_LENGTH", 1000)
     node.put(author.version("a", 1), 0)
     assert files(path) == {"a": 1}
     assert sequences(other(crashed(path)), "a") == [1]
@@ -624,7 +624,7 @@ def test_a_put_that_the_log_cannot_take_is_written_to_its_file(
 def test_a_full_segment_is_followed_by_another(
     node: Served, path: Path, author: Author, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(write_ahead_log, "FULL", 1)
+    monkeypatch.setattr(write_ahead_log, "SEGMENT_SIZE", 1)
     for name in "abc":
         node.put(author.version(name, 1), 0)
     assert (len(segments(path)), files(path), sequences(node, "abc")) == (2, {"c": 1}, [1, 1, 1])

@@ -15,7 +15,7 @@ from laila.stores.replicated.model.versions import Suspect, Tag, VersionInfo
 ME, ANOTHER, STRANGER = b"m" * 32, b"a" * 32, b"s" * 32
 """Seeds of keys."""
 STORE, REPLICA = "5" * 32, "6" * 32
-STAMP = ReplicaIdentity(STORE, REPLICA)
+IDENTITY = ReplicaIdentity(STORE, REPLICA)
 
 
 def signer_of(seed: bytes) -> Signer:
@@ -91,4 +91,4 @@ def tampered(copy: VersionFile, at: int = 700) -> VersionFile:
     """The same with one bit of its bytes turned."""
     data = bytearray(bytes_of(copy))
     data[at] ^= 1
-    return VersionFile(copy.name, copy.stand, data)
+    return VersionFile(copy.name, copy.info, data)

@@ -38,7 +38,7 @@ from laila.stores.replicated.members.member_connections import (
     GRACE,
     MemberConnections,
     ask_all,
-    share_vouchers,
+    share_certificates,
 )
 from laila.stores.replicated.members.replica_addresses import (
     SCHEME,
@@ -76,15 +76,15 @@ class NoStore(QuorumLost):
 
 
 @dataclass(frozen=True, slots=True)
-class Said:
+class ReplicaState:
     """The answer of a replica about itself: its stamp and the membership that it knows."""
 
-    stamp: ReplicaIdentity
+    identity: ReplicaIdentity
     document: SignedMembership | None
 
     @property
     def blank(self) -> bool:
-        return not self.stamp.store
+        return not self.identity.store
 
 
 @dataclass(eq=False, repr=False)
@@ -109,7 +109,7 @@ class Bootstrap:
             if places[number] in places[:number]:
                 raise BadConfig(f"{replica.where} is listed twice; each replica is a place of its own")
         self.listed = {str(number): replica for number, replica in enumerate(self.replicas)}
-        self.crowd = ReplicaGroup(self.listed)
+        self._group = ReplicaGroup(self.listed)
         self._deadline = time.monotonic() + self.timeout
         self._answered: set[int] = set()
         self._where = {key: replica.where for key, replica in self.listed.items()}
@@ -121,11 +121,11 @@ class Bootstrap:
         QuorumLost when no majority answers for a new store; MixedReplicas; ArtifactError when the signer of the
         membership is not trusted.
         """
-        with self.crowd:
+        with self._group:
             return self._run()
 
     def _run(self) -> MemberConnections:
-        patience = min(self._deadline, time.monotonic() + FOUNDING)
+        founding_end = min(self._deadline, time.monotonic() + FOUNDING)
         while True:
             answers = self._survey()
             document = self._newest(answers)
@@ -140,12 +140,12 @@ class Bootstrap:
             document = document or self._create(answers)
             if document is None:
                 continue
-            known, strangers, differences = self._match(document, answers)
-            if not strangers:
+            known, non_members, differences = self._match(document, answers)
+            if not non_members:
                 break
-            unmarked = any(answers.got[key].blank for key in strangers)
-            if document.view.number > 1 or not unmarked or time.monotonic() >= patience:
-                raise self._stranger(document.view, strangers[0])
+            unmarked = any(answers.got[key].blank for key in non_members)
+            if document.view.number > 1 or not unmarked or time.monotonic() >= founding_end:
+                raise self._not_a_member(document.view, non_members[0])
             time.sleep(0.05)
         self._refuse_clones(document.view, known, answers)
         members = MemberConnections(document, self.open, self.trust, self.timeout)
@@ -155,17 +155,17 @@ class Bootstrap:
             if lines := differences + self._differences(view):
                 warnings.warn(
                     f"{'; '.join(lines)}. The membership of the store counts (number {view.number}: "
-                    f"{names(view.everybody)})",
+                    f"{names(view.all_members)})",
                     MembershipDiffers,
                     stacklevel=4,
                 )
             self._enrol(members)
         except BaseException:
-            used = members.crowd.replicas.values()
-            members.crowd.close(grace=0.0)
+            used = members.replicas.by_id.values()
+            members.replicas.close(grace=0.0)
             close_quietly([replica for replica in used if replica not in self.replicas])
             raise
-        kept = [*members.crowd.replicas.values(), *members.alternates]
+        kept = [*members.replicas.by_id.values(), *members.alternates]
         unused = [replica for replica in self.replicas if replica not in kept]
         members.alternates += [replica for replica in unused if replica.where.startswith(SCHEME)]
         close_quietly([replica for replica in unused if replica not in members.alternates])
@@ -173,50 +173,50 @@ class Bootstrap:
 
     # -- asking --
 
-    def _survey(self) -> Responses[Said]:
+    def _survey(self) -> Responses[ReplicaState]:
         """Ask all listed replicas, and wait for a majority."""
         needed = len(self.listed) // 2 + 1
-        return ask_all(self.crowd, self.listed, self._ask, self._left(), lambda keys: len(keys) >= needed)
+        return ask_all(self._group, self.listed, self._ask, self._left(), lambda keys: len(keys) >= needed)
 
-    def _ask(self, key: str, replica: Replica) -> Said:
-        stamp = replica.stamp()
-        replica.vouchers()
+    def _ask(self, key: str, replica: Replica) -> ReplicaState:
+        identity = replica.identity()
+        replica.certificates()
         raw = replica.membership()
-        said = Said(stamp, None if raw is None else SignedMembership.read(raw, self.trust))
+        state = ReplicaState(identity, None if raw is None else SignedMembership.read(raw, self.trust))
         self._answered.add(id(replica))
-        return said
+        return state
 
-    def _newest(self, answers: Responses[Said]) -> SignedMembership | None:
+    def _newest(self, answers: Responses[ReplicaState]) -> SignedMembership | None:
         """Return the newest membership that a replica knows. Raises MixedReplicas, ArtifactError."""
         stores: dict[str, list[str]] = {}
         for key in sorted(answers.got, key=int):
-            said = answers.got[key]
-            for store in {said.stamp.store, said.document.view.store if said.document else ""} - {""}:
+            state = answers.got[key]
+            for store in {state.identity.store, state.document.view.store if state.document else ""} - {""}:
                 stores.setdefault(store, []).append(self._where[key])
         if len(stores) > 1:
             which = "; ".join(
-                f"{', '.join(wheres)} of store {store[:8]}…" for store, wheres in stores.items()
+                f"{', '.join(locations)} of store {store[:8]}…" for store, locations in stores.items()
             )
             raise MixedReplicas(
                 f"these replicas belong to different stores: {which}. List those of one store, and empty a directory "
                 "that is to join another one"
             )
-        documents = [said.document for said in answers.got.values() if said.document is not None]
+        documents = [state.document for state in answers.got.values() if state.document is not None]
         if documents:
             return max(documents, key=lambda one: one.view.number)
         for error in answers.failed.values():
             if isinstance(error, ArtifactError):
                 raise error
         if stores:
-            store, wheres = next(iter(stores.items()))
+            store, locations = next(iter(stores.items()))
             raise MixedReplicas(
-                f"{wheres[0]} belongs to store {store[:8]}…, and no listed replica that answers knows its members; "
+                f"{locations[0]} belongs to store {store[:8]}…, and no listed replica that answers knows its members; "
                 "list its other replicas as well. If the membership is damaged on all of them, run `laila replicas "
                 "detach --copy DIRECTORY` for each: the next program makes a new store with their artifacts"
             )
         return None
 
-    def _unknown(self, answers: Responses[Said]) -> QuorumLost:
+    def _unknown(self, answers: Responses[ReplicaState]) -> QuorumLost:
         """The error when no replica knows a store and none may be created."""
         reasons = answers.reasons(self._where)
         if not answers.got:
@@ -232,20 +232,20 @@ class Bootstrap:
 
     # -- making a store --
 
-    def _missing_nodes(self, answers: Responses[Said]) -> set[str]:
+    def _missing_nodes(self, answers: Responses[ReplicaState]) -> set[str]:
         return {key for key, where in self._where.items() if where.startswith(SCHEME)} - answers.got.keys()
 
-    def _nodes_are_unreachable(self, answers: Responses[Said]) -> bool:
+    def _nodes_are_unreachable(self, answers: Responses[ReplicaState]) -> bool:
         """Return whether listed nodes have not answered, and all of them may still do so."""
         missing = self._missing_nodes(answers)
         return bool(missing) and missing <= answers.unreachable
 
-    def _prepare(self, answers: Responses[Said]) -> bool:
+    def _prepare(self, answers: Responses[ReplicaState]) -> bool:
         """Create missing directories, because no replica knows a store. Return whether any replica was prepared."""
         missing = [key for key in self.listed if key not in answers.got]
-        return bool(ask_all(self.crowd, missing, lambda key, replica: replica.prepare(), self._left()).got)
+        return bool(ask_all(self._group, missing, lambda key, replica: replica.prepare(), self._left()).got)
 
-    def _create(self, answers: Responses[Said]) -> SignedMembership | None:
+    def _create(self, answers: Responses[ReplicaState]) -> SignedMembership | None:
         """Decide on membership number 1; None when others changed the store since. Raises QuorumLost."""
         count = len(self.listed)
         self.quorums.check(count)
@@ -274,20 +274,20 @@ class Bootstrap:
         self._require_different(answers)
         data = encode(view, self.signer, self.trust, change="made the store")
 
-        def be_there(key: str, replica: Replica) -> None:
+        def create_acceptor(key: str, replica: Replica) -> None:
             if replica.ballot() is None:
-                replica.cast(None, Acceptor(1).encode())
+                replica.swap_ballot(None, Acceptor(1).encode())
 
-        ask_all(self.crowd, answers.got, be_there, self._left())
+        ask_all(self._group, answers.got, create_acceptor, self._left())
         try:
-            data = decide(self.crowd, [self.listed], 1, data, timeout=self._left(), where=self._where)
+            data = decide(self._group, [self.listed], 1, data, timeout=self._left(), where=self._where)
         except MembershipStale:  # others created and changed the store meanwhile
             if not self._left():
                 raise
             return None
         return SignedMembership.read(data, self.trust)
 
-    def _require_different(self, answers: Responses[Said]) -> None:
+    def _require_different(self, answers: Responses[ReplicaState]) -> None:
         """Raise MixedReplicas when two directories are one, by a link or a mount: it would have two votes."""
         for one, other in combinations([self.listed[key] for key in sorted(answers.got, key=int)], 2):
             if same_directory(one, other):
@@ -299,20 +299,20 @@ class Bootstrap:
     # -- matching replicas and members --
 
     def _match(
-        self, document: SignedMembership, answers: Responses[Said]
+        self, document: SignedMembership, answers: Responses[ReplicaState]
     ) -> tuple[dict[str, Replica], list[str], list[str]]:
         """Return listed members by id, the keys of listed strangers, and the differences in words."""
         places = {place(member.where): member for member in document.view}
         members = {member.id: member for member in document.view}
         known: dict[str, Replica] = {}
-        strangers, differences = [], []
+        non_members, differences = [], []
         for key, replica in self.listed.items():
-            said = answers.got.get(key)
-            if said is None or said.blank:
+            state = answers.got.get(key)
+            if state is None or state.blank:
                 continue
-            member = members.get(said.stamp.replica)
+            member = members.get(state.identity.replica)
             if member is None:
-                strangers.append(key)
+                non_members.append(key)
             elif member.id in known:
                 raise MixedReplicas(
                     f"{known[member.id].where} and {replica.where} are the same replica: two names of one place, or "
@@ -323,13 +323,13 @@ class Bootstrap:
                 if place(member.where) not in (place(replica.where), advertised_place(replica)):
                     differences.append(_moved(replica, member))
         for (key, replica), where in zip(self.listed.items(), places_to_record(self.replicas), strict=True):
-            if replica in known.values() or key in strangers:
+            if replica in known.values() or key in non_members:
                 continue
             member = places.get(place(where)) or places.get(place(replica.where))
             if member is not None and member.id not in known:
                 known[member.id] = replica
             elif key in answers.got:
-                strangers.append(key)
+                non_members.append(key)
             elif replica.where.startswith(SCHEME):
                 differences.append(
                     f"{replica.where} is listed, does not answer, and is not the address of a member"
@@ -341,36 +341,36 @@ class Bootstrap:
             differences.append(
                 f"{names(missing)} {'is a member' if len(missing) == 1 else 'are members'} not listed"
             )
-        return known, strangers, differences
+        return known, non_members, differences
 
     def _refuse_clones(
-        self, view: Configuration, known: Mapping[str, Replica], answers: Responses[Said]
+        self, view: Configuration, known: Mapping[str, Replica], answers: Responses[ReplicaState]
     ) -> None:
         """Raise MixedReplicas for a listed clone of a member that still is, or may be, where the membership says."""
-        for key, said in answers.got.items():
-            replica, stamp = self.listed[key], said.stamp
+        for key, state in answers.got.items():
+            replica, identity = self.listed[key], state.identity
             member = next((one for one in view if known.get(one.id) is replica), None)
-            if member is None or said.blank:
+            if member is None or state.blank:
                 continue
             original, why = member.where, ""
-            if stamp.original:  # a nickname may mean another pool than before
-                original, why = stamp.original, "which is there and belongs to"
-            elif stamp.at_home and advertised_place(replica) == member.where:
+            if identity.original:  # a nickname may mean another pool than before
+                original, why = identity.original, "which is there and belongs to"
+            elif identity.at_home and advertised_place(replica) == member.where:
                 continue  # the member itself, by another address; the one that it advertises may be out of reach
             elif place(member.where) != place(replica.where):
-                why = self._is_clone(replica, stamp, member, view.number)
+                why = self._is_clone(replica, identity, member, view.number)
             if why:
                 raise MixedReplicas(
                     f"{replica.where} is a copy of {original}, {why} store {view.store[:8]}…: nothing was read from it "
                     f"or written to it. {_advice(replica.where, member.where)}"
                 )
 
-    def _is_clone(self, replica: Replica, stamp: ReplicaIdentity, member: Member, number: int) -> str:
+    def _is_clone(self, replica: Replica, identity: ReplicaIdentity, member: Member, number: int) -> str:
         """Return why the replica is taken for a clone, in words; "" for one that moved: its old place is gone."""
         try:
             original = self.open(member.where)
         except LailaError as error:
-            hidden = not stamp.at_home and _may_be_there(member.where)
+            hidden = not identity.at_home and _may_be_there(member.where)
             return f"which cannot be asked from here ({error}), in" if hidden else ""
 
         def probe(id: str, there: Replica) -> bool:
@@ -380,23 +380,23 @@ class Bootstrap:
                 if there is not replica:
                     close_quietly([there])
 
-        with ReplicaGroup({member.id: original}) as crowd:
-            answers = ask_all(crowd, [member.id], probe, self._left())
+        with ReplicaGroup({member.id: original}) as group:
+            answers = ask_all(group, [member.id], probe, self._left())
         if answers.got.get(member.id, False):
             return "which is there and belongs to"
         failed = answers.failed.get(member.id)
         reason = failed.reason if isinstance(failed, StorageError) else ""
         if reason == "ENODEV":
             return f"whose disk is not mounted ({failed}), in"
-        if member.id in answers.got or reason == "ENOENT" or stamp.at_home is not False:
+        if member.id in answers.got or reason == "ENOENT" or identity.at_home is not False:
             return ""
         return f"which may still exist and does not answer ({failed or 'no answer in time'}), in"
 
-    def _stranger(self, view: Configuration, key: str) -> MixedReplicas:
+    def _not_a_member(self, view: Configuration, key: str) -> MixedReplicas:
         where = self._where[key]
         return MixedReplicas(
             f"{where} is no member of this store ({view.store[:8]}…, membership {view.number}: "
-            f"{names(view.everybody)}): leave it out, and to have it as a member call add_replica({where!r}), or run "
+            f"{names(view.all_members)}): leave it out, and to have it as a member call add_replica({where!r}), or run "
             f"`laila replicas members add {where}`"
         )
 
@@ -404,9 +404,9 @@ class Bootstrap:
         """Describe how the given quorums differ from the store's."""
         count, mine, theirs = len(view.members), self.quorums, view.quorums
         lines = []
-        for word, kind, given in (("write_quorum", WRITE, mine.write), ("read_quorum", READ, mine.read)):
+        for option, kind, given in (("write_quorum", WRITE, mine.write), ("read_quorum", READ, mine.read)):
             if given is not None and given != theirs.of(kind, count):
-                lines.append(f"{word}={given} is given, and the store's is {theirs.of(kind, count)}")
+                lines.append(f"{option}={given} is given, and the store's is {theirs.of(kind, count)}")
         if mine.stale != theirs.stale:
             lines.append(f"allow_stale_reads={mine.stale} is given, and the store's is {theirs.stale}")
         return lines
@@ -417,28 +417,28 @@ class Bootstrap:
         while True:
             with contextlib.suppress(LailaError):  # a member that cannot be opened counts as silent
                 members.take(members.document, known)
-            lacking = {member.id for member in members.view} - asked
-            if not lacking:
+            missing = {member.id for member in members.view} - asked
+            if not missing:
                 break
-            answers = ask_all(members.crowd, lacking, self._ask, self._left())
-            asked |= lacking
-            for id, said in answers.got.items():
-                if said.document is not None and said.stamp.replica == id:
+            answers = ask_all(members.replicas, missing, self._ask, self._left())
+            asked |= missing
+            for id, state in answers.got.items():
+                if state.document is not None and state.identity.replica == id:
                     with contextlib.suppress(LailaError):  # as above, or it belongs to another store
-                        members.take(said.document)
+                        members.take(state.document)
         members.take(members.document)
 
     def _enrol(self, members: MemberConnections) -> None:
         """Enrol the members that answer. The others are enrolled when they are asked again."""
-        replicas = members.crowd.replicas
+        replicas = members.replicas.by_id
         there = [key for key, replica in replicas.items() if id(replica) in self._answered]
 
         def learn(key: str, replica: Replica) -> None:
-            share_vouchers(replica, self.trust)
+            share_certificates(replica, self.trust)
             replica.learn(members.document.data)
 
-        ask_all(members.crowd, there, learn, self._left())
-        answers = members.crowd.ask(there, members.enrol, min(2 * GRACE, self._left()))
+        ask_all(members.replicas, there, learn, self._left())
+        answers = members.replicas.ask(there, members.enrol, min(2 * GRACE, self._left()))
         for key, error in answers.failed.items():
             if isinstance(error, MixedReplicas) and replicas[key] in self.replicas:
                 raise MixedReplicas(

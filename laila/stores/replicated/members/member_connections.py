@@ -42,7 +42,7 @@ from laila.stores.replicated.members.replica_addresses import (
     close_quietly,
 )
 from laila.stores.replicated.model.configuration import Configuration, SignedMembership, verify_identity
-from laila.stores.replicated.model.paxos import Acceptor, because, claim, majority, read_vote, reset
+from laila.stores.replicated.model.paxos import Acceptor, claim, failure_reasons, majority, read_vote, reset
 from laila.stores.replicated.model.quorum_call import LOST_MAJORITY, ReplicaGroup, Responses, no_quorum
 from laila.stores.replicated.model.replica import RESTORED, Replica, ReplicaIdentity
 from laila.stores.replicated.model.time_limit import TimeLimit
@@ -55,13 +55,13 @@ GRACE = 2.0
 """Seconds to wait for all replicas; after that a majority is enough."""
 VETTED = 1.0
 """Seconds for which a stamp stays valid after it was read."""
-TRIED = 3
+MAX_SAMPLES = 3
 """Maximum versions per signer that are read to verify its key."""
 
 
 @dataclass(eq=False, repr=False)
 class MemberConnections:
-    """The membership, and its replicas in `crowd`, by member id. `open(where)` opens a replica. Thread-safe.
+    """The membership, and its replicas in `replicas`, by member id. `open(where)` opens a replica. Thread-safe.
 
     A program that knows a newer membership never returns to an older one.
     """
@@ -72,13 +72,13 @@ class MemberConnections:
     timeout: float = 30.0
 
     def __post_init__(self) -> None:
-        self.crowd = ReplicaGroup({})
-        self._taught: dict[str, int] = {}
+        self.replicas = ReplicaGroup({})
+        self._known_numbers: dict[str, int] = {}
         self._lock = threading.Lock()
-        self._vetted: dict[str, tuple[float, bool]] = {}
+        self._verified: dict[str, tuple[float, bool]] = {}
         self._shared: dict[str, tuple[str, int]] = {}
         """By member id: the store in its stamp and the number of key certificates at the last exchange."""
-        self._lives: dict[str, str] = {}
+        self._incarnations: dict[str, str] = {}
         self.alternates: list[Replica] = []
         """Nodes that are not in use as a member now, and may turn out to be one. They are closed with the members."""
         self._former: set[tuple[str, str]] = set()
@@ -108,9 +108,9 @@ class MemberConnections:
                 )
             if other.number > mine.number:
                 self.document = document
-            present = self.crowd.replicas
+            present = self.replicas.by_id
             wanted = self.view.where
-            left = [self.crowd.dismiss(id) for id in present if id not in wanted]
+            left = [self.replicas.dismiss(id) for id in present if id not in wanted]
             for id, where in wanted.items():
                 try:
                     if id not in present:
@@ -120,8 +120,8 @@ class MemberConnections:
                         self._follow(id, present[id], where)
                 except LailaError as error:  # the others are opened all the same
                     failure = error
-            for id in [id for id in self._vetted if id not in wanted]:
-                del self._vetted[id]
+            for id in [id for id in self._verified if id not in wanted]:
+                del self._verified[id]
         close_quietly(left)
         if failure is not None:
             raise failure
@@ -129,7 +129,7 @@ class MemberConnections:
 
     def _admit(self, id: str, replica: Replica) -> None:
         replica.member_id = id
-        self.crowd.admit(id, replica)
+        self.replicas.admit(id, replica)
 
     def _follow(self, id: str, replica: Replica, where: str) -> None:
         """Open the new address of a member. It is only an alternate if the present one is known to lead there too."""
@@ -143,29 +143,29 @@ class MemberConnections:
     def _switch(self, id: str, old: Replica, new: Replica) -> None:
         """Reach a member at another address, and keep the old one as an alternate. The caller holds the lock."""
         self._admit(id, new)
-        self._vetted.pop(id, None)
+        self._verified.pop(id, None)
         self.alternates = [old, *(one for one in self.alternates if one is not new)]
 
-    def _look_for(self, view: Configuration, id: str, failed: Replica) -> None:
+    def _try_alternates(self, view: Configuration, id: str, failed: Replica) -> None:
         """Use an alternate address for further calls to this member, if the member answers there."""
         for other in self.alternates:
             try:
-                stamp = verify_identity(view, id, other, blank=True)
+                identity = verify_identity(view, id, other, blank=True)
             except LailaError:  # it does not answer either, or is another replica
                 continue
-            if self._is_member(view, id, other, stamp):
+            if self._is_member(view, id, other, identity):
                 with self._lock:
-                    if other in self.alternates and self.crowd.replicas.get(id) is failed:
+                    if other in self.alternates and self.replicas.by_id.get(id) is failed:
                         self._switch(id, failed, other)
                 return
 
-    def _is_member(self, view: Configuration, id: str, other: Replica, stamp: ReplicaIdentity) -> bool:
+    def _is_member(self, view: Configuration, id: str, other: Replica, identity: ReplicaIdentity) -> bool:
         """Return whether an alternate, which has this member's stamp or none, is the member itself."""
-        if stamp.store and stamp.at_home is False:  # a copy of its directory
+        if identity.store and identity.at_home is False:  # a copy of its directory
             return False
         advertised = advertised_place(other)
         # After a move by a snapshot of the disk, the outdated original may start again at the old address.
-        return advertised == view.where[id] or bool(stamp.store and (id, advertised) not in self._former)
+        return advertised == view.where[id] or bool(identity.store and (id, advertised) not in self._former)
 
     def stale(self, error: MembershipStale) -> None:
         """Adopt the newer membership that a replica knows."""
@@ -181,23 +181,23 @@ class MemberConnections:
             self.verify_identity(view, id, replica)
             return call(id, replica)
 
-        return self.crowd.ask(view.where, checked, timeout or TimeLimit(self.timeout))
+        return self.replicas.ask(view.where, checked, timeout or TimeLimit(self.timeout))
 
     def refresh(self) -> SignedMembership:
         """Find and adopt the newest membership, confirmed by a majority of its own members. Raises QuorumLost."""
         deadline = time.monotonic() + self.timeout
         while True:
             with self._lock:
-                document, replicas = self.document, self.crowd.replicas
+                document, replicas = self.document, self.replicas.by_id
             # A group of its own, because a call in the threads of the other group may wait for this one.
-            with ReplicaGroup(replicas) as crowd:
-                newer = self._newest(crowd, document, deadline - time.monotonic())
+            with ReplicaGroup(replicas) as group:
+                newer = self._newest(group, document, deadline - time.monotonic())
             if newer.view.number == document.view.number:
                 return document
             with contextlib.suppress(LailaError):  # a member that cannot be opened counts as silent
                 self.take(newer)
 
-    def _newest(self, crowd: ReplicaGroup, document: SignedMembership, timeout: float) -> SignedMembership:
+    def _newest(self, replicas: ReplicaGroup, document: SignedMembership, timeout: float) -> SignedMembership:
         """Return the newest membership that the members of this one know; a majority must answer, each with its own
         identity. If it is newer than `document`, its members may know a still newer one.
         """
@@ -212,9 +212,9 @@ class MemberConnections:
         def enough(answers: Responses[SignedMembership | None]) -> bool:
             return majority(groups, answers.got) or not majority(groups, set(answers.got) | answers.silent)
 
-        answers = crowd.ask(view.where, call, timeout, enough)
+        answers = replicas.ask(view.where, call, timeout, enough)
         if not majority(groups, answers.got):
-            reasons = because(answers, groups, view.where)
+            reasons = failure_reasons(answers, groups, view.where)
             needed = max(len(group) // 2 + 1 for group in groups)
             raise no_quorum(
                 "the newest membership is not known: most replicas have to answer",
@@ -225,60 +225,60 @@ class MemberConnections:
         known = [one for one in answers.got.values() if one is not None and one.view.store == view.store]
         return max([document, *known], key=lambda one: one.view.number)
 
-    def vetted(self, id: str) -> bool:
+    def verified(self, id: str) -> bool:
         """Return whether the identity of this member was checked within the last `VETTED` seconds."""
-        known = self._vetted.get(id)
+        known = self._verified.get(id)
         return known is not None and time.monotonic() - known[0] < VETTED
 
     def verify_identity(self, view: Configuration, id: str, replica: Replica) -> None:
         """Check that the replica is this member. Raises MixedReplicas, and what the replica raises."""
-        if self.vetted(id):
+        if self.verified(id):
             return
         now = time.monotonic()
         try:
-            stamp = verify_identity(view, id, replica, blank=True)
-            if not stamp.store:
+            identity = verify_identity(view, id, replica, blank=True)
+            if not identity.store:
                 _refuse_other_blank_member(view, id, replica)
         except (LinkError, MixedReplicas):
             if replica.where.startswith(SCHEME):
-                self._look_for(view, id, replica)
+                self._try_alternates(view, id, replica)
             raise
-        if stamp.incarnation.startswith(RESTORED) and self._lives.get(id) != stamp.incarnation:
-            self._lives[id] = stamp.incarnation
+        if identity.incarnation.startswith(RESTORED) and self._incarnations.get(id) != identity.incarnation:
+            self._incarnations[id] = identity.incarnation
             self.on_restored()
         document = self.document
-        replica.vouchers()  # this adds them to the trust set
-        if (stamp.store, len(self.trust.learned)) != self._shared.get(id):
-            share_vouchers(replica, self.trust)
-            self._shared[id] = (stamp.store, len(self.trust.learned))
-        if not stamp.store:
-            stamp = enrol(replica, id, document, self.refresh)
-        elif self._taught.get(id, 0) < document.view.number:
+        replica.certificates()  # this adds them to the trust set
+        if (identity.store, len(self.trust.learned)) != self._shared.get(id):
+            share_certificates(replica, self.trust)
+            self._shared[id] = (identity.store, len(self.trust.learned))
+        if not identity.store:
+            identity = enrol(replica, id, document, self.refresh)
+        elif self._known_numbers.get(id, 0) < document.view.number:
             with contextlib.suppress(StorageError):  # a read-only or full replica can still be read
                 replica.learn(document.data)
-                self._taught[id] = document.view.number
-        self._vetted[id] = (now, stamp.rebuilding)
-        if stamp.rebuilding:
+                self._known_numbers[id] = document.view.number
+        self._verified[id] = (now, identity.rebuilding)
+        if identity.rebuilding:
             self.on_rebuilding(id)
 
     def enrol(self, id: str, replica: Replica) -> ReplicaIdentity:
         """Make a replica this member, under the newest membership; see the function `enrol`."""
-        share_vouchers(replica, self.trust)
+        share_certificates(replica, self.trust)
         return enrol(replica, id, self.document, self.refresh)
 
     def rebuilding(self, id: str) -> bool:
         """Return whether the replica was being rebuilt at the last check."""
-        known = self._vetted.get(id)
+        known = self._verified.get(id)
         return known is not None and known[1]
 
-    def vet_again(self) -> None:
+    def expire_identities(self) -> None:
         """Forget all checked stamps, so that each is read again."""
-        self._vetted.clear()
+        self._verified.clear()
 
     def close(self) -> None:
         """Wait for running calls, then close all replicas. Idempotent."""
-        self.crowd.close()
-        close_quietly([*self.crowd.replicas.values(), *self.alternates])
+        self.replicas.close()
+        close_quietly([*self.replicas.by_id.values(), *self.alternates])
 
 
 def _refuse_other_blank_member(view: Configuration, id: str, replica: Replica) -> None:
@@ -301,10 +301,10 @@ def enrol(
     member, QuorumLost, and what the replica raises.
     """
     view = document.view
-    stamp = verify_identity(view, id, replica, blank=True)
+    identity = verify_identity(view, id, replica, blank=True)
     raw, state = read_vote(replica)
-    if not stamp.store:  # a concurrent `enrol` marks it before it claims the vote
-        stamp = verify_identity(view, id, replica, blank=True)
+    if not identity.store:  # a concurrent `enrol` marks it before it claims the vote
+        identity = verify_identity(view, id, replica, blank=True)
     unused = state is not None and (state.replica, state.number) in {("", 1), (id, 0)}
     if state is None or (state.replica != id and not unused):
         document = max(confirm(), document, key=lambda one: one.view.number)
@@ -313,35 +313,35 @@ def enrol(
             message = f"{replica.where} is no member any more, under membership {number}"
             raise MembershipStale(message, number=number, document=document.data)
         reset(replica, raw, Acceptor(number + 1, id, silent=True))
-    if not stamp.store:
+    if not identity.store:
         incarnation = "" if unused else uuid.uuid4().hex[:16]
         fresh = ReplicaIdentity(view.store, id, rebuilding=not unused, incarnation=incarnation)
-        stamp = fresh if replica.mark(fresh, stamp) else verify_identity(view, id, replica)
-    elif not stamp.at_home:  # it moved, or an older version wrote the stamp: from now on its home is here
+        identity = fresh if replica.set_identity(fresh, identity) else verify_identity(view, id, replica)
+    elif not identity.at_home:  # it moved, or an older version wrote the stamp: from now on its home is here
         with contextlib.suppress(StorageError):  # a read-only or full replica can still be read
-            replica.mark(stamp, stamp)
+            replica.set_identity(identity, identity)
     if unused:
         assert state is not None
         claim(replica, id)
         if state.number == 0:
-            replica.cast(raw, Acceptor(1, id).encode())  # this fails if it has voted meanwhile
+            replica.swap_ballot(raw, Acceptor(1, id).encode())  # this fails if it has voted meanwhile
     if replica.membership() != document.data:
         replica.learn(document.data)
-    return stamp
+    return identity
 
 
-def share_vouchers(replica: Replica, trust: TrustSet) -> None:
+def share_certificates(replica: Replica, trust: TrustSet) -> None:
     """Exchange key certificates with a replica, in both directions. Without them, each side would not trust the
     signers that the other side trusts. A replica that cannot store them (full, read-only) is still used.
     """
-    replica.vouchers()
+    replica.certificates()
     if trust.learned:
         with contextlib.suppress(StorageError):
-            replica.vouch(trust.learned.pairs())
+            replica.certify(trust.learned.pairs())
 
 
 def ask_all(
-    crowd: ReplicaGroup,
+    replicas: ReplicaGroup,
     ids: Iterable[str],
     call: Callable[[str, Replica], T],
     timeout: float,
@@ -349,7 +349,7 @@ def ask_all(
 ) -> Responses[T]:
     """Call all these replicas. Do not wait longer than GRACE seconds once `need` is true of the ids that answered."""
     soon = time.monotonic() + GRACE
-    return crowd.ask(ids, call, timeout, lambda answers: time.monotonic() >= soon and need(answers.got))
+    return replicas.ask(ids, call, timeout, lambda answers: time.monotonic() >= soon and need(answers.got))
 
 
 # -- certificates under a new secret --
@@ -364,12 +364,12 @@ def renew(replica: Replica, trust: TrustSet, secrets: Sequence[str], number: int
     """Certify, under each of the secrets, the trusted keys that signed something here and lack a certificate.
     Return how many keys. `number`: of the membership. Raises what the replica raises.
     """
-    certificates = Counter(key for key, _ in replica.vouchers())
+    certificates = Counter(key for key, _ in replica.certificates())
     certified = {key.hex() for key, count in certificates.items() if count >= len(secrets)}
     signers = _document_signers(replica, trust)
     signers |= _version_signers(replica, trust, certified | signers, number)
     keys = [bytes.fromhex(key) for key in signers - certified]
-    replica.vouch([(key, certify(secret, key)) for key in keys for secret in secrets])
+    replica.certify([(key, certify(secret, key)) for key in keys for secret in secrets])
     return len(keys)
 
 
@@ -390,16 +390,16 @@ def _document_signers(replica: Replica, trust: TrustSet) -> set[str]:
 def _version_signers(replica: Replica, trust: TrustSet, known: set[str], number: int) -> set[str]:
     """Return the known keys, and the trusted ones that signed a version here."""
     signers, tried = set(known), Counter[str]()
-    for name, stand in every_name(replica):
-        writer = stand.tag.writer if isinstance(stand, VersionInfo) else ""
-        if not writer or writer in signers or tried[writer] >= TRIED:
+    for name, info in every_name(replica):
+        writer = info.tag.writer if isinstance(info, VersionInfo) else ""
+        if not writer or writer in signers or tried[writer] >= MAX_SAMPLES:
             continue
         tried[writer] += 1
         try:
             copy = replica.fetch(name, number)
             if copy is not None:
                 copy.require(trust)
-                signers.add(copy.stand.tag.writer)
+                signers.add(copy.info.tag.writer)
         except ArtifactError:
             continue
     return signers

@@ -29,7 +29,7 @@ def probe_members(
     document = replica.membership()
     if document is None:
         return {}
-    own = replica.stamp().replica
+    own = replica.identity().replica
     with contextlib.closing(make_addresses()) as addresses:
         view = SignedMembership.read(document, addresses.trust).view
         nodes = {one.id: addresses.open(one.where) for one in view if one.where.startswith(SCHEME)}
@@ -48,4 +48,4 @@ def ask_nodes(members: MemberConnections, ids: Collection[str], timeout: float) 
         failed = replica.unreachable_members(min(timeout / 2, PROBE_TIMEOUT))
         return {other: reason for other, reason in failed.items() if other in ids}
 
-    return members.crowd.ask(ids, call, timeout)
+    return members.replicas.ask(ids, call, timeout)

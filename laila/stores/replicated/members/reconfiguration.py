@@ -66,9 +66,9 @@ FINISH_OR_UNDO = (
     "finish the change with `laila replicas members resume` or undo it with `laila replicas members cancel` (in a "
     "program: resume_change(), cancel_change())"
 )
-_SHORTEST = 8
+_MIN_ID_PREFIX = 8
 """Minimum digits of an id that name a member."""
-_LONGEST_CHANGE = 1000
+_MAX_DESCRIPTION = 1000
 """Maximum characters that describe a change of addresses."""
 
 
@@ -93,8 +93,8 @@ class Reconfiguration:
     def add(self, place: ReplicaPlace) -> Configuration:
         text = where_of(place)
         view = self._stable()
-        with self._newcomer(view, place) as (member, opened):
-            return self._change(view, (*view.members, member), f"add {text}", opened)
+        with self._new_member(view, place) as (member, opened):
+            return self._run_change(view, (*view.members, member), f"add {text}", opened)
 
     def remove(self, where: ReplicaPlace, *, lost: bool = False) -> Configuration:
         view = self._stable()
@@ -104,15 +104,15 @@ class Reconfiguration:
             raise BadConfig(
                 f"{old.where} is the last replica; add another one before, or remove the store's files"
             )
-        return self._change(view, left, f"remove {old.where}", lost=lost)
+        return self._run_change(view, left, f"remove {old.where}", lost=lost)
 
     def replace(self, where: ReplicaPlace, place: ReplicaPlace, *, lost: bool = False) -> Configuration:
         text = where_of(place)
         view = self._stable()
         gone = self._find(view, where)
-        with self._newcomer(view, place) as (member, opened):
+        with self._new_member(view, place) as (member, opened):
             following = tuple(member if one == gone else one for one in view.members)
-            return self._change(view, following, f"replace {gone.where} by {text}", opened, lost)
+            return self._run_change(view, following, f"replace {gone.where} by {text}", opened, lost)
 
     def update_addresses(self) -> Configuration:
         view = self._stable()
@@ -121,7 +121,7 @@ class Reconfiguration:
             verify_identity(view, id, replica)
             return advertised_place(replica)
 
-        found = ask_all(self.members.crowd, view.where, advertised, self.members.timeout).got
+        found = ask_all(self.members.replicas, view.where, advertised, self.members.timeout).got
         updated = tuple(replace(one, where=found.get(one.id) or one.where) for one in view.members)
         moves = [f"{old.where} to {new.where}" for old, new in zip(view, updated, strict=True) if old != new]
         if not moves:
@@ -132,19 +132,19 @@ class Reconfiguration:
                 "and list all of them"
             )
         # The members stay the same, and so do their quorums: no joint membership is needed.
-        words = f"move {', '.join(moves)}"[:_LONGEST_CHANGE]
-        document, mine = self._decide(replace(view, number=view.number + 1, members=updated), words)
-        self._tell_all(document)
+        change = f"move {', '.join(moves)}"[:_MAX_DESCRIPTION]
+        document, mine = self._decide(replace(view, number=view.number + 1, members=updated), change)
+        self._broadcast(document)
         if not mine:
-            raise self._overtaken(document, words)
+            raise self._conflict(document, change)
         return self.members.view
 
     def resume(self, *, lost: bool = False) -> Configuration:
-        document = self._begun()
+        document = self._complete_vote()
         return self._finish(document, lost) if document.view.next else document.view
 
     def cancel(self) -> Configuration:
-        document = self._begun()
+        document = self._complete_vote()
         view = document.view
         if not view.next:
             return view
@@ -157,7 +157,7 @@ class Reconfiguration:
             return self.members.view
         view = self._stable()
         answers = self._votes(view)
-        silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
+        silent = {id for id, state in answers.got.items() if _cannot_vote(state, id, view.number + 1)}
         if not silent:
             return view
         if lost:
@@ -165,23 +165,23 @@ class Reconfiguration:
         again = replace(view, number=view.number + 1)
         where = ", ".join(member.where for member in view if member.id in silent)
         document, _ = self._decide(again, f"give {where} a vote again")
-        self._tell_all(document)
+        self._broadcast(document)
         if document.view.next:
-            raise self._overtaken(document, f"give {where} a vote again")
+            raise self._conflict(document, f"give {where} a vote again")
         return self.members.view
 
     def restore_votes(self) -> None:
         """Give lost votes back, on the same conditions as `renew(lost=True)`, but also during a change."""
         view = self._refresh().view
         answers = self._votes(view)
-        silent = {id for id, state in answers.got.items() if _may_not(state, id, view.number + 1)}
+        silent = {id for id, state in answers.got.items() if _cannot_vote(state, id, view.number + 1)}
         self._restore_votes(view, answers, silent)
 
     # -- how --
 
     def _find(self, view: Configuration, given: ReplicaPlace) -> Member:
         """Return the member that this program reaches at this address, else the one with this location or id."""
-        replicas = self.members.crowd.replicas
+        replicas = self.members.replicas.by_id
         if isinstance(given, str) and given.startswith(SCHEME):
             for member in view:
                 if member.id in replicas and place(replicas[member.id].where) == place(given):
@@ -191,7 +191,7 @@ class Reconfiguration:
     def _votes(self, view: Configuration) -> Responses[Acceptor | None]:
         """Return the votes of the members that answer within GRACE seconds."""
         return ask_all(
-            self.members.crowd, view.where, lambda id, replica: read_vote(replica)[1], self.members.timeout
+            self.members.replicas, view.where, lambda id, replica: read_vote(replica)[1], self.members.timeout
         )
 
     def _restore_votes(self, view: Configuration, answers: Responses[Acceptor | None], silent: Ids) -> None:
@@ -211,12 +211,12 @@ class Reconfiguration:
         def call(id: str, replica: Replica) -> None:
             verify_identity(view, id, replica)
             raw, state = read_vote(replica)
-            if _may_not(state, id, number):
+            if _cannot_vote(state, id, number):
                 ballot, document = accepted or (None, b"")
                 reset(replica, raw, Acceptor(number, id, False, promised, ballot, document))
 
         if not answers.failed and not answers.silent:
-            answers = ask_all(self.members.crowd, silent, call, self.members.timeout)
+            answers = ask_all(self.members.replicas, silent, call, self.members.timeout)
         if answers.failed or answers.silent:
             reasons = answers.reasons(view.where)
             raise no_quorum(
@@ -230,25 +230,25 @@ class Reconfiguration:
         self.progress("asking the members which membership is the newest")
         return self.members.refresh()
 
-    def _begun(self) -> SignedMembership:
+    def _complete_vote(self) -> SignedMembership:
         """Return the newest membership, after completing an unfinished vote on the next one."""
         document = self._refresh()
         view = document.view
         if view.next:
             return document
         answers = self._votes(view)
-        begun = [
+        accepted = [
             (state.accepted, state.document)
             for state in answers.got.values()
             if state is not None and state.accepted is not None and state.number == view.number + 1
         ]
-        if not begun:
+        if not accepted:
             return document
         self.progress(f"bringing a vote on membership {view.number + 1} to its end")
-        data = max(begun)[1]
+        data = max(accepted)[1]
         self._vote(document, data, SignedMembership.read(data, self.members.trust).change)
         document = self.members.document
-        self._tell_all(document)
+        self._broadcast(document)
         return document
 
     def _stable(self) -> Configuration:
@@ -259,18 +259,20 @@ class Reconfiguration:
                 f"a change is under way: {document.change} (membership {document.view.number}, by {document.by}). If "
                 f"that program is gone, {FINISH_OR_UNDO}"
             )
-        self._tell_all(document)
+        self._broadcast(document)
         return document.view
 
     @contextlib.contextmanager
-    def _newcomer(self, view: Configuration, place: ReplicaPlace) -> Iterator[tuple[Member, Opened]]:
+    def _new_member(self, view: Configuration, place: ReplicaPlace) -> Iterator[tuple[Member, Opened]]:
         """Open a replica that can become a member, with its own vote. It is closed again unless it became a member."""
         _refuse_member(view, where_of(place))
         new = self.members.open(place)
         id = ""
         try:
-            with ReplicaGroup({"new": new}) as crowd:
-                answers = crowd.ask(["new"], lambda id, replica: _admit(view, replica), self.members.timeout)
+            with ReplicaGroup({"new": new}) as replicas:
+                answers = replicas.ask(
+                    ["new"], lambda id, replica: _admit(view, replica), self.members.timeout
+                )
             if answers.failed:
                 raise answers.failed["new"]
             if answers.silent:
@@ -282,65 +284,65 @@ class Reconfiguration:
             id = answers.got["new"]
             yield Member(id, advertised_place(new) or new.where), {id: new}
         finally:
-            if new is not place and self.members.crowd.replicas.get(id) is not new:
+            if new is not place and self.members.replicas.by_id.get(id) is not new:
                 close_quietly([new])
 
-    def _change(
+    def _run_change(
         self,
         view: Configuration,
         following: tuple[Member, ...],
-        words: str,
+        change: str,
         opened: Opened = None,
         lost: bool = False,
     ) -> Configuration:
         try:
             view.quorums.check(len(following))
         except BadConfig as error:
-            raise BadConfig(f"cannot {words}, which leaves {len(following)} replicas: {error}") from error
+            raise BadConfig(f"cannot {change}, which leaves {len(following)} replicas: {error}") from error
         joint = replace(view, number=view.number + 1, next=following)
-        document, mine = self._decide(joint, words, opened)
+        document, mine = self._decide(joint, change, opened)
         if not mine:
             # The program that made it may be dead, and the members would not learn of it.
             with contextlib.suppress(QuorumLost):
-                self._tell_all(document)
-            raise self._overtaken(document, words)
+                self._broadcast(document)
+            raise self._conflict(document, change)
         return self._finish(document, lost)
 
     def _finish(self, document: SignedMembership, lost: bool) -> Configuration:
         """Go from the joint membership to the new members."""
         view = document.view
-        self._tell_all(document, partial(_old_quorums_ended, view, lost))
+        self._broadcast(document, partial(_old_quorums_ended, view, lost))
         self.progress(f"bringing every name to a quorum of {names(view.next)}")
         self.catch_up(view)
         return self._settle(document, view.next, document.change)
 
-    def _settle(self, document: SignedMembership, members: tuple[Member, ...], words: str) -> Configuration:
+    def _settle(self, document: SignedMembership, members: tuple[Member, ...], change: str) -> Configuration:
         """Go from the joint membership to one of its groups."""
         view = document.view
         stable = replace(view, number=view.number + 1, members=members, next=())
-        settled, _ = self._decide(stable, words)
-        self._tell_all(settled)
+        settled, _ = self._decide(stable, change)
+        self._broadcast(settled)
         if settled.view.members != members:
-            raise self._overtaken(settled, words)
+            raise self._conflict(settled, change)
         self.progress(f"the members are {names(members)} (membership {settled.view.number})")
         return self.members.view
 
     def _decide(
-        self, view: Configuration, words: str, opened: Opened = None
+        self, view: Configuration, change: str, opened: Opened = None
     ) -> tuple[SignedMembership, bool]:
         """Decide on this number and adopt the document. Return it, and whether it is this program's."""
         before = self.members.document
         if before.view.number == view.number:  # another thread learned it meanwhile
             return before, False
         if before.view.number != view.number - 1:
-            raise self._overtaken(before, words)
-        data = encode(view, self.signer, self.members.trust, by=self.by, change=words, parent=before.root)
-        self.progress(f"deciding on membership {view.number}: {words}")
-        chosen = self._vote(before, data, words, opened)
+            raise self._conflict(before, change)
+        data = encode(view, self.signer, self.members.trust, by=self.by, change=change, parent=before.root)
+        self.progress(f"deciding on membership {view.number}: {change}")
+        chosen = self._vote(before, data, change, opened)
         return chosen, chosen.data == data
 
     def _vote(
-        self, before: SignedMembership, data: bytes, words: str, opened: Opened = None
+        self, before: SignedMembership, data: bytes, change: str, opened: Opened = None
     ) -> SignedMembership:
         """Decide on the successor of `before` and adopt it: this document, unless another one is chosen. The members
         that leave learn it before they are closed.
@@ -348,24 +350,29 @@ class Reconfiguration:
         view, timeout = before.view, self.members.timeout
         try:
             chosen = decide(
-                self.members.crowd, view.acceptors, view.number + 1, data, timeout=timeout, where=view.where
+                self.members.replicas,
+                view.acceptors,
+                view.number + 1,
+                data,
+                timeout=timeout,
+                where=view.where,
             )
         except MembershipStale as error:
-            raise self._overtaken(self._refresh(), words) from error
+            raise self._conflict(self._refresh(), change) from error
         document = SignedMembership.read(chosen, self.members.trust)
-        left = self.members.crowd.replicas.keys() - document.view.where.keys()
-        ask_all(self.members.crowd, left, lambda id, replica: replica.learn(chosen), timeout)
+        left = self.members.replicas.by_id.keys() - document.view.where.keys()
+        ask_all(self.members.replicas, left, lambda id, replica: replica.learn(chosen), timeout)
         self.members.take(document, opened)
         return document
 
-    def _tell_all(self, document: SignedMembership, need: Callable[[Ids], bool] | None = None) -> None:
+    def _broadcast(self, document: SignedMembership, need: Callable[[Ids], bool] | None = None) -> None:
         """Send a membership to all members that answer soon, and at least the needed ones, by default a majority.
         Raises QuorumLost.
         """
         view = document.view
         need = need or partial(majority, view.acceptors)
-        self.progress(f"telling membership {view.number} to {names(view.everybody)}")
-        answers = ask_all(self.members.crowd, view.where, self.members.enrol, self.members.timeout, need)
+        self.progress(f"telling membership {view.number} to {names(view.all_members)}")
+        answers = ask_all(self.members.replicas, view.where, self.members.enrol, self.members.timeout, need)
         if not need(answers.got):
             raise no_quorum(
                 f"membership {view.number} ({document.change}) holds, and too few members have learned it",
@@ -377,12 +384,12 @@ class Reconfiguration:
                 else "; try again",
             )
 
-    def _overtaken(self, document: SignedMembership, words: str) -> MembershipBusy:
-        going = "is under way (`laila replicas members resume` finishes it if its program is gone)"
-        state = going if document.view.next else "holds now"
+    def _conflict(self, document: SignedMembership, change: str) -> MembershipBusy:
+        in_progress = "is under way (`laila replicas members resume` finishes it if its program is gone)"
+        state = in_progress if document.view.next else "holds now"
         return MembershipBusy(
-            f"cannot {words}: another change came first: {document.change} (membership {document.view.number}, by "
-            f"{document.by}), which {state}. The members are {names(document.view.everybody)}; look at them, and try "
+            f"cannot {change}: another change came first: {document.change} (membership {document.view.number}, by "
+            f"{document.by}), which {state}. The members are {names(document.view.all_members)}; look at them, and try "
             "again if it is still to be done"
         )
 
@@ -394,29 +401,29 @@ def _admit(view: Configuration, replica: Replica) -> str:
     not look later like a member that lost its data. Raises MixedReplicas, BadConfig.
     """
     replica.prepare()
-    stamp = replica.stamp()
-    if stamp.store and stamp.store != view.store:
+    identity = replica.identity()
+    if identity.store and identity.store != view.store:
         raise MixedReplicas(
-            f"{replica.where} belongs to another store ({stamp.store[:8]}…; this one is {view.store[:8]}…): give an "
-            "empty one, or remove its files if they are not needed"
+            f"{replica.where} belongs to another store ({identity.store[:8]}…; this one is {view.store[:8]}…): "
+            "give an empty one, or remove its files if they are not needed"
         )
-    if any(member.id == stamp.replica for member in view):
+    if any(member.id == identity.replica for member in view):
         raise BadConfig(
-            f"{replica.where} is replica {stamp.replica[:8]}…, which is a member already: another name of its place, "
-            "or a copy; run `laila replicas detach` on a copy, or empty it, before it can be a replica of its own"
+            f"{replica.where} is replica {identity.replica[:8]}…, which is a member already: another name of its "
+            "place, or a copy; run `laila replicas detach` on a copy, or empty it, before it can be added"
         )
     _refuse_member(view, advertised_place(replica) or replica.where)
     raw, state = read_vote(replica)
-    if not stamp.store and state is not None and not state.replica:
+    if not identity.store and state is not None and not state.replica:
         raise MixedReplicas(
             f"{replica.where} is being made part of another store just now, or was left over when that failed; empty "
             "it first"
         )
-    id = stamp.replica or uuid.uuid4().hex
+    id = identity.replica or uuid.uuid4().hex
     if state is None or state.replica != id:
         reset(replica, raw, Acceptor(0, id))
-    if not stamp.store:
-        replica.mark(ReplicaIdentity(view.store, id))
+    if not identity.store:
+        replica.set_identity(ReplicaIdentity(view.store, id))
     return id
 
 
@@ -429,17 +436,17 @@ def _refuse_member(view: Configuration, where: str) -> None:
         )
 
 
-def _old_quorums_ended(view: Configuration, lost: bool, told: Ids) -> bool:
+def _old_quorums_ended(view: Configuration, lost: bool, informed: Ids) -> bool:
     """Return whether a majority was told the joint view, and the other old members contain no quorum. `lost`: the
     members that leave count as told.
     """
     count = len(view.members)
     smallest = min(view.quorums.of(READ, count), view.quorums.of(WRITE, count))
-    others = [one for one in view.members if one.id not in told and (one in view.next or not lost)]
-    return majority(view.acceptors, told) and (view.quorums.stale or len(others) < smallest)
+    others = [one for one in view.members if one.id not in informed and (one in view.next or not lost)]
+    return majority(view.acceptors, informed) and (view.quorums.stale or len(others) < smallest)
 
 
-def _may_not(state: Acceptor | None, id: str, number: int) -> bool:
+def _cannot_vote(state: Acceptor | None, id: str, number: int) -> bool:
     return state is None or state.replica != id or (state.silent and state.number >= number)
 
 
@@ -449,9 +456,9 @@ def _find(view: Configuration, given: ReplicaPlace) -> Member:
     found = _at(view, which)
     if found is not None:
         return found
-    fitting = [member for member in view if len(which) >= _SHORTEST and member.id.startswith(which)]
+    fitting = [member for member in view if len(which) >= _MIN_ID_PREFIX and member.id.startswith(which)]
     if len(fitting) != 1:
-        raise BadValue(f"{which!r} is no member; the members are {names(view.everybody)}")
+        raise BadValue(f"{which!r} is no member; the members are {names(view.all_members)}")
     return fitting[0]
 
 

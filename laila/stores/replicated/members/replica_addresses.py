@@ -212,10 +212,10 @@ class ReplicaAddresses:
             from laila.peering.transport.identity import Identity
             from laila.pools.pool_registry import PoolRegistry
 
-            lanes = KeyedExecutor(1, "replicas")
-            self._undo.callback(lanes.close)
+            executor = KeyedExecutor(1, "replicas")
+            self._undo.callback(executor.close)
             self._own = Communication(
-                Identity.ephemeral(), "replicas", PoolRegistry(), Limits(), lambda: lanes
+                Identity.ephemeral(), "replicas", PoolRegistry(), Limits(), lambda: executor
             )
             self._undo.callback(self._own.stop)
         return self._own

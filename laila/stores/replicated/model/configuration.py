@@ -22,7 +22,7 @@ from laila.artifacts import Artifact, Signer, TrustSet, create_maif
 from laila.artifacts.canonical import load_json
 from laila.errors import ArtifactCorrupt, BadConfig, BadValue, LailaError, MixedReplicas
 from laila.locks.callers import printable_line
-from laila.stores.replicated.model.field_types import FLAG, exact, list_of, perhaps, record, text
+from laila.stores.replicated.model.field_types import FLAG, exact, list_of, optional, record, text
 from laila.stores.replicated.model.replica import Replica, ReplicaIdentity
 from laila.stores.replicated.model.version_file import VersionFile
 
@@ -30,9 +30,9 @@ READ = "read"
 WRITE = "write"
 NAME = "laila-membership"
 """The artifact name of the document; a store refuses this name for other artifacts."""
-MOST_MEMBERS = 99
-MOST_BYTES = 1 << 20
-_MOST_WORDS = 4096
+MAX_MEMBERS = 99
+MAX_DOCUMENT_SIZE = 1 << 20
+_MAX_STRING = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class Configuration:
         return (self.members, self.next) if self.next else (self.members,)
 
     @cached_property
-    def everybody(self) -> tuple[Member, ...]:
+    def all_members(self) -> tuple[Member, ...]:
         """All members of all groups, each once."""
         return tuple({member.id: member for group in self.groups for member in group}.values())
 
@@ -138,7 +138,7 @@ class Configuration:
         return f"{old} members and {new} members are needed during their change"
 
     def __iter__(self) -> Iterator[Member]:
-        return iter(self.everybody)
+        return iter(self.all_members)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,8 +157,8 @@ class SignedMembership:
 
         Raises ArtifactError when the signer is not trusted, ArtifactCorrupt also when it is no membership.
         """
-        if len(data) > MOST_BYTES:
-            raise _corrupt(f"it has {len(data)} bytes; a membership has at most {MOST_BYTES}")
+        if len(data) > MAX_DOCUMENT_SIZE:
+            raise _corrupt(f"it has {len(data)} bytes; a membership has at most {MAX_DOCUMENT_SIZE}")
         artifact = Artifact.from_bytes(data, trust=trust, path=NAME)
         version = artifact.version
         items = artifact.get_content_list()
@@ -180,7 +180,7 @@ def encode(
 
     Raises: UntrustedSigner when `trust` does not trust `signer`, BadValue, BadConfig for an invalid view.
     """
-    words = {
+    fields = {
         "store": view.store,
         "number": view.number,
         "members": _MEMBERS.encode(view.members),
@@ -193,13 +193,13 @@ def encode(
         "change": change,
     }
     try:
-        _CONTENT.decode(words)
+        _CONTENT.decode(fields)
     except LailaError:
         raise
     except ValueError as error:
         raise BadValue(f"this cannot be the membership of a store: {error}") from error
     artifact = create_maif(NAME)
-    artifact.add_json(words, title=change or None)
+    artifact.add_json(fields, title=change or None)
     artifact.name_as(NAME, sequence=view.number, parent=parent)
     copy = VersionFile.encode(NAME, artifact, signer, trust)
     return bytes(copy.read(0, copy.size))
@@ -212,19 +212,19 @@ def verify_identity(
 
     Raises MixedReplicas, and what the replica raises.
     """
-    stamp = replica.stamp()
-    if not stamp.store and not blank:
+    identity = replica.identity()
+    if not identity.store and not blank:
         raise MixedReplicas(
             f"{replica.where} is blank: new, or its disk was exchanged or is not mounted; let it be rebuilt, or "
             "replace it"
         )
-    if stamp.store and (stamp.store, stamp.replica) != (view.store, id):
+    if identity.store and (identity.store, identity.replica) != (view.store, id):
         raise MixedReplicas(
-            f"{replica.where} is replica {stamp.replica[:8]}… of store {stamp.store[:8]}…, where replica {id[:8]}… of "
-            f"store {view.store[:8]}… should be: disks or addresses were mixed up; nothing was read from it or written "
-            "to it. Put the right one there, or replace_replica() the one that is gone"
+            f"{replica.where} is replica {identity.replica[:8]}… of store {identity.store[:8]}…, "
+            f"where replica {id[:8]}… of store {view.store[:8]}… should be: disks or addresses were mixed up; nothing "
+            "was read from it or written to it. Put the right one there, or replace_replica() the one that is gone"
         )
-    return stamp
+    return identity
 
 
 def place(where: str) -> str:
@@ -261,9 +261,9 @@ def _checked(
 
 
 _ID = exact(str, "id of 32 hex digits", re.compile(r"[0-9a-f]{32}", re.ASCII).fullmatch)
-_PLACE = exact(str, "place", lambda where: 0 < len(where) <= _MOST_WORDS and where.isprintable())
-_MEMBERS = list_of(record(Member, id=_ID, where=_PLACE), MOST_MEMBERS)
-_COUNT = perhaps(exact(int, "number"))
+_PLACE = exact(str, "place", lambda where: 0 < len(where) <= _MAX_STRING and where.isprintable())
+_MEMBERS = list_of(record(Member, id=_ID, where=_PLACE), MAX_MEMBERS)
+_COUNT = optional(exact(int, "number"))
 _CONTENT = record(
     _checked,
     store=_ID,
@@ -273,8 +273,8 @@ _CONTENT = record(
     write_quorum=_COUNT,
     read_quorum=_COUNT,
     allow_stale_reads=FLAG,
-    by=text(_MOST_WORDS),
-    change=text(_MOST_WORDS),
+    by=text(_MAX_STRING),
+    change=text(_MAX_STRING),
 )
 
 

@@ -28,19 +28,19 @@ def exact(type_: type, what: str, fits: Callable[[Any], object] = lambda value: 
     return FieldType(decode)
 
 
-def text(most: int) -> FieldType:
-    return exact(str, f"text of at most {most} characters", lambda value: len(value) <= most)
+def text(limit: int) -> FieldType:
+    return exact(str, f"text of at most {limit} characters", lambda value: len(value) <= limit)
 
 
-def perhaps(kind: FieldType) -> FieldType:
+def optional(kind: FieldType) -> FieldType:
     return FieldType(
         lambda value: None if value is None else kind.decode(value),
         lambda value: None if value is None else kind.encode(value),
     )
 
 
-def list_of(kind: FieldType, most: int) -> FieldType:
-    whole = exact(list, f"list of at most {most} values", lambda value: len(value) <= most)
+def list_of(kind: FieldType, limit: int) -> FieldType:
+    whole = exact(list, f"list of at most {limit} values", lambda value: len(value) <= limit)
     return FieldType(
         lambda values: [kind.decode(one) for one in whole.decode(values)],
         lambda values: [kind.encode(one) for one in values],
@@ -58,7 +58,7 @@ def row(make: Any, *kinds: FieldType, parts: Callable[[Any], Sequence[Any]] | No
         lambda values: make(
             *(kind.decode(one) for kind, one in zip(kinds, whole.decode(values), strict=True))
         ),
-        lambda thing: [kind.encode(one) for kind, one in zip(kinds, values_of(thing), strict=True)],
+        lambda instance: [kind.encode(one) for kind, one in zip(kinds, values_of(instance), strict=True)],
     )
 
 
@@ -67,7 +67,7 @@ def record(make: Callable[..., Any], **kinds: FieldType) -> FieldType:
     whole = exact(dict, f"map of {', '.join(kinds)}", lambda value: value.keys() == kinds.keys())
     return FieldType(
         lambda values: make(**{key: kinds[key].decode(one) for key, one in whole.decode(values).items()}),
-        lambda thing: {key: kind.encode(getattr(thing, key)) for key, kind in kinds.items()},
+        lambda instance: {key: kind.encode(getattr(instance, key)) for key, kind in kinds.items()},
     )
 
 

@@ -34,11 +34,11 @@ from typing import Self, TypeVar
 import msgpack
 
 from laila.errors import Busy, Corrupt, MembershipStale, QuorumLost
-from laila.stores.replicated.model.field_types import FLAG, STRING, exact, perhaps, row
+from laila.stores.replicated.model.field_types import FLAG, STRING, exact, optional, row
 from laila.stores.replicated.model.quorum_call import ReplicaGroup, Responses, no_quorum
 from laila.stores.replicated.model.replica import Replica
 
-MOST_BYTES = 1 << 20
+MAX_DOCUMENT_SIZE = 1 << 20
 """Bytes of a document."""
 TRIES = 64
 """How often one step is restarted because another proposer changed the state in between."""
@@ -52,7 +52,7 @@ T = TypeVar("T")
 Groups = Collection[Collection[str]]
 """The ids of the acceptors in each group."""
 _SCHEME = 1
-_MOST = 1 << 62
+_MAX_NUMBER = 1 << 62
 _random = random.SystemRandom()
 
 
@@ -150,7 +150,7 @@ class Acceptor:
     def decode(cls, raw: bytes) -> Acceptor:
         """Read the output of `encode`. Raises Corrupt for any other bytes."""
         try:
-            fields = msgpack.unpackb(raw, max_bin_len=MOST_BYTES, max_str_len=256, max_array_len=8)
+            fields = msgpack.unpackb(raw, max_bin_len=MAX_DOCUMENT_SIZE, max_str_len=256, max_array_len=8)
             state: Acceptor = _STATE.decode(fields)
             if (state.accepted is None) != (not state.document):
                 raise ValueError("it accepted a document without a ballot, or nothing in one")
@@ -163,9 +163,9 @@ class Acceptor:
         return state
 
 
-_NUMBER = exact(int, "number of a membership", lambda number: 0 <= number < _MOST)
-_ROUND = exact(int, "round", lambda round: 0 < round < _MOST)
-_BALLOT = perhaps(row(Ballot, _ROUND, STRING))
+_NUMBER = exact(int, "number of a membership", lambda number: 0 <= number < _MAX_NUMBER)
+_ROUND = exact(int, "round", lambda round: 0 < round < _MAX_NUMBER)
+_BALLOT = optional(row(Ballot, _ROUND, STRING))
 _STATE = row(
     lambda scheme, *fields: Acceptor(*fields),
     exact(int, "known scheme", lambda scheme: scheme == _SCHEME),
@@ -202,7 +202,7 @@ def majority(groups: Groups, ids: Collection[str]) -> bool:
     return all(2 * sum(id in ids for id in group) > len(group) for group in groups)
 
 
-def because(answers: Responses[T], groups: Groups, where: Mapping[str, str]) -> dict[str, str]:
+def failure_reasons(answers: Responses[T], groups: Groups, where: Mapping[str, str]) -> dict[str, str]:
     """Why there was no majority, by location; without replicas that were still silent when others had failed."""
     possible = majority(groups, set(answers.got) | answers.silent)
     return (answers if possible else replace(answers, silent=set())).reasons(where)
@@ -227,8 +227,8 @@ class Proposer:
     def begin(self) -> tuple[Self, Prepare]:
         """Start a new ballot, above all known ones."""
         ballot = Ballot(max(self.highest, self.ballot.round) + 1, self.name)
-        begun = replace(self, ballot=ballot, promises=frozenset(), value=None, votes=frozenset())
-        return begun, Prepare(self.number, ballot)
+        started = replace(self, ballot=ballot, promises=frozenset(), value=None, votes=frozenset())
+        return started, Prepare(self.number, ballot)
 
     def hear(self, id: str, answer: Answer) -> tuple[Self, Accept | Chosen | None]:
         """Process an answer. Return the new state and the next step. Ignores earlier ballots and phases."""
@@ -238,7 +238,7 @@ class Proposer:
             promises = self.promises | {(id, answer.accepted, answer.document)}
             if not majority(self.groups, {one for one, _, _ in promises}):
                 return replace(self, promises=promises), None
-            value = self._free(promises)
+            value = self._value_to_propose(promises)
             return replace(self, promises=promises, value=value), Accept(self.number, self.ballot, value)
         if isinstance(answer, Accepted) and answer.ballot == self.ballot and self.value is not None:
             votes = self.votes | {id}
@@ -246,7 +246,7 @@ class Proposer:
             return replace(self, votes=votes), Chosen(self.value) if chosen else None
         return self, None
 
-    def _free(self, promises: Collection[tuple[str, Ballot | None, bytes]]) -> bytes:
+    def _value_to_propose(self, promises: Collection[tuple[str, Ballot | None, bytes]]) -> bytes:
         """The document accepted in the highest ballot, because it may be chosen already; else its own."""
         accepted = [(ballot, document) for _, ballot, document in promises if ballot is not None]
         return max(accepted)[1] if accepted else self.document
@@ -266,13 +266,13 @@ def _change(replica: Replica, step: Callable[[Acceptor | None], tuple[Acceptor |
         before = replica.ballot()
         state = None if before is None else Acceptor.decode(before)
         after, answer = step(state)
-        if after == state or after is None or replica.cast(before, after.encode()):
+        if after == state or after is None or replica.swap_ballot(before, after.encode()):
             return answer
     raise Busy("too many others vote on its membership just now; try again")
 
 
 def decide(
-    crowd: ReplicaGroup,
+    replicas: ReplicaGroup,
     groups: Groups,
     number: int,
     document: bytes,
@@ -286,15 +286,15 @@ def decide(
     voted (a later attempt by any program may still find this document chosen); MembershipStale, without the document,
     when `number` was decided long ago.
     """
-    deadline, patience = time.monotonic() + timeout, timeout / 4
+    deadline, phase_timeout = time.monotonic() + timeout, timeout / 4
     proposer = Proposer(uuid.uuid4().hex, number, document, tuple(frozenset(group) for group in groups))
     pause, attempts = PAUSE, 0
     while True:
         event: Request | Chosen | None
         proposer, event = proposer.begin()
         while isinstance(event, Prepare | Accept):
-            end = min(deadline, time.monotonic() + patience)
-            proposer, event, answers = _phase(crowd, proposer, event, end)
+            end = min(deadline, time.monotonic() + phase_timeout)
+            proposer, event, answers = _phase(replicas, proposer, event, end)
         if isinstance(event, Chosen):
             return event.document
         for answer in answers.got.values():
@@ -311,7 +311,7 @@ def decide(
 
 
 def _phase(
-    crowd: ReplicaGroup, proposer: Proposer, request: Request, deadline: float
+    replicas: ReplicaGroup, proposer: Proposer, request: Request, deadline: float
 ) -> tuple[Proposer, Accept | Chosen | None, Responses[Answer]]:
     """Send a request to all acceptors, until the answers suffice or can no longer suffice.
 
@@ -325,7 +325,7 @@ def _phase(
         return majority(proposer.groups, useful) or not majority(proposer.groups, useful | answers.silent)
 
     left = max(0.0, deadline - time.monotonic())
-    answers = crowd.ask(ids, lambda id, replica: vote(replica, id, request), left, enough)
+    answers = replicas.ask(ids, lambda id, replica: vote(replica, id, request), left, enough)
     event: Accept | Chosen | None = None
     for id, answer in answers.got.items():
         proposer, follows = proposer.hear(id, answer)
@@ -334,22 +334,22 @@ def _phase(
 
 
 def _lost(answers: Responses[Answer], groups: Groups, number: int, where: Mapping[str, str]) -> QuorumLost:
-    voiceless = {id: one.reason for id, one in answers.got.items() if isinstance(one, Abstains)}
+    abstaining = {id: one.reason for id, one in answers.got.items() if isinstance(one, Abstains)}
     outbid = [id for id, one in answers.got.items() if isinstance(one, Rejected)]
-    refusing = voiceless | dict.fromkeys(outbid, "it takes part in another program's ballot")
+    refusing = abstaining | dict.fromkeys(outbid, "it takes part in another program's ballot")
     helpful = {id: one for id, one in answers.got.items() if id not in refusing}
-    reasons = because(replace(answers, got=helpful), groups, where)
+    reasons = failure_reasons(replace(answers, got=helpful), groups, where)
     reasons |= {where.get(id, id): reason for id, reason in refusing.items()}
     needed = max(len(group) // 2 + 1 for group in groups)
-    everybody = {id for group in groups for id in group}
+    all_members = {id for group in groups for id in group}
     advice = "Try again when they answer: it may be found decided then"
     renew = "give them new votes with `laila replicas members renew --lost`, or renew_members(lost=True)"
-    if not majority(groups, everybody - voiceless.keys()):
+    if not majority(groups, all_members - abstaining.keys()):
         advice = (
             "So many lost their votes that trying again does not help: when all members answer, and no program is "
             f"changing the members, {renew}"
         )
-    elif voiceless:
+    elif abstaining:
         advice += f". If a member is lost for good, put an empty replica at its place; then {renew}"
     return no_quorum(
         f"membership {number} could not be decided: a majority ({needed}) of the members has to vote",
@@ -390,5 +390,5 @@ def claim(replica: Replica, id: str) -> None:
 
 def reset(replica: Replica, before: bytes | None, state: Acceptor) -> None:
     """Replace a replica's state that is lost or had no owner. Raises Busy when it changed meanwhile."""
-    if not replica.cast(before, state.encode()) and replica.ballot() != state.encode():
+    if not replica.swap_ballot(before, state.encode()) and replica.ballot() != state.encode():
         raise Busy("another program is giving it a vote just now; try again")

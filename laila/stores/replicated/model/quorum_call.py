@@ -37,16 +37,16 @@ from laila.errors import (
     Unreachable,
 )
 from laila.peering.call_future import CallFuture
-from laila.stores.replicated.model.replica import PARALLEL, Begun, Replica
+from laila.stores.replicated.model.replica import PARALLEL, PendingCall, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 
 T = TypeVar("T")
 U = TypeVar("U")
-Begin = Callable[[str, Replica], Begun[T] | None]
+Begin = Callable[[str, Replica], PendingCall[T] | None]
 
-MOST = 256
+MAX_QUEUED_CALLS = 256
 """Maximum calls that wait for one replica after their callers have gone on."""
-HEAVIEST = 64 << 20
+MAX_QUEUED_BYTES = 64 << 20
 """Maximum bytes that the waiting calls for one replica may keep after their callers have gone on: copies, in memory
 or in files without a name.
 """
@@ -86,26 +86,28 @@ class Responses(Generic[T]):
         down = [id for id, error in self.failed.items() if isinstance(error, LinkError) and error.retryable]
         return self.silent.union(down)
 
-    def at(self: Responses[list[U]], place: int) -> Responses[U]:
+    def at(self: Responses[list[U]], position: int) -> Responses[U]:
         """Return the answers to one of several questions that were asked together."""
-        got = {id: answers[place] for id, answers in self.got.items()}
+        got = {id: answers[position] for id, answers in self.got.items()}
         return Responses(got, dict(self.failed), set(self.silent), self.waited)
 
     def reasons(self, where: Mapping[str, str], late: str = "") -> dict[str, str]:
         """Why the failed and silent replicas do not count, in words, by location. `late`: the words for the silent."""
-        words = {id: str(error) for id, error in self.failed.items()}
-        words |= dict.fromkeys(self.silent, late or f"no answer within {self.waited:.1f} s")
-        return {where.get(id, id): text for id, text in sorted(words.items())}
+        messages = {id: str(error) for id, error in self.failed.items()}
+        messages |= dict.fromkeys(self.silent, late or f"no answer within {self.waited:.1f} s")
+        return {where.get(id, id): text for id, text in sorted(messages.items())}
 
 
-def said_of(where: str, words: str) -> str:
+def with_location(where: str, message: str) -> str:
     """Put the location before a message about a replica, without repeating it."""
-    return f"{where}: {words.removeprefix(f'{where} ')}"
+    return f"{where}: {message.removeprefix(f'{where} ')}"
 
 
 def listed(reasons: Mapping[str, str]) -> str:
     """The reasons by location, in words."""
-    return "; ".join(said_of(where, reason) for where, reason in reasons.items()) or "they did not answer"
+    return (
+        "; ".join(with_location(where, reason) for where, reason in reasons.items()) or "they did not answer"
+    )
 
 
 def accept_advice(name: str) -> str:
@@ -133,7 +135,7 @@ class ReplicaGroup(Closable):
         self._closed = False
 
     @property
-    def replicas(self) -> dict[str, Replica]:
+    def by_id(self) -> dict[str, Replica]:
         """The replicas that can be called, by member id."""
         with self._lock:
             return {id: queue.replica for id, queue in self._queues.items()}
@@ -184,7 +186,7 @@ class ReplicaGroup(Closable):
         finally:
             round.activity.abandoned = not kept
         for id in list(found.silent):
-            if refusal := queues[id].relieve(round):
+            if refusal := queues[id].shed_load(round):
                 found.silent.discard(id)
                 found.failed[id] = refusal
         return found
@@ -237,7 +239,7 @@ class _Round(Generic[T]):
         except Abandoned:
             self.end(id, DeadlineExceeded("its caller no longer waits"))
         except Exception as error:
-            self.end(id, _worse(before, error))
+            self.end(id, _error_to_report(before, error))
 
     def end(self, id: str, outcome: T | Exception) -> None:
         with self._mutex:
@@ -247,7 +249,7 @@ class _Round(Generic[T]):
                 answers.failed[id] = _without_frames(outcome)
             else:
                 answers.got[id] = outcome
-            if self._waiting and self._woken.locked() and self._over():
+            if self._waiting and self._woken.locked() and self._is_done():
                 self._woken.release()
 
     def wait(self, limit: TimeLimit) -> Responses[T]:
@@ -257,7 +259,7 @@ class _Round(Generic[T]):
             limit.progressed(self.activity.progressed_at)
             with self._mutex:
                 now, answers = time.monotonic(), self.answers
-                self._waiting = not self._over() and now < limit.end
+                self._waiting = not self._is_done() and now < limit.end
                 if not self._waiting:
                     return Responses(
                         dict(answers.got), dict(answers.failed), set(answers.silent), now - began
@@ -266,22 +268,22 @@ class _Round(Generic[T]):
                 for future in self.futures:
                     limit.progressed(future.progressed_at)
 
-    def _over(self) -> bool:
+    def _is_done(self) -> bool:
         return not self.answers.silent or self._enough(self.answers)
 
 
-def surely_not(error: Exception) -> bool:
+def not_executed(error: Exception) -> bool:
     """Return whether a put that failed with this error has certainly not taken place."""
     if isinstance(error, PeerLost):
         return error.executed == "no"
     return isinstance(error, ArtifactError | Busy | Denied | ReplicaError | Unreachable)
 
 
-def _worse(before: Exception | None, error: Exception) -> Exception:
+def _error_to_report(before: Exception | None, error: Exception) -> Exception:
     """Return the error of a call that was repeated: that of the first attempt, if only this one may have run."""
-    if before is None or isinstance(before, MembershipStale) or surely_not(before):
+    if before is None or isinstance(before, MembershipStale) or not_executed(before):
         return error
-    return before if surely_not(error) and not isinstance(error, MembershipStale) else error
+    return before if not_executed(error) and not isinstance(error, MembershipStale) else error
 
 
 def _without_frames(error: Exception) -> Exception:
@@ -307,36 +309,36 @@ class _ReplicaQueue:
         self._work: deque[tuple[_Round[Any], Exception | None]] = deque()
         self._ready = threading.Condition()
         self._threads: set[threading.Thread] = set()
-        self._begun: set[_Round[Any]] = set()
+        self._pending: set[_Round[Any]] = set()
         """The rounds whose call is on its way without a thread."""
         self._idle = 0
         self._closed = False
 
     def begin(self, round: _Round[T], begin: Begin[T]) -> bool:
         """Begin a call in this thread, unless the replica is behind with others. Return whether it was begun."""
-        if self._closed or self._work or len(self._begun) >= PARALLEL:
+        if self._closed or self._work or len(self._pending) >= PARALLEL:
             return False
         try:
-            begun = begin(self._id, self.replica)
+            pending = begin(self._id, self.replica)
         except LailaError:  # it was not sent
             return False
-        if begun is None:
+        if pending is None:
             return False
         try:
-            self._begun.add(round)
-            round.futures.append(begun.future)
-            begun.future.add_done_callback(lambda _: self._answered(round, begun))
+            self._pending.add(round)
+            round.futures.append(pending.future)
+            pending.future.add_done_callback(lambda _: self._answered(round, pending))
         except BaseException:  # after Ctrl-C, no callback may come to free its place
-            self._begun.discard(round)
+            self._pending.discard(round)
             raise
-        begun.future.detach()
+        pending.future.detach()
         return True
 
-    def _answered(self, round: _Round[T], begun: Begun[T]) -> None:
+    def _answered(self, round: _Round[T], pending: PendingCall[T]) -> None:
         if os.getpid() != self._pid:  # a forked child fails all calls of its parent's links
             return
         try:
-            round.end(self._id, begun.result())
+            round.end(self._id, pending.result())
         except Exception as error:
             self.take(round, _without_frames(error))
         except BaseException:
@@ -344,11 +346,11 @@ class _ReplicaQueue:
             self.take(round, PeerLost("the thread that read the answer was interrupted", executed="maybe"))
             raise
         finally:
-            self._begun.discard(round)
+            self._pending.discard(round)
 
     def settle(self, deadline: float) -> None:
         """Wait for the calls that were begun without a thread, at most until the monotonic deadline."""
-        while self._begun and os.getpid() == self._pid and time.monotonic() < deadline:
+        while self._pending and os.getpid() == self._pid and time.monotonic() < deadline:
             time.sleep(0.002)
 
     def take(self, round: _Round[T], before: Exception | None = None) -> None:
@@ -359,7 +361,7 @@ class _ReplicaQueue:
                 self._work.append((round, before))
                 self._ready.notify()
                 return
-        round.end(self._id, _worse(before, refusal))
+        round.end(self._id, _error_to_report(before, refusal))
 
     def _start_thread(self) -> Exception | None:
         """Start a thread if none is free. Return an error when there is none at all."""
@@ -374,10 +376,13 @@ class _ReplicaQueue:
                     return Busy(f"no thread can be started to ask it ({error}); try again in a moment")
         return None
 
-    def relieve(self, round: _Round[T]) -> Exception | None:
+    def shed_load(self, round: _Round[T]) -> Exception | None:
         """Cancel a call without a waiting caller if the queue keeps too many calls or bytes. Return its error."""
         with self._ready:
-            if len(self._work) <= MOST and sum(one.weight for one, _ in self._work) <= HEAVIEST:
+            if (
+                len(self._work) <= MAX_QUEUED_CALLS
+                and sum(one.weight for one, _ in self._work) <= MAX_QUEUED_BYTES
+            ):
                 return None
             # A repeated call stays: its first attempt may have run, and Busy would deny that.
             left = deque(one for one in self._work if one[0] is not round or one[1] is not None)

@@ -33,9 +33,9 @@ from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionI
 T = TypeVar("T")
 U = TypeVar("U")
 
-TOGETHER = 64
+MAX_BATCH = 64
 """Maximum copies in one `put_many`."""
-SHARED = CHUNK // TOGETHER
+MAX_BATCHED_SIZE = CHUNK // MAX_BATCH
 """Maximum bytes of a copy that is put together with others."""
 PARALLEL = 8
 """Maximum parallel calls of one program to one replica, and parallel puts in one `put_many`."""
@@ -83,7 +83,7 @@ class Listing:
     """All names that a replica has, sorted; no name is in both lists. Names with a tombstone are in neither."""
 
     live: list[str]
-    unsure: list[str]
+    suspect: list[str]
     """Names for which the replica answers Suspect."""
 
     @classmethod
@@ -104,7 +104,7 @@ class Health:
 
 
 @dataclass(slots=True)
-class Begun(Generic[T]):
+class PendingCall(Generic[T]):
     """A call that is on its way to a node. When `future` is done, `result` returns the answer or raises, at once.
 
     The caller waits for the future, or detaches it.
@@ -113,20 +113,20 @@ class Begun(Generic[T]):
     future: CallFuture
     result: Callable[[], T]
 
-    def then(self, step: Callable[[T], U]) -> Begun[U]:
+    def then(self, step: Callable[[T], U]) -> PendingCall[U]:
         """Return the same call, whose answer goes through `step`."""
-        return Begun(self.future, lambda: step(self.result()))
+        return PendingCall(self.future, lambda: step(self.result()))
 
 
-def next_healths(
-    healths: Iterator[tuple[str, Health]], most: int, seconds: float
+def next_scrub_results(
+    results: Iterator[tuple[str, Health]], limit: int, seconds: float
 ) -> tuple[list[tuple[str, Health]], bool]:
-    """Return the next results of a scrub, and whether those were the last. Stops after `most`, or after `seconds`."""
+    """Return the next results of a scrub, and whether those were the last. Stops after `limit`, or after `seconds`."""
     end = time.monotonic() + seconds
     found = []
-    for one in healths:
+    for one in results:
         found.append(one)
-        if len(found) == most or time.monotonic() >= end:
+        if len(found) == limit or time.monotonic() >= end:
             return found, False
     return found, True
 
@@ -148,7 +148,7 @@ class Replica(ABC):
     # -- identity and membership --
 
     @abstractmethod
-    def stamp(self) -> ReplicaIdentity:
+    def identity(self) -> ReplicaIdentity:
         """Return its identity; a blank one for a new replica, or one whose disk was exchanged."""
 
     def prepare(self) -> None:  # noqa: B027  most places are there
@@ -158,7 +158,7 @@ class Replica(ABC):
         """
 
     @abstractmethod
-    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+    def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
         """Write the stamp: the identity of a blank replica, or the end of a rebuild. With `before`, only if that is
         exactly the present stamp. Return whether it was written. Raises MixedReplicas when it is another replica.
         """
@@ -178,7 +178,7 @@ class Replica(ABC):
         """Return the acceptor's state for paxos.py: any bytes."""
 
     @abstractmethod
-    def cast(self, before: bytes | None, after: bytes) -> bool:
+    def swap_ballot(self, before: bytes | None, after: bytes) -> bool:
         """Replace the acceptor's state, durably, if it still is `before`. Return whether it was."""
 
     def advertised_address(self) -> str:
@@ -194,11 +194,11 @@ class Replica(ABC):
     # -- key certificates --
 
     @abstractmethod
-    def vouchers(self) -> list[CertifiedKey]:
+    def certificates(self) -> list[CertifiedKey]:
         """Return the stored key certificates that its trust set accepts, sorted. The trust set learns them."""
 
     @abstractmethod
-    def vouch(self, vouchers: Collection[CertifiedKey]) -> None:
+    def certify(self, certificates: Collection[CertifiedKey]) -> None:
         """Add these key certificates, durably; those that its trust set does not accept are left out."""
 
     # -- versions --
@@ -215,7 +215,7 @@ class Replica(ABC):
         Raises ArtifactError when the version is damaged; it is moved to quarantine then.
         """
 
-    def arrival(self, name: str, size: int) -> IncomingVersion:
+    def receive(self, name: str, size: int) -> IncomingVersion:
         """Return the place for a large copy that is received in pieces and then put here."""
         return IncomingVersion(name, size)
 
@@ -227,17 +227,19 @@ class Replica(ABC):
         """
 
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
-        """As `put`, for one copy, or up to `TOGETHER` of `SHARED` bytes. After an error, any may have been stored."""
+        """As `put`, for one copy, or up to `MAX_BATCH` of `MAX_BATCHED_SIZE` bytes. After an error, any may have been
+        stored.
+        """
         found: dict[VersionFile, VersionInfo] = {}
         jobs = [lambda copy=copy: found.setdefault(copy, self.put(copy, number)) for copy in copies]
         in_threads(jobs, PARALLEL, "laila-replica-put")
         return [found[copy] for copy in copies]
 
-    def begin_stat(self, names: Sequence[str], number: int) -> Begun[list[Found]] | None:
+    def begin_stat(self, names: Sequence[str], number: int) -> PendingCall[list[Found]] | None:
         """Begin `stat`, if that is possible without any waiting; else return None."""
         return None
 
-    def begin_put(self, copies: Sequence[VersionFile], number: int) -> Begun[list[VersionInfo]] | None:
+    def begin_put(self, copies: Sequence[VersionFile], number: int) -> PendingCall[list[VersionInfo]] | None:
         """Begin `put_many`, if that is possible without any waiting; else return None."""
         return None
 
@@ -287,13 +289,13 @@ class Replica(ABC):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.where!r}{' closed' if self._closed else ''}>"
 
-    def lent(self) -> Replica:
+    def borrowed(self) -> Replica:
         """Return this replica for a second user, whose `close` does nothing."""
-        return cast(Replica, _Lent(self))
+        return cast(Replica, _Borrowed(self))
 
 
 @Replica.register
-class _Lent:
+class _Borrowed:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
 

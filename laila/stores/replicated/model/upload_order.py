@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from laila.codec import Buffer
 
-FAST = 100e6
+FAST_RATE = 100e6
 """Bytes a second, on average since its beginning, from which an upload is fast."""
 SILENT = 0.1
 """Seconds without a further piece after which an upload is no longer fast: its replica may hang."""
@@ -54,11 +54,11 @@ class UploadOrder:
                 while (pause := self._pause(at)) > 0:
                     self._ended.wait(pause)
                 sent = at + len(piece)
-                self._running[key] = sent, min(began + sent / FAST, self._clock() + SILENT)
+                self._running[key] = sent, min(began + sent / FAST_RATE, self._clock() + SILENT)
             yield at, piece
 
     def _pause(self, sent: int) -> float:
         """Return the seconds for which a quorum surely stays ahead of an upload, and fast."""
-        lacking = self._needed - self._stored
+        missing = self._needed - self._stored
         ahead = sorted(until for theirs, until in self._running.values() if theirs > sent)
-        return min(ahead[-lacking], self._latest) - self._clock() if 0 < lacking <= len(ahead) else 0.0
+        return min(ahead[-missing], self._latest) - self._clock() if 0 < missing <= len(ahead) else 0.0

@@ -45,7 +45,7 @@ class VersionFile(Closable):
     """
 
     name: str
-    stand: VersionInfo
+    info: VersionInfo
     _data: bytes | memoryview | None = None
     descriptor: int = -1
     """The descriptor of its file; -1 when it is in memory."""
@@ -87,8 +87,8 @@ class VersionFile(Closable):
 
     @classmethod
     def _of(cls, name: str, artifact: Artifact, size: int, **more: Any) -> Self:
-        stand, version = stand_of(artifact, size, name), artifact.version
-        return cls(name, stand, certificate=None if version is None else version.certificate, **more)
+        info, version = info_of(artifact, size, name), artifact.version
+        return cls(name, info, certificate=None if version is None else version.certificate, **more)
 
     @classmethod
     def encode(cls, name: str, artifact: Artifact, signer: Signer, trust: TrustSet) -> Self:
@@ -103,17 +103,17 @@ class VersionFile(Closable):
                 path=name,
                 signer=signer.public_key.hex(),
             )
-        sure = signer if artifact.known_valid else None
+        delegating = signer if artifact.known_valid else None
         if artifact.estimated_size <= SMALL:
             data = artifact.to_bytes(key=signer)
-            return cls._of(name, artifact, len(data), _data=data, _verified_by=trust, signer=sure)
+            return cls._of(name, artifact, len(data), _data=data, _verified_by=trust, signer=delegating)
         descriptor = _spool(artifact, signer)
         size = os.fstat(descriptor).st_size
-        return cls._of(name, artifact, size, descriptor=descriptor, _verified_by=trust, signer=sure)
+        return cls._of(name, artifact, size, descriptor=descriptor, _verified_by=trust, signer=delegating)
 
     @property
     def size(self) -> int:
-        return self.stand.size
+        return self.info.size
 
     @property
     def private(self) -> bool:
@@ -151,7 +151,7 @@ class VersionFile(Closable):
 
         That is enough to store or send a copy whose digest is known to be its writer's (delegation.py), not to read it.
         """
-        tag, covered = self.stand.tag, self.size - FOOTER
+        tag, covered = self.info.tag, self.size - FOOTER
         hash = hashlib.sha256()
         for at in range(0, covered, CHUNK):
             if at:
@@ -180,9 +180,9 @@ class VersionFile(Closable):
         artifact = _load(self.descriptor) if data is None else Artifact.from_bytes(data, path=self.name)
         if trust is not None and trust is not self._verified_by:
             artifact.require(trust)
-        if stand_of(artifact, self.size, self.name) != self.stand:
+        if info_of(artifact, self.size, self.name) != self.info:
             raise ArtifactCorrupt(
-                f"the received copy of {self.name!r} is not version {self.stand.tag}", path=self.name
+                f"the received copy of {self.name!r} is not version {self.info.tag}", path=self.name
             )
         return artifact
 
@@ -197,7 +197,7 @@ class VersionFile(Closable):
         self.close()
 
     def __repr__(self) -> str:
-        return f"<VersionFile of {self.name!r} version {self.stand.tag}, {self.size} bytes>"
+        return f"<VersionFile of {self.name!r} version {self.info.tag}, {self.size} bytes>"
 
 
 class IncomingVersion:
@@ -216,7 +216,7 @@ class IncomingVersion:
         if self._memory is None:
             self._descriptor = _unnamed(home)
             os.ftruncate(self._descriptor, size)
-        self._came = 0
+        self._received_bytes = 0
         self._mutex = threading.Lock()
 
     def write(self, at: int, piece: Buffer) -> None:
@@ -235,13 +235,14 @@ class IncomingVersion:
                     done += os.pwrite(self._descriptor, view[done:], at + done)
                 if self._home is not None:  # it will be synced
                     start_writing(self._descriptor, at, done)
-            self._came += len(view)
+            self._received_bytes += len(view)
 
     def seal(self, trust: TrustSet | None) -> VersionFile:
         """Return the complete copy; with `trust`, verified. Raises ArtifactError."""
-        if self._came != self.size:
+        if self._received_bytes != self.size:
             raise ArtifactCorrupt(
-                f"{self._came} of {self.size} bytes of {self.name!r} came; ask for it again", path=self.name
+                f"{self._received_bytes} of {self.size} bytes of {self.name!r} came; ask for it again",
+                path=self.name,
             )
         if self._memory is not None:
             return VersionFile.of_bytes(self.name, self._memory, trust)
@@ -255,7 +256,7 @@ class IncomingVersion:
             os.close(self._descriptor)
 
 
-def stand_of(artifact: Artifact, size: int, name: str) -> VersionInfo:
+def info_of(artifact: Artifact, size: int, name: str) -> VersionInfo:
     """Describe an artifact as a version of `name`. Raises ArtifactError when it is none."""
     version = artifact.version
     if artifact.signer is None:

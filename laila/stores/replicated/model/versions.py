@@ -49,7 +49,7 @@ class VersionInfo:
     def sequence(self) -> int:
         return self.tag.sequence
 
-    def words(self) -> list[Any]:
+    def encode(self) -> list[Any]:
         """Return plain values, for the wire."""
         return [*self.tag, self.root, self.gone, self.size, self.at]
 
@@ -63,24 +63,24 @@ class VersionInfo:
         return cls(Tag(found.sequence, writer, found.digest), found.root, gone, size, at)
 
 
-_WORDS = exact(list, "list of 7 values", lambda value: len(value) == 7)
+_FIELDS = exact(list, "list of 7 values", lambda value: len(value) == 7)
 _KINDS = NUMBER, HASH, HASH, HASH, FLAG, NUMBER, TIME
 
 
 @functools.lru_cache(maxsize=1024, typed=True)  # each replica reports the same version, in several rounds
-def _version(*words: Any) -> VersionInfo:
-    sequence, writer, digest, *more = [kind.decode(one) for kind, one in zip(_KINDS, words, strict=True)]
+def _version(*fields: Any) -> VersionInfo:
+    sequence, writer, digest, *more = [kind.decode(one) for kind, one in zip(_KINDS, fields, strict=True)]
     return VersionInfo(Tag(sequence, sys.intern(writer), digest), *more)
 
 
 def _decode_version(value: Any) -> VersionInfo:
     try:
-        return _version(*_WORDS.decode(value))
+        return _version(*_FIELDS.decode(value))
     except TypeError:  # a list or a map cannot be a key of the cache
         raise ValueError("it is no version") from None
 
 
-VERSION = FieldType(_decode_version, VersionInfo.words)
+VERSION = FieldType(_decode_version, VersionInfo.encode)
 """A version as a list of plain values."""
 
 

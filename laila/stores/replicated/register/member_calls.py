@@ -20,17 +20,17 @@ from laila.common.activity import Abandoned
 from laila.errors import ArtifactError, MembershipStale, ReplicaError
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.model.configuration import Configuration
-from laila.stores.replicated.model.replica import Begun, Replica
+from laila.stores.replicated.model.replica import PendingCall, Replica
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo
 from laila.stores.replicated.storage.clones import is_probe
 
 K = TypeVar("K")
-_REMEMBERED = 100_000
+_MAX_TAGS = 100_000
 
 
 class NewestTags(Generic[K]):
-    """The greatest tag of each key. Beyond `_REMEMBERED` keys the oldest is dropped. Safe under threads."""
+    """The greatest tag of each key. Beyond `_MAX_TAGS` keys the oldest is dropped. Safe under threads."""
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
@@ -43,7 +43,7 @@ class NewestTags(Generic[K]):
             if known is None or known < tag:
                 self._tags[key] = tag
             self._tags.move_to_end(key)
-            if len(self._tags) > _REMEMBERED:
+            if len(self._tags) > _MAX_TAGS:
                 self._tags.popitem(last=False)
 
     def forget(self, key: K, tag: Tag | None = None) -> None:
@@ -85,8 +85,8 @@ class MemberCalls:
 
     def begin_stat(
         self, view: Configuration, names: Sequence[str], id: str, replica: Replica
-    ) -> Begun[list[Found]] | None:
-        if not self._members.vetted(id):
+    ) -> PendingCall[list[Found]] | None:
+        if not self._members.verified(id):
             return None
         tags = [self.acknowledged.get((id, name)) for name in names]
 
@@ -95,8 +95,8 @@ class MemberCalls:
                 raise ReplicaError("it has lost a version that it acknowledged")
             return _without_probes(names, answers)
 
-        begun = replica.begin_stat(names, view.number)
-        return begun and begun.then(checked)
+        pending = replica.begin_stat(names, view.number)
+        return pending and pending.then(checked)
 
     def put(self, view: Configuration, copies: Sequence[VersionFile], id: str, replica: Replica) -> list[Tag]:
         """Put the copies. Return the tags that the replica has then."""
@@ -111,19 +111,19 @@ class MemberCalls:
 
     def begin_put(
         self, view: Configuration, copies: Sequence[VersionFile], id: str, replica: Replica
-    ) -> Begun[list[Tag]] | None:
-        begun = replica.begin_put(copies, view.number) if self._members.vetted(id) else None
-        return None if begun is None else begun.then(partial(self._stored, id, copies))
+    ) -> PendingCall[list[Tag]] | None:
+        pending = replica.begin_put(copies, view.number) if self._members.verified(id) else None
+        return None if pending is None else pending.then(partial(self._stored, id, copies))
 
     def missed(self, id: str, copies: Collection[VersionFile]) -> None:
         """Record a hint for each copy."""
         for copy in copies:
             self._record_hint(id, copy.name)
 
-    def _stored(self, id: str, copies: Sequence[VersionFile], stands: list[VersionInfo]) -> list[Tag]:
-        tags = [stand.tag for stand in stands]
+    def _stored(self, id: str, copies: Sequence[VersionFile], infos: list[VersionInfo]) -> list[Tag]:
+        tags = [info.tag for info in infos]
         for copy, there in zip(copies, tags, strict=True):
-            name, tag = copy.name, copy.stand.tag
+            name, tag = copy.name, copy.info.tag
             if there < tag:
                 raise ArtifactError(f"it acknowledged version {tag} of {name!r} and says that it has {there}")
             self.acknowledged.remember((id, name), there)

@@ -49,7 +49,7 @@ from laila.stores.replicated.model.quorum_call import (
     listed,
     no_quorum,
 )
-from laila.stores.replicated.model.replica import SHARED, Begun, Listing, Replica
+from laila.stores.replicated.model.replica import MAX_BATCHED_SIZE, Listing, PendingCall, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionInfo, suspect_marks
@@ -61,7 +61,7 @@ log = logging.getLogger("laila.stores.replicated")
 
 HEDGE = 0.25
 """Seconds that a read with a quorum of answers waits for the bytes before it asks another replica for them."""
-FAR = 16
+MAX_LEAD = 16
 """How many versions one replica may be ahead of the others through unfinished writes."""
 PAUSES = (0.05, 0.2)
 """Seconds between the first attempts to get a quorum."""
@@ -69,12 +69,12 @@ POLL = 0.1
 """Seconds between two probes of the replicas that a call is waiting for."""
 PROBE = 1.0
 """Maximum seconds of one such probe."""
-RESTARTS = 3
+MAX_RESTARTS = 3
 """Maximum repetitions of a call whose transfers broke off. Their progress would otherwise keep it alive for ever."""
 REUSED = 1.0
 """Seconds after which the bytes of a version are fetched again, so that readers still find damage on the replicas."""
-RECENT = 512
-"""Maximum versions that are kept for that time; each has at most `SHARED` bytes."""
+MAX_RECENT = 512
+"""Maximum versions that are kept for that time; each has at most `MAX_BATCHED_SIZE` bytes."""
 
 
 class QuorumRegister:
@@ -84,7 +84,7 @@ class QuorumRegister:
         self, members: MemberConnections, record_hint: Callable[[str, str], None] = lambda id, name: None
     ) -> None:
         self.members = members
-        self.crowd = members.crowd
+        self.replicas = members.replicas
         self.timeout = members.timeout
         self.calls = MemberCalls(members, record_hint)
         self.rounds = QuorumRounds(members, self.calls)
@@ -99,30 +99,28 @@ class QuorumRegister:
     def newest(self, name: str, limit: TimeLimit | None = None, *, wait: bool = True) -> VersionInfo | None:
         """Return the newest version on a read quorum, live or tombstone, for a write that follows.
 
-        Without a `limit`, it is `timeout` without progress. `wait`: as for `under_the_view`. Raises QuorumLost.
+        Without a `limit`, it is `timeout` without progress. `wait`: as for `with_retries`. Raises QuorumLost.
         """
         until = self._until(limit)
-        return self.under_the_view(
-            lambda view: self._newest(view, name, until, agreed=False), until, wait=wait
-        )
+        return self.with_retries(lambda view: self._newest(view, name, until, agreed=False), until, wait=wait)
 
     def agreed(self, name: str, limit: TimeLimit | None = None) -> VersionInfo | None:
         """Return the version that `read` returns, without its bytes if all replicas agree. Raises as `read`."""
         until = self._until(limit)
-        return self.under_the_view(lambda view: self._newest(view, name, until, agreed=True), until)
+        return self.with_retries(lambda view: self._newest(view, name, until, agreed=True), until)
 
     def read(
         self,
         name: str,
         limit: TimeLimit | None = None,
         *,
-        spread: bool = True,
+        write_back: bool = True,
         holders: Collection[str] = (),
         among: Configuration | None = None,
     ) -> VersionFile | None:
         """Return the newest version, verified, once a write quorum has it; None when there never was one.
 
-        With `spread` false the version is not put to other replicas: a repair does that itself. Such a read is not
+        With `write_back` false the version is not put to other replicas: a repair does that itself. Such a read is not
         linearizable, and does not wait for replicas to come back. A forgotten name returns its tombstone. Raises
         QuorumLost; RolledBack when this process saw a newer version before.
 
@@ -132,10 +130,10 @@ class QuorumRegister:
         until = self._until(limit)
 
         def work(view: Configuration) -> VersionFile | None:
-            known = self._read_again(view, name, until) if spread else None
-            return known or self._read(among or view, name, until, spread, holders)
+            known = self._read_again(view, name, until) if write_back else None
+            return known or self._read(among or view, name, until, write_back, holders)
 
-        return self.under_the_view(work, until, wait=spread)
+        return self.with_retries(work, until, wait=write_back)
 
     def write(self, copy: VersionFile, limit: TimeLimit | None = None) -> None:
         """Put a copy to the replicas until a write quorum has it, or a newer version.
@@ -144,16 +142,16 @@ class QuorumRegister:
         """
         until = self._until(limit)
         reached = set[str]()
-        self.under_the_view(lambda view: self._write(view, copy, set(), until, reached), until)
-        self._seen.remember(copy.name, copy.stand.tag)
+        self.with_retries(lambda view: self._write(view, copy, set(), until, reached), until)
+        self._seen.remember(copy.name, copy.info.tag)
 
     def names(self, limit: TimeLimit | None = None, *, settled: bool = True) -> list[str]:
         """Return live names, sorted; with `settled` false, all that any replica lists. Raises QuorumLost."""
         until = self._until(limit)
-        everything, doubtful = self.under_the_view(lambda view: self._names(view, until), until)
+        everything, uncertain = self.with_retries(lambda view: self._names(view, until), until)
         if not settled:
-            return sorted({*everything, *doubtful})
-        for name in doubtful:  # the answers differ: forgotten, or not everywhere yet
+            return sorted({*everything, *uncertain})
+        for name in uncertain:  # the answers differ: forgotten, or not everywhere yet
             newest = self.agreed(name, until)
             if newest is not None and not newest.gone:
                 everything.add(name)
@@ -178,17 +176,17 @@ class QuorumRegister:
         def call(id: str, replica: Replica) -> Listing:
             self.members.verify_identity(view, id, replica)
             # Unlike `stat`, a blank replica lists what it has, and the stamp that was checked may be a second old.
-            stamp, listing = replica.stamp(), replica.names(view.number)
-            if not stamp.store or stamp.rebuilding or replica.stamp() != stamp:
+            identity, listing = replica.identity(), replica.names(view.number)
+            if not identity.store or identity.rebuilding or replica.identity() != identity:
                 raise ReplicaError("it is blank or being rebuilt, and its list does not count yet")
             return listing
 
         answers = self.rounds.ask(view, call, quorum, limit)
         have = self._counting(quorum, answers)
         lists = [set(answers.got[id].live) for id in have]
-        unsure = {name for id in have for name in answers.got[id].unsure}
-        everywhere = set.intersection(*lists) - unsure
-        return everywhere, sorted((set.union(*lists) | unsure) - everywhere)
+        suspect = {name for id in have for name in answers.got[id].suspect}
+        everywhere = set.intersection(*lists) - suspect
+        return everywhere, sorted((set.union(*lists) | suspect) - everywhere)
 
     def _newest(self, view: Configuration, name: str, limit: TimeLimit, agreed: bool) -> VersionInfo | None:
         """Return the newest reported version. If replicas differ, `agreed` reads its bytes and writes them back;
@@ -196,19 +194,19 @@ class QuorumRegister:
         """
         floor = self._seen.get(name)
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
-        answers = self.rounds.look(quorum, name, limit)
+        answers = self.rounds.stat(quorum, name, limit)
         counting = self._counting(quorum, answers, name)
-        stands = _versions(answers, counting)
-        newest = max(stands.values(), key=lambda stand: stand.tag, default=None)
+        infos = _versions(answers, counting)
+        newest = max(infos.values(), key=lambda info: info.tag, default=None)
         if agreed:
-            same = len(stands) == len(counting) and len({one.tag for one in stands.values()}) == 1
-            confirmed = newest is None or (same and view.enough(WRITE, stands))
+            same = len(infos) == len(counting) and len({one.tag for one in infos.values()}) == 1
+            confirmed = newest is None or (same and view.enough(WRITE, infos))
         else:
-            highest, second = [*sorted((one.sequence for one in stands.values()), reverse=True), 0, 0][:2]
-            confirmed = highest <= second + FAR
+            highest, second = [*sorted((one.sequence for one in infos.values()), reverse=True), 0, 0][:2]
+            confirmed = highest <= second + MAX_LEAD
         if not confirmed:
             copy = self._read(view, name, limit)
-            newest = None if copy is None else copy.stand
+            newest = None if copy is None else copy.info
         self._refuse_older(name, floor, newest)
         return newest
 
@@ -218,10 +216,10 @@ class QuorumRegister:
         """
         floor = self._seen.get(name)
         copy, since = self._recent.get(name, (None, 0.0))
-        if copy is None or time.monotonic() - since >= REUSED or copy.stand.tag != floor:
+        if copy is None or time.monotonic() - since >= REUSED or copy.info.tag != floor:
             return None
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
-        answers = self.rounds.look(quorum, name, limit)
+        answers = self.rounds.stat(quorum, name, limit)
         counting = self._counting(quorum, answers, name)
         same = all(isinstance(one, VersionInfo) and one.tag == floor for one in answers.got.values())
         return copy if same and view.enough(WRITE, counting) else None
@@ -232,7 +230,7 @@ class QuorumRegister:
         with self._mutex:
             self._recent.pop(copy.name, None)
             self._recent[copy.name] = copy, now
-            while len(self._recent) > RECENT or now - next(iter(self._recent.values()))[1] > REUSED:
+            while len(self._recent) > MAX_RECENT or now - next(iter(self._recent.values()))[1] > REUSED:
                 self._recent.popitem(last=False)
 
     def _read(
@@ -240,27 +238,27 @@ class QuorumRegister:
         view: Configuration,
         name: str,
         limit: TimeLimit,
-        spread: bool = True,
+        write_back: bool = True,
         holders: Collection[str] = (),
     ) -> VersionFile | None:
         floor = self._seen.get(name)
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
-        liars: dict[str, str] = {}
+        invalid: dict[str, str] = {}
         while True:
             received: dict[str, VersionFile] = {}
-            answers = self._ask_for(view, name, received, liars, limit, holders)
-            answers.got |= {id: Suspect(text) for id, text in liars.items()}
+            answers = self._ask_for(view, name, received, invalid, limit, holders)
+            answers.got |= {id: Suspect(text) for id, text in invalid.items()}
             claims = _versions(answers, self._counting(quorum, answers, name))
-            newest = max(claims.values(), key=lambda stand: stand.tag, default=None)
+            newest = max(claims.values(), key=lambda info: info.tag, default=None)
             self._refuse_older(name, floor, newest)
             copy = None
             if newest is not None:
-                copy = self._show(view, name, newest.tag, claims, received, liars, limit)
-            if claims.keys() & liars.keys():
+                copy = self._verified_copy(view, name, newest.tag, claims, received, invalid, limit)
+            if claims.keys() & invalid.keys():
                 continue  # some reports were wrong: the others may still be a quorum
-            if spread:
+            if write_back:
                 self._write_back(view, name, copy, answers.got, limit)
-                if copy is not None and copy.size <= SHARED:
+                if copy is not None and copy.size <= MAX_BATCHED_SIZE:
                     self._keep(copy)
             return copy
 
@@ -269,15 +267,15 @@ class QuorumRegister:
         view: Configuration,
         name: str,
         received: dict[str, VersionFile],
-        liars: Mapping[str, str],
+        invalid: Mapping[str, str],
         limit: TimeLimit,
         holders: Collection[str],
     ) -> Responses[Found]:
         """Ask each replica for its version, and one of them for the bytes: a holder, if any."""
-        ids = [id for id in view.where if id not in liars]
+        ids = [id for id in view.where if id not in invalid]
         holders = [id for id in ids if id in holders]
-        first = self._quickest(holders or ids)
-        patience = math.inf if holders else time.monotonic() + HEDGE
+        first = self._nearest(holders or ids)
+        hedge_at = math.inf if holders else time.monotonic() + HEDGE
         quorum: Quorum[Found] = Quorum(view, READ, self.rounds.counts)
 
         def fetch(replica: Replica) -> Found:
@@ -296,20 +294,20 @@ class QuorumRegister:
             if copy is None:
                 return None
             received[first] = copy
-            return copy.stand
+            return copy.info
 
         def call(id: str, replica: Replica) -> Found:
             ask = (lambda: [fetch(replica)]) if id == first else None
             return self.calls.stat(view, [name], id, replica, ask)[0]
 
-        def begin(id: str, replica: Replica) -> Begun[Found] | None:
-            begun = None if id == first else self.calls.begin_stat(view, [name], id, replica)
-            return None if begun is None else begun.then(itemgetter(0))
+        def begin(id: str, replica: Replica) -> PendingCall[Found] | None:
+            pending = None if id == first else self.calls.begin_stat(view, [name], id, replica)
+            return None if pending is None else pending.then(itemgetter(0))
 
         def enough(answers: Responses[Found]) -> bool:
             if (
                 first in answers.silent
-                and time.monotonic() < patience
+                and time.monotonic() < hedge_at
                 and view.enough(READ, quorum.of(answers))
             ):
                 return False
@@ -317,35 +315,35 @@ class QuorumRegister:
 
         return self.rounds.ask(view, call, enough, limit, ids, begin=begin)
 
-    def _show(
+    def _verified_copy(
         self,
         view: Configuration,
         name: str,
         tag: Tag,
         claims: Mapping[str, VersionInfo],
         received: dict[str, VersionFile],
-        liars: dict[str, str],
+        invalid: dict[str, str],
         limit: TimeLimit,
     ) -> VersionFile | None:
         """Return the verified bytes of this version or a newer one; None when no replica sends them."""
         holders = [id for id, one in claims.items() if one.tag == tag]
         while holders:
-            id = self._quickest(holders, received)
+            id = self._nearest(holders, received)
             holders.remove(id)
             try:
                 copy = received.pop(id, None) or self._fetch(view, id, name, limit)
-                if copy is not None and copy.stand.tag >= tag:
+                if copy is not None and copy.info.tag >= tag:
                     copy.require(self.members.trust)
                     return copy
-                liars[id] = f"it reported version {tag} and did not send it"
+                invalid[id] = f"it reported version {tag} and did not send it"
             except MembershipStale:
                 raise
             except LailaError as error:
-                liars[id] = str(error)
+                invalid[id] = str(error)
         return None
 
     def _fetch(self, view: Configuration, id: str, name: str, limit: TimeLimit) -> VersionFile | None:
-        answers = self.crowd.ask([id], lambda id, replica: replica.fetch(name, view.number), limit)
+        answers = self.replicas.ask([id], lambda id, replica: replica.fetch(name, view.number), limit)
         if id in answers.silent:
             raise DeadlineExceeded(f"its bytes did not come within {answers.waited:.1f} s")
         if id in answers.failed:
@@ -361,18 +359,18 @@ class QuorumRegister:
         limit: TimeLimit,
     ) -> None:
         """Put the version to a write quorum, and to other replicas that reported an older one or none."""
-        lacking: list[str] = []
+        missing: list[str] = []
         if copy is not None:
-            tag = copy.stand.tag
+            tag = copy.info.tag
             have = {id for id, one in found.items() if isinstance(one, VersionInfo) and one.tag >= tag}
             if not view.enough(WRITE, have):
                 self._write(view, copy, have, limit, set(), reading=True)
             self._seen.remember(name, tag)
-            lacking = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
+            missing = [id for id, one in found.items() if id not in have and not isinstance(one, Suspect)]
         # Only these marks may be cleared: a later loss has its own.
         marks = suspect_marks(found)
-        if lacking or marks:
-            self._heal(view, name, copy, lacking, marks)
+        if missing or marks:
+            self._read_repair(view, name, copy, missing, marks)
 
     # -- writing -----------------------------------------------------------------------------------------
 
@@ -390,7 +388,7 @@ class QuorumRegister:
         `reached`: the replicas that may have it from earlier attempts; those of this attempt are added.
         `reading`: a read completes an unfinished write. It fails when it cannot: the version might disappear again.
         """
-        name, tag = copy.name, copy.stand.tag
+        name, tag = copy.name, copy.info.tag
         stored, unknown, answers = self.rounds.put(view, copy, have, limit)
         if view.enough(WRITE, stored):
             return
@@ -417,12 +415,12 @@ class QuorumRegister:
             message, needed=needed, stored=kept, maybe=maybe, reasons=reasons, unreachable=unreachable
         )
 
-    def _heal(
+    def _read_repair(
         self,
         view: Configuration,
         name: str,
         copy: VersionFile | None,
-        lacking: Collection[str],
+        missing: Collection[str],
         marks: Mapping[str, str],
     ) -> None:
         """In the background, put the copy to replicas that lack it. Replicas that answered Suspect, with these marks,
@@ -431,11 +429,13 @@ class QuorumRegister:
 
         def call(id: str, replica: Replica) -> None:
             try:
-                newest = copy if id in lacking else self._read(view, name, self._until(None), spread=False)
+                newest = (
+                    copy if id in missing else self._read(view, name, self._until(None), write_back=False)
+                )
                 if newest is not None:
                     self.calls.put(view, [newest], id, replica)
                 if id in marks:
-                    replica.clear_suspect(name, None if newest is None else newest.stand.tag, marks[id])
+                    replica.clear_suspect(name, None if newest is None else newest.info.tag, marks[id])
             except LailaError as error:  # a later read or repair does it
                 log.info("a replica could not be healed", extra={"replica": id, "reason": str(error)})
 
@@ -444,11 +444,11 @@ class QuorumRegister:
             if self.rounds.is_putting(name):  # each load would begin another upload of the same version
                 return
             self.rounds.track(call, [name])
-        self.crowd.ask([*lacking, *marks], call, 0.0, weight=size, keep=lambda answers: True)
+        self.replicas.ask([*missing, *marks], call, 0.0, weight=size, keep=lambda answers: True)
 
     # -- parts -------------------------------------------------------------------------------------------
 
-    def under_the_view(
+    def with_retries(
         self,
         work: Callable[[Configuration], T],
         limit: TimeLimit | None = None,
@@ -468,7 +468,7 @@ class QuorumRegister:
                 return work(view)
             except QuorumLost as error:
                 restarts += until.end > end
-                if restarts > RESTARTS:
+                if restarts > MAX_RESTARTS:
                     raise
                 if left and left[0] < until.left:
                     time.sleep(left.pop(0))
@@ -497,7 +497,7 @@ class QuorumRegister:
         while (left := limit.left - POLL) > 0:
             time.sleep(POLL)
             if (
-                changed(self.crowd.ask(ids, probe, min(left, PROBE), changed))
+                changed(self.replicas.ask(ids, probe, min(left, PROBE), changed))
                 or self.members.view is not view
             ):
                 return True
@@ -519,13 +519,13 @@ class QuorumRegister:
         unreachable = _unreachable(view, READ, have, answers)
         rebuilding = set(filter(self.members.rebuilding, where))
         marked = suspect_marks(answers.got).keys()
-        doing = f"read {name!r}" if name else "list names"
+        action = f"read {name!r}" if name else "list names"
         advice = ""
         if view.beyond_repair(rebuilding) or (view.next and not marked):
             advice = f". {LOST_MAJORITY}"
         elif marked and view.beyond_repair(marked | rebuilding):
             advice = f". {accept_advice(name)}"
-        raise no_quorum(f"cannot {doing}: {answered}", reasons, view.needed(READ), advice, unreachable)
+        raise no_quorum(f"cannot {action}: {answered}", reasons, view.needed(READ), advice, unreachable)
 
     def _until(self, limit: TimeLimit | None) -> TimeLimit:
         return TimeLimit(self.timeout) if limit is None else limit
@@ -545,9 +545,9 @@ class QuorumRegister:
             path=name,
         )
 
-    def _quickest(self, ids: Iterable[str], received: Collection[str] = ()) -> str:
+    def _nearest(self, ids: Iterable[str], received: Collection[str] = ()) -> str:
         """Choose a replica for the bytes: one that sent them, then one on this machine, then the fastest."""
-        replicas = self.crowd.replicas
+        replicas = self.replicas.by_id
 
         def distance(id: str) -> tuple[bool, bool, float]:
             away = id not in replicas or replicas[id].remote

@@ -18,8 +18,8 @@ from weakref import WeakKeyDictionary
 from laila.errors import Busy, Closed
 from laila.stores.replicated.members.member_connections import MemberConnections
 from laila.stores.replicated.model.configuration import READ, WRITE, Configuration
-from laila.stores.replicated.model.quorum_call import Begin, Responses, surely_not
-from laila.stores.replicated.model.replica import SHARED, Replica
+from laila.stores.replicated.model.quorum_call import Begin, Responses, not_executed
+from laila.stores.replicated.model.replica import MAX_BATCHED_SIZE, Replica
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import Found, Suspect, Tag
@@ -42,11 +42,11 @@ class QuorumRounds:
     def __init__(self, members: MemberConnections, calls: MemberCalls) -> None:
         self._members = members
         self._calls = calls
-        self._looks = SharedRounds(self._look_round)
+        self._stats = SharedRounds(self._stat_round)
         self._puts = SharedRounds(self._put_round)
         self._last_quorum: _LastQuorum | None = None
         self._mutex = threading.Lock()
-        self._under_way = WeakKeyDictionary[object, list[str]]()
+        self._running_puts = WeakKeyDictionary[object, list[str]]()
         """The names of each put that has not ended: until then a round refers to its function."""
 
     def ask(
@@ -61,7 +61,7 @@ class QuorumRounds:
         keep: Callable[[Responses[T]], bool] = lambda answers: False,
     ) -> Responses[T]:
         """Call the replicas. Raises MembershipStale as soon as one replica does."""
-        answers = self._members.crowd.ask(
+        answers = self._members.replicas.ask(
             view.where if ids is None else ids,
             call,
             limit,
@@ -78,14 +78,14 @@ class QuorumRounds:
         """Return whether this answer of a replica counts in a read."""
         return not isinstance(found, Suspect) and not self._members.rebuilding(id)
 
-    def look(self, quorum: Quorum[Found], name: str, limit: TimeLimit) -> Responses[Found]:
+    def stat(self, quorum: Quorum[Found], name: str, limit: TimeLimit) -> Responses[Found]:
         """Ask for the version of a name: first together with other threads; without a quorum, all replicas alone."""
         view = quorum.view
-        answers, alone = self._looks.ask(view, name, limit)
-        everybody = len(answers.got) + len(answers.failed) + len(answers.silent) == len(view.where)
-        if (alone and everybody) or view.enough(READ, quorum.of(answers)):
+        answers, alone = self._stats.ask(view, name, limit)
+        ask_all = len(answers.got) + len(answers.failed) + len(answers.silent) == len(view.where)
+        if (alone and ask_all) or view.enough(READ, quorum.of(answers)):
             return answers
-        return self._look_round(view, [name], limit, everybody=True).at(0)
+        return self._stat_round(view, [name], limit, ask_all=True).at(0)
 
     def put(
         self, view: Configuration, copy: VersionFile, have: Collection[str], limit: TimeLimit
@@ -94,7 +94,7 @@ class QuorumRounds:
         have it, those that may have it, and the last answers.
         """
         stored, unknown = set(have), set[str]()
-        if not have and copy.size <= SHARED:
+        if not have and copy.size <= MAX_BATCHED_SIZE:
             answers, alone = self._puts.ask(view, copy, limit)
             stored.update(answers.got)
             if alone or view.enough(WRITE, stored):
@@ -106,7 +106,7 @@ class QuorumRounds:
         stored.update(answers.got)
         return stored, (unknown | _unknown(answers)) - stored, answers
 
-    def settle_down(self, name: str, timeout: float) -> None:
+    def wait_for_puts(self, name: str, timeout: float) -> None:
         """Wait until the running puts of a name by this process have ended, also those whose callers have gone on."""
         end = time.monotonic() + timeout
         while time.monotonic() < end and self.is_putting(name):
@@ -115,15 +115,15 @@ class QuorumRounds:
     def track(self, call: object, names: list[str]) -> None:
         """Count these names as being put, as long as a round refers to the function `call`."""
         with self._mutex:
-            self._under_way[call] = names
+            self._running_puts[call] = names
 
     def is_putting(self, name: str) -> bool:
         """Return whether a put of this name by this process has not ended on all replicas."""
         with self._mutex:
-            return any(name in names for names in self._under_way.values())
+            return any(name in names for names in self._running_puts.values())
 
-    def _look_round(
-        self, view: Configuration, names: Sequence[str], limit: TimeLimit, everybody: bool = False
+    def _stat_round(
+        self, view: Configuration, names: Sequence[str], limit: TimeLimit, ask_all: bool = False
     ) -> Responses[list[Found]]:
         """Ask all replicas, or only the quorum that answered a moment ago, for a short time."""
         # Several names do not wait for a replica that only one of them needs.
@@ -132,9 +132,9 @@ class QuorumRounds:
         )
         call, begin = partial(self._calls.stat, view, names), partial(self._calls.begin_stat, view, names)
         last, now = self._last_quorum, time.monotonic()
-        if not everybody and last is not None and last.view is view and now - last.at < PREFERRED:
-            patience = min(max(SOON, 4 * last.seconds), PREFERRED, (limit.end - now) / 2)
-            return self.ask(view, call, quorum, TimeLimit(patience, fixed=True), last.ids, begin=begin)
+        if not ask_all and last is not None and last.view is view and now - last.at < PREFERRED:
+            timeout = min(max(SOON, 4 * last.seconds), PREFERRED, (limit.end - now) / 2)
+            return self.ask(view, call, quorum, TimeLimit(timeout, fixed=True), last.ids, begin=begin)
         answers = self.ask(view, call, quorum, limit, begin=begin)
         self._answered(view, answers.got, answers.waited)
         return answers
@@ -195,7 +195,7 @@ class Quorum(Generic[T]):
     kind: str
     counts: Callable[[str, T], bool] = lambda id, answer: True
     have: frozenset[str] = frozenset()
-    _hopeless_since: float = 0.0
+    _impossible_since: float = 0.0
 
     def of(self, answers: Responses[T]) -> frozenset[str]:
         """Return the replicas that count."""
@@ -208,10 +208,10 @@ class Quorum(Generic[T]):
         if self.view.enough(self.kind, have | answers.silent):
             return False
         now = time.monotonic()
-        self._hopeless_since = self._hopeless_since or now
-        return now - self._hopeless_since >= LAST_WORDS
+        self._impossible_since = self._impossible_since or now
+        return now - self._impossible_since >= LAST_WORDS
 
 
 def _unknown(answers: Responses[Tag]) -> set[str]:
     """Return the replicas that did not acknowledge a put, and may have the version."""
-    return {id for id, error in answers.failed.items() if not surely_not(error)} | answers.silent
+    return {id for id, error in answers.failed.items() if not not_executed(error)} | answers.silent

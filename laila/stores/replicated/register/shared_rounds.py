@@ -21,7 +21,7 @@ from typing import Generic, TypeVar
 
 from laila.stores.replicated.model.configuration import Configuration
 from laila.stores.replicated.model.quorum_call import Responses
-from laila.stores.replicated.model.replica import TOGETHER
+from laila.stores.replicated.model.replica import MAX_BATCH
 from laila.stores.replicated.model.time_limit import TimeLimit
 
 Q = TypeVar("Q")
@@ -41,7 +41,7 @@ class _Shared(Generic[Q, A]):
     limit: TimeLimit
     since: float
     """When it was opened, or when it began; monotonic."""
-    questions: list[Q] = field(default_factory=list)
+    requests: list[Q] = field(default_factory=list)
     waiting: list[threading.Lock] = field(default_factory=list)
     turn: threading.Lock | None = None
     """Held until the round may begin."""
@@ -49,7 +49,7 @@ class _Shared(Generic[Q, A]):
 
 
 class SharedRounds(Generic[Q, A]):
-    """Rounds of one kind. `run(view, questions, limit)` asks the replicas; each answers with a list, in order."""
+    """Rounds of one kind. `run(view, requests, limit)` asks the replicas; each answers with a list, in order."""
 
     def __init__(self, run: Callable[[Configuration, Sequence[Q], TimeLimit], Responses[list[A]]]) -> None:
         self._run = run
@@ -58,18 +58,18 @@ class SharedRounds(Generic[Q, A]):
         """The round that began last, until it ends."""
         self._next: _Shared[Q, A] | None = None
 
-    def ask(self, view: Configuration, question: Q, limit: TimeLimit) -> tuple[Responses[A], bool]:
+    def ask(self, view: Configuration, request: Q, limit: TimeLimit) -> tuple[Responses[A], bool]:
         """Return the answers to a question, and whether it was asked alone: then `run` was given the caller's
         `limit` itself. Raises what `run` raises.
         """
         now = time.monotonic()
         with self._mutex:
-            round = self._next if _young(self._next, now) else None
-            joins = round is not None and round.view is view and len(round.questions) < TOGETHER
+            round = self._next if _is_recent(self._next, now) else None
+            joins = round is not None and round.view is view and len(round.requests) < MAX_BATCH
             if round is None or not joins:
                 round = self._open(view, limit, now)
-            place, answered = len(round.questions), _held()
-            round.questions.append(question)
+            position, answered = len(round.requests), _held()
+            round.requests.append(request)
             if joins:
                 round.limit = limit if limit.end < round.limit.end else round.limit
                 round.waiting.append(answered)
@@ -79,12 +79,12 @@ class SharedRounds(Generic[Q, A]):
             self._lead(round)
         if round.answers is None:  # the leading thread was interrupted, or its call failed
             return Responses(silent=set(view.where)), False
-        return round.answers.at(place), len(round.questions) == 1
+        return round.answers.at(position), len(round.requests) == 1
 
     def _open(self, view: Configuration, limit: TimeLimit, now: float) -> _Shared[Q, A]:
         """Make a round. It takes further questions while it has to wait. The caller holds the mutex."""
         round: _Shared[Q, A] = _Shared(view, limit, now)
-        if _young(self._running, now) or _young(self._next, now):
+        if _is_recent(self._running, now) or _is_recent(self._next, now):
             self._release_next()
             self._next, round.turn = round, _held()
         else:
@@ -94,18 +94,18 @@ class SharedRounds(Generic[Q, A]):
     def _lead(self, round: _Shared[Q, A]) -> None:
         try:
             if round.turn is not None:
-                soon = round.turn.acquire(timeout=min(LINGER, _half_of_the_time(round) / 2))
+                soon = round.turn.acquire(timeout=min(LINGER, _half_time_left(round) / 2))
                 with self._mutex:
                     self._running, round.since = round, time.monotonic()
                     if self._next is round:
                         self._next = None
-                if not soon and len(round.questions) > 1:
+                if not soon and len(round.requests) > 1:
                     round.answers = Responses()  # nothing was asked
                     return
             limit = round.limit
-            if len(round.questions) > 1:
-                limit = TimeLimit(min(PATIENCE, _half_of_the_time(round)), fixed=True)
-            round.answers = self._run(round.view, round.questions, limit)
+            if len(round.requests) > 1:
+                limit = TimeLimit(min(PATIENCE, _half_time_left(round)), fixed=True)
+            round.answers = self._run(round.view, round.requests, limit)
         finally:
             with self._mutex:
                 if self._next is round:
@@ -122,11 +122,11 @@ class SharedRounds(Generic[Q, A]):
             self._next.turn.release()
 
 
-def _young(round: _Shared[Q, A] | None, now: float) -> bool:
+def _is_recent(round: _Shared[Q, A] | None, now: float) -> bool:
     return round is not None and now - round.since < LINGER
 
 
-def _half_of_the_time(round: _Shared[Q, A]) -> float:
+def _half_time_left(round: _Shared[Q, A]) -> float:
     """Seconds; the other half is left for the questions that must be asked again."""
     return round.limit.left / 2
 

@@ -28,7 +28,6 @@ from laila.common.activity import checkpoint, report_progress, stop_if_abandoned
 from laila.common.system.durable_files import reported_unless_missing
 from laila.errors import (
     ArtifactError,
-    BadValue,
     Busy,
     Closed,
     DeadlineExceeded,
@@ -49,11 +48,11 @@ from laila.peering.peer import Peer
 from laila.peering.services import Caller
 from laila.peering.wire.messages import Opcode, ServiceAnswer
 from laila.stores.replicated.model.replica import (
-    SHARED,
-    Begun,
+    MAX_BATCHED_SIZE,
     Health,
     Listing,
     MerkleNode,
+    PendingCall,
     Replica,
     ReplicaIdentity,
 )
@@ -62,10 +61,10 @@ from laila.stores.replicated.model.versions import Found, VersionInfo
 from laila.stores.replicated.remote import delegation
 from laila.stores.replicated.remote.replica_messages import (
     BUFFERS,
-    NAMES,
+    MAX_NAMES,
+    MAX_PREFIXES,
     OPERATIONS,
     PAGE,
-    PREFIXES,
     check_size,
     decode,
     encode,
@@ -100,12 +99,12 @@ class Unavailable(Unreachable):
     retryable = False
 
 
-class _Torn(Exception):
+class _InvalidTransfer(Exception):
     """The received bytes are not valid: the version changed during the transfer, or the other node sent wrong data."""
 
-    def __init__(self, because: ArtifactError) -> None:
-        super().__init__(str(because))
-        self.because = because
+    def __init__(self, cause: ArtifactError) -> None:
+        super().__init__(str(cause))
+        self.cause = cause
 
 
 class OwnNode:
@@ -116,12 +115,12 @@ class OwnNode:
         self.global_id = policy.global_id
         self.communication = policy.communication
 
-    def invoke(self, service: str, question: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
+    def invoke(self, service: str, request: dict[str, Any], buffers: Sequence[Buffer] = ()) -> CallFuture:
         """Call a service, as a peer would; it runs in the caller's thread."""
         future = CallFuture(Opcode.INVOKE, (), True)
         try:
             handler = self._policy.services.find(service)
-            answer = handler(Caller(self._policy.global_id, self._policy.name), question, buffers)
+            answer = handler(Caller(self._policy.global_id, self._policy.name), request, buffers)
         except LailaError as error:
             future.reject(error)
         else:
@@ -129,9 +128,9 @@ class OwnNode:
         return future
 
 
-def _question(do: str) -> Any:
+def _request(op: str) -> Any:
     """Return the method of a replica that is one question."""
-    return lambda self, *values: self._ask(do, *values)
+    return lambda self, *values: self._ask(op, *values)
 
 
 @dataclass(eq=False, repr=False)
@@ -152,31 +151,29 @@ class PeerReplica(Replica):
     timeout: float = 30.0
 
     def __post_init__(self) -> None:
-        self._book: tuple[str, list[CertifiedKey]] = ("", [])
-        self._their_book: str | None = None
-        """The digest of the peer's key certificates, by its last stamp; None for a node of a version without them."""
+        self._certificates: tuple[str, list[CertifiedKey]] = ("", [])
+        self._remote_digest: str | None = None
+        """The digest of the peer's key certificates, as sent with its identity; None before the first answer."""
         self._peer: Peer | OwnNode | None = None
         self._sender = ""
         """The node id of this side of the link; empty before the first question."""
-        self._knows_puts = True
-        """False from a refusal of `puts` until the next stamp: the node may have been upgraded by then."""
 
     # -- identity and membership --
 
-    def stamp(self) -> ReplicaIdentity:
-        answer = self._ask("stamp")
-        self._their_book, self._knows_puts = answer["vouchers"], True
-        stamp: ReplicaIdentity = answer["stamp"]
-        return replace(stamp, at_home=answer["home"])
+    def identity(self) -> ReplicaIdentity:
+        answer = self._ask("identity")
+        self._remote_digest = answer["certificates"]
+        identity: ReplicaIdentity = answer["identity"]
+        return replace(identity, at_home=answer["home"])
 
-    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
-        done: bool = self._ask("mark", stamp, before)
+    def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+        done: bool = self._ask("set_identity", identity, before)
         return done
 
-    membership = _question("membership")
-    learn = _question("learn")
-    ballot = _question("ballot")
-    cast = _question("cast")
+    membership = _request("membership")
+    learn = _request("learn")
+    ballot = _request("ballot")
+    swap_ballot = _request("swap_ballot")
 
     def advertised_address(self) -> str:
         peer = self._peer
@@ -186,86 +183,85 @@ class PeerReplica(Replica):
         return hello.listen if hello else ""
 
     def unreachable_members(self, timeout: float) -> dict[str, str]:
-        try:
-            return dict(self._ask("reach", round(timeout * 1000)))
-        except BadValue:  # a node of a version without this question
-            return {}
+        return dict(self._ask("reach", round(timeout * 1000)))
 
     # -- key certificates --
 
-    def vouchers(self) -> list[CertifiedKey]:
-        if self._their_book is None:
-            self.stamp()
-        if not self._their_book:
+    def certificates(self) -> list[CertifiedKey]:
+        if self._remote_digest is None:
+            self.identity()
+        if not self._remote_digest:
             return []
-        if self._their_book != self._book[0]:
+        if self._remote_digest != self._certificates[0]:
             found: list[CertifiedKey] = []
             more = True
             while more:
-                page, more = self._ask("vouchers", len(found)).values()
+                page, more = self._ask("certificates", len(found)).values()
                 if more and not page:
                     raise ProtocolError(f"{self.where} announced more key certificates, and sent none")
                 found += page
                 if len(found) > MAX_CERTIFICATES:
                     raise ProtocolError(f"{self.where} sent more than {MAX_CERTIFICATES} key certificates")
             self.trust.learn(found)
-            self._book = digest_certificates(found), [pair for pair in found if pair in self.trust.learned]
-        return self._book[1]
+            self._certificates = (
+                digest_certificates(found),
+                [pair for pair in found if pair in self.trust.learned],
+            )
+        return self._certificates[1]
 
-    def vouch(self, vouchers: Collection[CertifiedKey]) -> None:
-        lacking = sorted(set(vouchers).difference(self.vouchers()))
-        if self._their_book is None:
-            return
-        for start in range(0, len(lacking), PAGE):
-            self._ask("vouch", lacking[start : start + PAGE])
+    def certify(self, certificates: Collection[CertifiedKey]) -> None:
+        missing = sorted(set(certificates).difference(self.certificates()))
+        for start in range(0, len(missing), PAGE):
+            self._ask("certify", missing[start : start + PAGE])
 
     # -- versions --
 
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
-        pages = [names[start : start + NAMES] for start in range(0, len(names), NAMES)] or [[]]
-        answers = self._stream("look", ((page, number) for page in pages))
+        pages = [names[start : start + MAX_NAMES] for start in range(0, len(names), MAX_NAMES)] or [[]]
+        answers = self._stream("stat", ((page, number) for page in pages))
         return [
-            found for page, some in zip(pages, answers, strict=True) for found in self._looked(page, some)
+            found
+            for page, some in zip(pages, answers, strict=True)
+            for found in self._one_per_name(page, some)
         ]
 
-    def begin_stat(self, names: Sequence[str], number: int) -> Begun[list[Found]] | None:
-        begun = self._begin("look", names, number) if len(names) <= NAMES else None
-        return begun and begun.then(partial(self._looked, names))
+    def begin_stat(self, names: Sequence[str], number: int) -> PendingCall[list[Found]] | None:
+        pending = self._begin("stat", names, number) if len(names) <= MAX_NAMES else None
+        return pending and pending.then(partial(self._one_per_name, names))
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
         return self._again(lambda: self._fetch(name, number))
 
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
         if copy.size <= CHUNK:
-            stand = self._ask("put", *self._put_question(copy, number))
+            info = self._ask("put", *self._put_request(copy, number))
         else:
             check_size(copy.size)
-            stand = self._again(lambda: self._send(copy, number))
-        return self._acknowledged([copy], [stand])[0]
+            info = self._again(lambda: self._send(copy, number))
+        return self._acknowledged([copy], [info])[0]
 
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
-        if len(copies) > 1 and self._knows_puts:
-            try:
-                return self._acknowledged(copies, self._ask("puts", *self._puts_question(copies, number)))
-            except BadValue:  # a node of a version without this question
-                self._knows_puts = False
+        if len(copies) > 1:
+            return self._acknowledged(copies, self._ask("puts", *self._puts_request(copies, number)))
         return super().put_many(copies, number)
 
-    def begin_put(self, copies: Sequence[VersionFile], number: int) -> Begun[list[VersionInfo]] | None:
+    def begin_put(self, copies: Sequence[VersionFile], number: int) -> PendingCall[list[VersionInfo]] | None:
         if len(copies) > 1:
-            begun = self._begin("puts", *self._puts_question(copies, number)) if self._knows_puts else None
-            return begun and begun.then(partial(self._acknowledged, copies))
-        begun = (
-            self._begin("put", *self._put_question(copies[0], number)) if copies[0].size <= SHARED else None
+            pending = self._begin("puts", *self._puts_request(copies, number))
+            return pending and pending.then(partial(self._acknowledged, copies))
+        pending = (
+            self._begin("put", *self._put_request(copies[0], number))
+            if copies[0].size <= MAX_BATCHED_SIZE
+            else None
         )
-        return begun and begun.then(lambda stand: self._acknowledged(copies, [stand]))
+        return pending and pending.then(lambda info: self._acknowledged(copies, [info]))
 
     # -- repair and verification --
 
     def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
         found: list[MerkleNode] = []
         while len(found) < len(prefixes):
-            wanted = prefixes[len(found) : len(found) + PREFIXES]
+            wanted = prefixes[len(found) : len(found) + MAX_PREFIXES]
             page = self._ask("branches", wanted)
             if wrong := wrong_parts(page, wanted[: len(page) or 1]):
                 raise ProtocolError(f"{self.where}: {wrong}")
@@ -278,90 +274,90 @@ class PeerReplica(Replica):
     def quarantined(self) -> list[str]:
         return self._names("quarantined")[0]
 
-    check = _question("check")
-    mark_suspect = _question("distrust")
-    clear_suspect = _question("settle")
+    check = _request("check")
+    mark_suspect = _request("mark_suspect")
+    clear_suspect = _request("clear_suspect")
 
     def scrub(self) -> Iterator[tuple[str, Health]]:
-        token = self._required(self._ask("scrub"), "run")
+        token = self._require_key(self._ask("scrub"), "run")
         with self._dropped(token):
             done = False
             while not done:
                 answer = self._ask("scrub", token)
-                done = self._required(answer, "done")
-                yield from self._required(answer, "healths")
+                done = self._require_key(answer, "done")
+                yield from self._require_key(answer, "healths")
 
     # ---- copies ----
 
     def _fetch(self, name: str, number: int) -> VersionFile | None:
         answer = self._ask("fetch", name, number)
-        stand: VersionInfo | None = answer["stand"]
-        if stand is None:
+        info: VersionInfo | None = answer["info"]
+        if info is None:
             return None
-        check_size(stand.size)
-        first = self._piece(answer[BUFFERS], min(stand.size, CHUNK))
-        if stand.size <= CHUNK:
-            return self._verified(lambda: VersionFile.of_bytes(name, first, self.trust), stand)
-        token = self._required(answer, "loan")
+        check_size(info.size)
+        first = self._piece(answer[BUFFERS], min(info.size, CHUNK))
+        if info.size <= CHUNK:
+            return self._verified(lambda: VersionFile.of_bytes(name, first, self.trust), info)
+        token = self._require_key(answer, "download")
         with self._dropped(token), reported_unless_missing(f"keep a copy of {name!r}"):
-            arrival = IncomingVersion(name, stand.size)
-            arrival.write(0, first)
-            pieces = [(at, min(CHUNK, stand.size - at)) for at in range(CHUNK, stand.size, CHUNK)]
+            incoming = IncomingVersion(name, info.size)
+            incoming.write(0, first)
+            pieces = [(at, min(CHUNK, info.size - at)) for at in range(CHUNK, info.size, CHUNK)]
             answers = self._stream("read", ((token, at, count) for at, count in pieces))
             for (at, count), piece in zip(pieces, answers, strict=True):
-                arrival.write(at, self._piece(piece, count))
+                incoming.write(at, self._piece(piece, count))
                 checkpoint()
-            self._ask("return", token, number)
-            return self._verified(lambda: arrival.seal(self.trust), stand)
+            self._ask("release", token, number)
+            return self._verified(lambda: incoming.seal(self.trust), info)
 
     def _send(self, copy: VersionFile, number: int) -> VersionInfo:
-        answer = self._ask("begin", copy.name, number, copy.stand)
+        answer = self._ask("begin", copy.name, number, copy.info)
         token = answer["upload"]
-        stand: VersionInfo
+        info: VersionInfo
         if token is None:  # it has this version, or a newer one
-            stand = self._required(answer, "stand")
-            return stand
+            info = self._require_key(answer, "info")
+            return info
         upload = contextlib.nullcontext if copy.order is None else copy.order.upload
         with self._dropped(token), upload(copy.chunks(CHUNK)) as pieces:
             for _ in self._stream("piece", ((piece, token, at) for at, piece in pieces)):
                 pass
-            stand = self._ask("end", token, number, delegation.sign(copy, self._sender))
-            return stand
+            info = self._ask("end", token, number, delegation.sign(copy, self._sender))
+            return info
 
-    def _put_question(self, copy: VersionFile, number: int) -> tuple[Any, ...]:
-        return copy.read(0, CHUNK), copy.name, number, copy.stand, delegation.sign(copy, self._sender)
+    def _put_request(self, copy: VersionFile, number: int) -> tuple[Any, ...]:
+        return copy.read(0, CHUNK), copy.name, number, copy.info, delegation.sign(copy, self._sender)
 
-    def _puts_question(self, copies: Sequence[VersionFile], number: int) -> tuple[Any, ...]:
+    def _puts_request(self, copies: Sequence[VersionFile], number: int) -> tuple[Any, ...]:
         data = b"".join([copy.read(0, copy.size) for copy in copies])
         delegations = [delegation.sign(copy, self._sender) for copy in copies]
-        return data, [copy.name for copy in copies], number, [copy.stand for copy in copies], delegations
+        return data, [copy.name for copy in copies], number, [copy.info for copy in copies], delegations
 
-    def _looked(self, names: Sequence[str], found: list[Found]) -> list[Found]:
+    def _one_per_name(self, names: Sequence[str], found: list[Found]) -> list[Found]:
         if len(found) != len(names):
             raise ProtocolError(f"{self.where} reports on {len(found)} names, instead of {len(names)}")
         return found
 
-    def _acknowledged(self, copies: Sequence[VersionFile], stands: list[VersionInfo]) -> list[VersionInfo]:
+    def _acknowledged(self, copies: Sequence[VersionFile], infos: list[VersionInfo]) -> list[VersionInfo]:
         """Return the answers to a put. Raises ProtocolError unless each is the copy's version, or a newer one."""
-        if len(stands) != len(copies):
-            raise ProtocolError(f"{self.where} acknowledged {len(stands)} versions, instead of {len(copies)}")
-        for copy, stand in zip(copies, stands, strict=True):
-            if not same_file(stand, copy.stand) and stand.tag <= copy.stand.tag:
+        if len(infos) != len(copies):
+            raise ProtocolError(f"{self.where} acknowledged {len(infos)} versions, instead of {len(copies)}")
+        for copy, info in zip(copies, infos, strict=True):
+            if not same_file(info, copy.info) and info.tag <= copy.info.tag:
                 raise ProtocolError(
-                    f"{self.where} was given version {copy.stand.tag} of {copy.name!r} and acknowledged "
-                    f"{stand.tag}; see to that node"
+                    f"{self.where} was given version {copy.info.tag} of {copy.name!r} and acknowledged "
+                    f"{info.tag}; see to that node"
                 )
-        return stands
+        return infos
 
-    def _verified(self, verify: Callable[[], VersionFile], stand: VersionInfo) -> VersionFile:
+    def _verified(self, verify: Callable[[], VersionFile], info: VersionInfo) -> VersionFile:
         try:
             copy = verify()
         except ArtifactError as error:
-            raise _Torn(error) from error
-        if same_file(copy.stand, stand):
+            raise _InvalidTransfer(error) from error
+        if same_file(copy.info, info):
             return copy
         raise ProtocolError(
-            f"{self.where} announced version {stand.tag} of {copy.name!r} and sent {copy.stand.tag}"
+            f"{self.where} announced version {info.tag} of {copy.name!r} and sent {copy.info.tag}"
         )
 
     def _piece(self, piece: Buffer | None, count: int) -> Buffer:
@@ -376,17 +372,17 @@ class PeerReplica(Replica):
         for _ in range(TRIES - 1):
             try:
                 return attempt()
-            except _Torn as torn:
-                if isinstance(torn.because, UntrustedSigner):  # its key may have been certified just now
+            except _InvalidTransfer as invalid:
+                if isinstance(invalid.cause, UntrustedSigner):  # its key may have been certified just now
                     with contextlib.suppress(LailaError):
-                        self.stamp()
-                        self.vouchers()
+                        self.identity()
+                        self.certificates()
             except _Dropped:
                 continue
         try:
             return attempt()
-        except _Torn as torn:
-            raise torn.because from None
+        except _InvalidTransfer as invalid:
+            raise invalid.cause from None
 
     @contextlib.contextmanager
     def _dropped(self, token: str) -> Iterator[None]:
@@ -400,12 +396,12 @@ class PeerReplica(Replica):
 
     # ---- questions ----
 
-    def _names(self, do: str, *values: Any) -> list[list[str]]:
+    def _names(self, op: str, *values: Any) -> list[list[str]]:
         """Return the lists of an answer in pages. Each page contains the names of all lists up to some name."""
         found: list[list[list[str]]] = []
         after, more = "", True
         while more:
-            *lists, more = self._ask(do, *values, after).values()
+            *lists, more = self._ask(op, *values, after).values()
             page = sorted(chain(*lists))
             ordered = all(names == sorted(names) for names in lists)
             if not ordered or any(map(ge, [after, *page], page)) or (more and not page):
@@ -414,13 +410,13 @@ class PeerReplica(Replica):
             after = page[-1] if page else after
         return [list(chain(*pages)) for pages in zip(*found, strict=True)]
 
-    def _ask(self, do: str, *values: Any) -> Any:
+    def _ask(self, op: str, *values: Any) -> Any:
         """Ask one question; while the other node is busy, repeat it until the timeout. Return the decoded answer."""
         deadline = time.monotonic() + self.timeout
         pauses = iter(_PAUSES)
         while True:
             try:
-                return self._wait(do, self._invoke(do, *values), deadline)
+                return self._wait(op, self._invoke(op, *values), deadline)
             except Busy as error:
                 pause = next(pauses, _PAUSES[-1])
                 if time.monotonic() + pause > deadline:
@@ -429,50 +425,52 @@ class PeerReplica(Replica):
                     ) from error
             time.sleep(pause)
 
-    def _stream(self, do: str, questions: Iterable[Sequence[Any]]) -> Iterator[Any]:
+    def _stream(self, op: str, requests: Iterable[Sequence[Any]]) -> Iterator[Any]:
         """Yield the answers in the order of the questions. Up to `WINDOW` questions are open at the same time."""
         window: deque[CallFuture] = deque()
         try:
-            for values in questions:
-                window.append(self._invoke(do, *values))
+            for values in requests:
+                window.append(self._invoke(op, *values))
                 if len(window) == WINDOW:
-                    yield self._wait(do, window.popleft(), time.monotonic() + self.timeout)
+                    yield self._wait(op, window.popleft(), time.monotonic() + self.timeout)
             while window:
-                yield self._wait(do, window.popleft(), time.monotonic() + self.timeout)
+                yield self._wait(op, window.popleft(), time.monotonic() + self.timeout)
         finally:
             for future in window:
                 future.abandon()
 
-    def _begin(self, do: str, *values: Any) -> Begun[Any] | None:
+    def _begin(self, op: str, *values: Any) -> PendingCall[Any] | None:
         """Send a question over the link that was used last, if that takes it at once."""
         peer = self._peer
         link = peer.link if isinstance(peer, Peer) and peer.connected else None
         if link is None or not link.has_room:
             return None
-        future = self._invoke(do, *values, peer=peer)
-        return Begun(future, partial(self._wait, do, future, 0.0))
+        future = self._invoke(op, *values, peer=peer)
+        return PendingCall(future, partial(self._wait, op, future, 0.0))
 
-    def _invoke(self, do: str, *values: Any, peer: Peer | OwnNode | None = None) -> CallFuture:
+    def _invoke(self, op: str, *values: Any, peer: Peer | OwnNode | None = None) -> CallFuture:
         if self._closed:
             raise Closed(f"{self.where} was closed here; open it again")
-        if do in _TRANSFERS:
+        if op in _TRANSFERS:
             stop_if_abandoned()
-        question = OPERATIONS[do].question
-        words, buffers = encode(question, dict(zip(question, values, strict=False)))
+        request = OPERATIONS[op].request
+        fields, buffers = encode(request, dict(zip(request, values, strict=False)))
         try:
             if peer is None:
                 peer = self._peer = self._connect_member()
                 self._sender = peer.communication.identity.node_id
-            return peer.invoke(self.service, {"do": do, **words}, buffers)
+            return peer.invoke(self.service, {"do": op, **fields}, buffers)
         except LailaError as error:
-            self._raise_told(error)
+            self._raise_with_advice(error)
 
     def _connect_member(self) -> Peer | OwnNode:
         """Return the node. Raises MixedReplicas if the address now leads to another member, which would count twice."""
         before, peer = self._peer, self.connect()
         if self.member_id and before is not None and peer.global_id != before.global_id:
-            answer = self._wait("stamp", self._invoke("stamp", peer=peer), time.monotonic() + self.timeout)
-            if (found := answer["stamp"].replica) not in ("", self.member_id):
+            answer = self._wait(
+                "identity", self._invoke("identity", peer=peer), time.monotonic() + self.timeout
+            )
+            if (found := answer["identity"].replica) not in ("", self.member_id):
                 raise MixedReplicas(
                     f"{self.where} now leads to replica {found[:8]}… instead of {self.member_id[:8]}…; nothing was "
                     "read from it or written to it. List each node by an address of its own, not by that of a load "
@@ -480,19 +478,19 @@ class PeerReplica(Replica):
                 )
         return peer
 
-    def _wait(self, do: str, future: CallFuture, deadline: float) -> Any:
+    def _wait(self, op: str, future: CallFuture, deadline: float) -> Any:
         """Return the value of an answer that has one, else a dict with its values."""
         try:
             if not future.done:
-                self._finish(do, future, deadline)
+                self._finish(op, future, deadline)
             answer: ServiceAnswer = future.result
         except LailaError as error:
-            self._raise_told(error)
-        fields, who = OPERATIONS[do].answer, f"the answer of {self.where}"
-        values = decode(fields, answer.fields, answer.buffers, who, ProtocolError)
+            self._raise_with_advice(error)
+        fields, source = OPERATIONS[op].answer, f"the answer of {self.where}"
+        values = decode(fields, answer.fields, answer.buffers, source, ProtocolError)
         return values if len(values) > 1 else next(iter(values.values()), None)
 
-    def _finish(self, do: str, future: CallFuture, deadline: float) -> None:
+    def _finish(self, op: str, future: CallFuture, deadline: float) -> None:
         """Wait for the end of a question, beyond the deadline while it makes progress. Raises DeadlineExceeded,
         Abandoned; then the other node is told to stop.
         """
@@ -505,18 +503,18 @@ class PeerReplica(Replica):
                     if time.monotonic() >= deadline:
                         raise
                 report_progress(future.progressed_at)
-                if do in _TRANSFERS:
+                if op in _TRANSFERS:
                     stop_if_abandoned()
         except BaseException:
             future.abandon()
             raise
 
-    def _required(self, answer: Mapping[str, Any], key: str) -> Any:
+    def _require_key(self, answer: Mapping[str, Any], key: str) -> Any:
         if answer[key] is None:
             raise ProtocolError(f"the answer of {self.where} has no {key!r}")
         return answer[key]
 
-    def _raise_told(self, error: LailaError) -> NoReturn:
+    def _raise_with_advice(self, error: LailaError) -> NoReturn:
         """Raise an error; one of the connection with the replica's name and advice."""
         match error:
             case UnknownService():

@@ -15,7 +15,7 @@ from laila.artifacts.trust import pack_certificates, unpack_certificates
 from laila.codec import Buffer
 from laila.common.name_rules import check_name
 from laila.errors import LailaError, LimitExceeded
-from laila.stores.replicated.model.configuration import MOST_MEMBERS
+from laila.stores.replicated.model.configuration import MAX_MEMBERS
 from laila.stores.replicated.model.field_types import (
     FLAG,
     HASH,
@@ -23,28 +23,28 @@ from laila.stores.replicated.model.field_types import (
     FieldType,
     exact,
     list_of,
-    perhaps,
+    optional,
     row,
     text,
 )
-from laila.stores.replicated.model.replica import TOGETHER, Health, MerkleNode, ReplicaIdentity
+from laila.stores.replicated.model.replica import MAX_BATCH, Health, MerkleNode, ReplicaIdentity
 from laila.stores.replicated.model.versions import VERSION, Found, Suspect, Tag, VersionInfo
 
-NAMES = 4096
+MAX_NAMES = 4096
 """Maximum names in one question, and reports in one answer; longer lists are sent in pages."""
-LISTED = 65536
+MAX_LISTED = 65536
 """Names in one page of a list."""
-PREFIXES = 256
+MAX_PREFIXES = 256
 """Parts of the digest tree in one question."""
-WEIGHT = 4 << 20
+MAX_ANSWER_SIZE = 4 << 20
 """Bytes after which an answer about the tree ends; the client asks again for the rest."""
-DOCUMENT = 1 << 20
+MAX_DOCUMENT_SIZE = 1 << 20
 """Maximum bytes of a membership document, or of an acceptor's state."""
-BYTES = 16 << 30
+MAX_TRANSFER_SIZE = 16 << 30
 """Maximum bytes of a copy, and of all copies of one peer that are under way."""
 PAGE = 8192
 """Key certificates in one answer or question; 96 bytes each."""
-_LONGEST = 1000
+_MAX_LENGTH = 1000
 """Characters of a text."""
 BUFFERS = "buffers"
 """Stands in the table for the one buffer that a message has beside its map."""
@@ -52,14 +52,14 @@ BUFFERS = "buffers"
 
 # ---- kinds of values ----
 
-TEXT = text(_LONGEST)
-REASON = FieldType(TEXT.decode, lambda value: value[:_LONGEST])
+TEXT = text(_MAX_LENGTH)
+REASON = FieldType(TEXT.decode, lambda value: value[:_MAX_LENGTH])
 MARK = text(100)
 PREFIX = exact(str, "text of up to 64 hex digits", re.compile(r"[0-9a-f]{0,64}", re.ASCII).fullmatch)
-DATA = exact(bytes, f"bytes, at most {DOCUMENT}", lambda value: len(value) <= DOCUMENT)
+DATA = exact(bytes, f"bytes, at most {MAX_DOCUMENT_SIZE}", lambda value: len(value) <= MAX_DOCUMENT_SIZE)
 DIGEST = exact(bytes, "digest", lambda value: len(value) == 16)
 DIGESTS = exact(bytes, "256 digests", lambda value: len(value) in (0, 256 * 16))
-DELEGATION = perhaps(exact(bytes, "delegation", lambda value: len(value) in (64, 128)))
+DELEGATION = optional(exact(bytes, "delegation", lambda value: len(value) in (64, 128)))
 CERTIFICATES = FieldType(lambda value: unpack_certificates(DATA.decode(value)), pack_certificates)
 NAME = FieldType(lambda value: check_name("artifact", value), lambda value: check_name("artifact", value))
 IDENTITY = row(ReplicaIdentity, TEXT, TEXT, FLAG, TEXT)
@@ -72,14 +72,16 @@ def _found(value: Any) -> Found:
     return found
 
 
-FOUND = perhaps(FieldType(_found, lambda one: (SUSPECT if isinstance(one, Suspect) else VERSION).encode(one)))
+FOUND = optional(
+    FieldType(_found, lambda one: (SUSPECT if isinstance(one, Suspect) else VERSION).encode(one))
+)
 HEALTH = row(Health, FOUND, FLAG, REASON)
 NAMED_HEALTH = row(
     lambda name, *health: (name, Health(*health)),
     *(NAME, FOUND, FLAG, REASON),
     parts=lambda one: (one[0], one[1].found, one[1].valid, one[1].error),
 )
-_ENTRIES = list_of(row(lambda *entry: entry, NAME, FOUND, parts=tuple), LISTED)
+_ENTRIES = list_of(row(lambda *entry: entry, NAME, FOUND, parts=tuple), MAX_LISTED)
 ENTRIES = FieldType(lambda value: tuple(_ENTRIES.decode(value)), _ENTRIES.encode)
 BRANCH = row(MerkleNode, PREFIX, DIGEST, NUMBER, DIGESTS, ENTRIES)
 ONE_BUFFER = FieldType(
@@ -100,105 +102,115 @@ class Operation:
     """
 
     method: str
-    question: Fields
+    request: Fields
     answer: Fields
 
 
 OPERATIONS = {
     # identity and membership
-    "stamp": Operation(
-        "_stamp", {}, {"stamp": IDENTITY, "vouchers": perhaps(text(32)), "home": perhaps(FLAG)}
+    "identity": Operation(
+        "_identity", {}, {"identity": IDENTITY, "certificates": text(32), "home": optional(FLAG)}
     ),
-    "mark": Operation("mark", {"stamp": IDENTITY, "before": perhaps(IDENTITY)}, {"done": FLAG}),
-    "membership": Operation("membership", {}, {"document": perhaps(DATA)}),
+    "set_identity": Operation(
+        "set_identity", {"identity": IDENTITY, "before": optional(IDENTITY)}, {"done": FLAG}
+    ),
+    "membership": Operation("membership", {}, {"document": optional(DATA)}),
     "learn": Operation("learn", {"document": DATA}, {}),
-    "ballot": Operation("ballot", {}, {"state": perhaps(DATA)}),
-    "cast": Operation("_cast", {"before": perhaps(DATA), "after": DATA}, {"cast": FLAG}),
+    "ballot": Operation("ballot", {}, {"state": optional(DATA)}),
+    "swap_ballot": Operation("_swap_ballot", {"before": optional(DATA), "after": DATA}, {"done": FLAG}),
     "reach": Operation(
         "_reach",
         {"milliseconds": NUMBER},
-        {"unreachable": list_of(row(lambda *pair: pair, TEXT, REASON, parts=tuple), 2 * MOST_MEMBERS)},
+        {"unreachable": list_of(row(lambda *pair: pair, TEXT, REASON, parts=tuple), 2 * MAX_MEMBERS)},
     ),
-    "vouchers": Operation("_vouchers", {"at": NUMBER}, {"vouchers": CERTIFICATES, "more": FLAG}),
-    "vouch": Operation("vouch", {"vouchers": CERTIFICATES}, {}),
+    "certificates": Operation("_certificates", {"at": NUMBER}, {"certificates": CERTIFICATES, "more": FLAG}),
+    "certify": Operation("certify", {"certificates": CERTIFICATES}, {}),
     # versions
-    "look": Operation(
-        "stat", {"names": list_of(NAME, NAMES), "number": NUMBER}, {"found": list_of(FOUND, NAMES)}
+    "stat": Operation(
+        "stat", {"names": list_of(NAME, MAX_NAMES), "number": NUMBER}, {"found": list_of(FOUND, MAX_NAMES)}
     ),
     "fetch": Operation(
         "_fetch",
         {"name": NAME, "number": NUMBER},
-        {BUFFERS: perhaps(ONE_BUFFER), "stand": perhaps(VERSION), "loan": perhaps(TEXT)},
+        {BUFFERS: optional(ONE_BUFFER), "info": optional(VERSION), "download": optional(TEXT)},
     ),
-    "read": Operation("_read", {"loan": TEXT, "at": NUMBER, "count": NUMBER}, {BUFFERS: ONE_BUFFER}),
-    "return": Operation("_return", {"loan": TEXT, "number": NUMBER}, {}),
+    "read": Operation("_read", {"download": TEXT, "at": NUMBER, "count": NUMBER}, {BUFFERS: ONE_BUFFER}),
+    "release": Operation("_release", {"download": TEXT, "number": NUMBER}, {}),
     "put": Operation(
         "_put",
-        {BUFFERS: ONE_BUFFER, "name": NAME, "number": NUMBER, "stand": VERSION, "delegation": DELEGATION},
-        {"stand": VERSION},
+        {BUFFERS: ONE_BUFFER, "name": NAME, "number": NUMBER, "info": VERSION, "delegation": DELEGATION},
+        {"info": VERSION},
     ),
     "puts": Operation(
         "_puts",
         {
             BUFFERS: ONE_BUFFER,
-            "names": list_of(NAME, TOGETHER),
+            "names": list_of(NAME, MAX_BATCH),
             "number": NUMBER,
-            "stands": list_of(VERSION, TOGETHER),
-            "delegations": perhaps(list_of(DELEGATION, TOGETHER)),
+            "infos": list_of(VERSION, MAX_BATCH),
+            "delegations": optional(list_of(DELEGATION, MAX_BATCH)),
         },
-        {"stands": list_of(VERSION, TOGETHER)},
+        {"infos": list_of(VERSION, MAX_BATCH)},
     ),
     "begin": Operation(
         "_begin",
-        {"name": NAME, "number": NUMBER, "stand": VERSION},
-        {"upload": perhaps(TEXT), "stand": perhaps(VERSION)},
+        {"name": NAME, "number": NUMBER, "info": VERSION},
+        {"upload": optional(TEXT), "info": optional(VERSION)},
     ),
     "piece": Operation("_piece", {BUFFERS: ONE_BUFFER, "upload": TEXT, "at": NUMBER}, {}),
-    "end": Operation(
-        "_end", {"upload": TEXT, "number": NUMBER, "delegation": DELEGATION}, {"stand": VERSION}
-    ),
+    "end": Operation("_end", {"upload": TEXT, "number": NUMBER, "delegation": DELEGATION}, {"info": VERSION}),
     "drop": Operation("_drop", {"token": TEXT}, {}),
     # lists, verification and repair
     "branches": Operation(
-        "_branches", {"prefixes": list_of(PREFIX, PREFIXES)}, {"branches": list_of(BRANCH, PREFIXES)}
+        "_branches", {"prefixes": list_of(PREFIX, MAX_PREFIXES)}, {"branches": list_of(BRANCH, MAX_PREFIXES)}
     ),
     "names": Operation(
         "_names",
         {"number": NUMBER, "after": TEXT},
-        {"names": list_of(NAME, LISTED), "unsure": list_of(NAME, LISTED), "more": FLAG},
+        {"names": list_of(NAME, MAX_LISTED), "suspect": list_of(NAME, MAX_LISTED), "more": FLAG},
     ),
-    "quarantined": Operation("_quarantined", {"after": TEXT}, {"names": list_of(NAME, LISTED), "more": FLAG}),
+    "quarantined": Operation(
+        "_quarantined", {"after": TEXT}, {"names": list_of(NAME, MAX_LISTED), "more": FLAG}
+    ),
     "check": Operation("_check", {"name": NAME, "number": NUMBER}, {"health": HEALTH}),
     "scrub": Operation(
         "_scrub",
-        {"run": perhaps(TEXT)},
-        {"run": perhaps(TEXT), "healths": perhaps(list_of(NAMED_HEALTH, NAMES)), "done": perhaps(FLAG)},
+        {"run": optional(TEXT)},
+        {
+            "run": optional(TEXT),
+            "healths": optional(list_of(NAMED_HEALTH, MAX_NAMES)),
+            "done": optional(FLAG),
+        },
     ),
-    "distrust": Operation("mark_suspect", {"name": NAME, "reason": REASON}, {}),
-    "settle": Operation("clear_suspect", {"name": NAME, "tag": perhaps(TAG), "mark": MARK}, {}),
+    "mark_suspect": Operation("mark_suspect", {"name": NAME, "reason": REASON}, {}),
+    "clear_suspect": Operation("clear_suspect", {"name": NAME, "tag": optional(TAG), "mark": MARK}, {}),
 }
 
 
 def encode(fields: Fields, values: Mapping[str, Any]) -> tuple[dict[str, Any], list[Buffer]]:
     """Return the map and the buffers of a message. Keys without a value are left out. Raises BadName."""
-    words = {key: fields[key].encode(value) for key, value in values.items()}
-    return words, words.pop(BUFFERS, [])
+    message = {key: fields[key].encode(value) for key, value in values.items()}
+    return message, message.pop(BUFFERS, [])
 
 
 def decode(
-    fields: Fields, words: Mapping[str, Any], buffers: Sequence[Buffer], who: str, refuse: type[LailaError]
+    fields: Fields,
+    message: Mapping[str, Any],
+    buffers: Sequence[Buffer],
+    source: str,
+    refuse: type[LailaError],
 ) -> dict[str, Any]:
-    """Return the checked values of a message, None for missing ones that may be. Raises `refuse`; `who` is its
+    """Return the checked values of a message, None for missing ones that may be. Raises `refuse`; `source` is its
     subject.
     """
     if buffers and BUFFERS not in fields:
-        raise refuse(f"{who} has buffers, which do not belong to it")
+        raise refuse(f"{source} has buffers, which do not belong to it")
     values = {}
     for key, kind in fields.items():
         try:
-            values[key] = kind.decode((list(buffers) or None) if key == BUFFERS else words.get(key))
+            values[key] = kind.decode((list(buffers) or None) if key == BUFFERS else message.get(key))
         except (ValueError, LailaError) as error:
-            raise refuse(f"{who} has no valid {key!r}: {error}") from None
+            raise refuse(f"{source} has no valid {key!r}: {error}") from None
     return values
 
 
@@ -209,10 +221,10 @@ def same_file(one: VersionInfo, other: VersionInfo) -> bool:
 
 def check_size(size: int) -> None:
     """Raise LimitExceeded for a copy that is too large to be sent."""
-    if size > BYTES:
+    if size > MAX_TRANSFER_SIZE:
         raise LimitExceeded(
-            f"a copy of {size} bytes is larger than the {BYTES} that travel between replicas",
-            limit="BYTES",
-            allowed=BYTES,
+            f"a copy of {size} bytes is larger than the {MAX_TRANSFER_SIZE} that travel between replicas",
+            limit="MAX_TRANSFER_SIZE",
+            allowed=MAX_TRANSFER_SIZE,
             got=size,
         )

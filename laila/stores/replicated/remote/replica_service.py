@@ -41,18 +41,18 @@ from laila.errors import (
 from laila.peering.services import Caller
 from laila.peering.wire.messages import ServiceAnswer
 from laila.stores.replicated.model.paxos import is_founding_vote
-from laila.stores.replicated.model.replica import Health, MerkleNode, Replica, next_healths
+from laila.stores.replicated.model.replica import Health, MerkleNode, Replica, next_scrub_results
 from laila.stores.replicated.model.version_file import CHUNK, VersionFile
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.remote.delegation import certificate_in, is_valid
 from laila.stores.replicated.remote.replica_messages import (
     BUFFERS,
-    BYTES,
-    LISTED,
-    NAMES,
+    MAX_ANSWER_SIZE,
+    MAX_LISTED,
+    MAX_NAMES,
+    MAX_TRANSFER_SIZE,
     OPERATIONS,
     PAGE,
-    WEIGHT,
     check_size,
     decode,
     encode,
@@ -61,24 +61,24 @@ from laila.stores.replicated.remote.replica_messages import (
 
 HUNG = 10.0
 """Seconds after which a call counts as hanging on a dead disk."""
-MAY_HANG = 12
+MAX_HUNG_CALLS = 12
 """Maximum hanging calls; further ones are refused at once, so that the node keeps threads for its other services."""
-LOOKS = 2
+MAX_CHECKS = 2
 """Maximum checks of bytes at rest that run at the same time."""
-PROBES = 4
+MAX_PROBES = 4
 """Maximum probes of the other members that run at the same time; each keeps a thread while one of them hangs."""
 IDLE = 60.0
 """Seconds without a call after which an open transfer or scrub is dropped."""
-FOR_EACH = 8
+MAX_PER_PEER = 8
 """Maximum open items of one kind per peer."""
-IN_ALL = 64
+MAX_TOTAL = 64
 TURN = 0.5
 """Seconds after which a scrub pauses for other calls; the bytes of one name are read without a pause."""
-_LOOKS = 12
+_SWEEPS = 12
 """How often within `IDLE` seconds old items are searched for."""
-UPLOADS, LOANS, SCRUBS = "incoming copies", "outgoing copies", "scrubs"
+UPLOADS, DOWNLOADS, SCRUBS = "incoming copies", "outgoing copies", "scrubs"
 
-Who = tuple[str, str]
+ClientId = tuple[str, str]
 """The peer that asks, and the origin behind it if it relays, or an empty text."""
 
 
@@ -99,40 +99,40 @@ class ReplicaService:
     def __post_init__(self) -> None:
         self.counts = Counter[str]()
         """Since the start: `puts` (verified versions, newer or not), `fetches`, `bytes_in`, `bytes_out`."""
-        self._book: tuple[list[CertifiedKey] | None, str] = (None, "")
+        self._certificate_digest: tuple[list[CertifiedKey] | None, str] = (None, "")
         self._counting = threading.Lock()
-        self._inside: dict[int, float] = {}
-        self._looks = threading.BoundedSemaphore(LOOKS)
-        self._probing = threading.BoundedSemaphore(PROBES)
-        self.under_way = UnderWay(self.idle, self.alive)
+        self._running: dict[int, float] = {}
+        self._checks = threading.BoundedSemaphore(MAX_CHECKS)
+        self._probing = threading.BoundedSemaphore(MAX_PROBES)
+        self.transfers = Transfers(self.idle, self.alive)
         self.taken: Callable[[str], None] = lambda name: None
         """Called with the name of each version that was stored."""
         self.peer_with_store: Callable[[], str | None] = lambda: None
         """Returns the address of a peer whose replica of the same name belongs to a store, if there is one."""
 
     def __call__(
-        self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer] = ()
+        self, caller: Caller, request: Mapping[str, Any], buffers: Sequence[Buffer] = ()
     ) -> ServiceAnswer:
         """Answer one question. Raises BadValue for an invalid one, and what the replica raises."""
         thread = self._enter()
         try:
-            return self._answer(asker, words, buffers)
+            return self._answer(caller, request, buffers)
         except (LailaError, FileNotFoundError):
             raise
         except OSError as error:
             raise storage_error("serve this replica", error) from error
         finally:
-            del self._inside[thread]
+            del self._running[thread]
 
-    def _answer(self, asker: Caller, words: Mapping[str, Any], buffers: Sequence[Buffer]) -> ServiceAnswer:
-        do = words.get("do")
-        operation = OPERATIONS.get(do) if type(do) is str else None
+    def _answer(self, caller: Caller, request: Mapping[str, Any], buffers: Sequence[Buffer]) -> ServiceAnswer:
+        op = request.get("do")
+        operation = OPERATIONS.get(op) if type(op) is str else None
         if operation is None:
-            raise BadValue(f"a replica has no operation {str(do)[:32]!r}; it has {', '.join(OPERATIONS)}")
-        values = decode(operation.question, words, buffers, f"the question {do!r}", BadValue).values()
+            raise BadValue(f"a replica has no operation {str(op)[:32]!r}; it has {', '.join(OPERATIONS)}")
+        values = decode(operation.request, request, buffers, f"the question {op!r}", BadValue).values()
         if operation.method.startswith("_"):
-            who = asker.node_id, asker.origin[0] if asker.origin is not None else ""
-            answer = getattr(self, operation.method)(who, *values)
+            client = caller.node_id, caller.origin[0] if caller.origin is not None else ""
+            answer = getattr(self, operation.method)(client, *values)
         else:
             answer = getattr(self.replica, operation.method)(*values)
         if len(operation.answer) < 2:
@@ -141,200 +141,208 @@ class ReplicaService:
 
     def close(self) -> None:
         """Drop all transfers and scrubs. Idempotent."""
-        self.under_way.close()
+        self.transfers.close()
 
     # ---- identity and key certificates ----
 
-    def _stamp(self, who: Who) -> dict[str, Any]:
-        stamp = self.replica.stamp()
-        found = self.replica.vouchers()
-        if found is not self._book[0]:  # while they are unchanged, the replica returns the same list
-            self._book = found, digest_certificates(found)
-        return {"stamp": stamp, "vouchers": self._book[1], "home": stamp.at_home}
+    def _identity(self, client: ClientId) -> dict[str, Any]:
+        identity = self.replica.identity()
+        found = self.replica.certificates()
+        if (
+            found is not self._certificate_digest[0]
+        ):  # while they are unchanged, the replica returns the same list
+            self._certificate_digest = found, digest_certificates(found)
+        return {"identity": identity, "certificates": self._certificate_digest[1], "home": identity.at_home}
 
-    def _reach(self, who: Who, milliseconds: int) -> list[tuple[str, str]]:
+    def _reach(self, client: ClientId, milliseconds: int) -> list[tuple[str, str]]:
         if not self._probing.acquire(blocking=False):
-            raise Busy(f"{PROBES} probes of the other members are under way here; ask again in a moment")
+            raise Busy(f"{MAX_PROBES} probes of the other members are under way here; ask again in a moment")
         try:
             return list(self.probe_members(milliseconds / 1000).items())
         finally:
             self._probing.release()
 
-    def _cast(self, who: Who, before: bytes | None, after: bytes) -> bool:
+    def _swap_ballot(self, client: ClientId, before: bytes | None, after: bytes) -> bool:
         if before is None and is_founding_vote(after) and (peer := self.peer_with_store()):
             raise MixedReplicas(
                 f"this replica is blank, and its peer {peer} has a store of this name, so no second store is created "
                 "here; list that peer too, or give the replicas of another store another name"
             )
-        return self.replica.cast(before, after)
+        return self.replica.swap_ballot(before, after)
 
-    def _vouchers(self, who: Who, at: int) -> dict[str, Any]:
-        found = self.replica.vouchers()
-        return {"vouchers": found[at : at + PAGE], "more": at + PAGE < len(found)}
+    def _certificates(self, client: ClientId, at: int) -> dict[str, Any]:
+        found = self.replica.certificates()
+        return {"certificates": found[at : at + PAGE], "more": at + PAGE < len(found)}
 
     # ---- versions ----
 
-    def _fetch(self, who: Who, name: str, number: int) -> dict[str, Any]:
+    def _fetch(self, client: ClientId, name: str, number: int) -> dict[str, Any]:
         copy = self.replica.fetch(name, number)
         if copy is None:
-            return {"stand": None}
-        answer: dict[str, Any] = {BUFFERS: self._sent(copy, 0, min(copy.size, CHUNK)), "stand": copy.stand}
+            return {"info": None}
+        answer: dict[str, Any] = {BUFFERS: self._sent(copy, 0, min(copy.size, CHUNK)), "info": copy.info}
         if copy.size > CHUNK:
-            answer["loan"] = self.under_way.begin(who, LOANS, copy, copy.size)
+            answer["download"] = self.transfers.begin(client, DOWNLOADS, copy, copy.size)
         self._note(fetches=1)
         return answer
 
-    def _read(self, who: Who, loan: str, at: int, count: int) -> Buffer:
+    def _read(self, client: ClientId, download: str, at: int, count: int) -> Buffer:
         _require_piece(count)
-        with self.under_way.use(who, LOANS, loan) as copy:
+        with self.transfers.use(client, DOWNLOADS, download) as copy:
             if at + count > copy.size:
                 raise BadValue(f"a piece of {count} bytes from {at} on lies outside of {copy.size} bytes")
             return self._sent(copy, at, count)
 
-    def _return(self, who: Who, loan: str, number: int) -> None:
-        with self.under_way.use(who, LOANS, loan) as copy:
+    def _release(self, client: ClientId, download: str, number: int) -> None:
+        with self.transfers.use(client, DOWNLOADS, download) as copy:
             # The membership may have changed during the transfer: then this raises MembershipStale.
             self.replica.stat([copy.name], number)
-        self.under_way.drop(who, loan)
+        self.transfers.drop(client, download)
 
     def _put(
-        self, who: Who, data: Buffer, name: str, number: int, stand: VersionInfo, delegation: bytes | None
+        self,
+        client: ClientId,
+        data: Buffer,
+        name: str,
+        number: int,
+        info: VersionInfo,
+        delegation: bytes | None,
     ) -> VersionInfo:
         size = _size_of_put(data)
-        return self._store([self._received(who, name, stand, data, delegation)], number, size)[0]
+        return self._store([self._received(client, name, info, data, delegation)], number, size)[0]
 
     def _puts(
         self,
-        who: Who,
+        client: ClientId,
         data: Buffer,
         names: list[str],
         number: int,
-        stands: list[VersionInfo],
+        infos: list[VersionInfo],
         delegations: list[bytes | None] | None,
     ) -> list[VersionInfo]:
         size, view = _size_of_put(data), memoryview(data).cast("B")
         ends, delegations = (
-            list(accumulate(stand.size for stand in stands)),
+            list(accumulate(info.size for info in infos)),
             delegations or [None] * len(names),
         )
-        if not len(names) == len(stands) == len(delegations) or ends[-1:] != [size]:
+        if not len(names) == len(infos) == len(delegations) or ends[-1:] != [size]:
             raise BadValue(
-                f"{len(names)} names, {len(stands)} versions, {len(delegations)} delegations and {size} bytes do not "
+                f"{len(names)} names, {len(infos)} versions, {len(delegations)} delegations and {size} bytes do not "
                 "belong together"
             )
         copies = [
-            self._received(who, name, stand, view[end - stand.size : end], delegation)
-            for name, stand, end, delegation in zip(names, stands, ends, delegations, strict=True)
+            self._received(client, name, info, view[end - info.size : end], delegation)
+            for name, info, end, delegation in zip(names, infos, ends, delegations, strict=True)
         ]
         return self._store(copies, number, size)
 
-    def _begin(self, who: Who, name: str, number: int, stand: VersionInfo) -> dict[str, Any]:
-        check_size(stand.size)
+    def _begin(self, client: ClientId, name: str, number: int, info: VersionInfo) -> dict[str, Any]:
+        check_size(info.size)
         there = self.replica.stat([name], number)[0]
-        if isinstance(there, VersionInfo) and there.tag >= stand.tag:
-            return {"stand": there}
-        arriving = self.replica.arrival(name, stand.size), stand
-        return {"upload": self.under_way.begin(who, UPLOADS, arriving, stand.size)}
+        if isinstance(there, VersionInfo) and there.tag >= info.tag:
+            return {"info": there}
+        arriving = self.replica.receive(name, info.size), info
+        return {"upload": self.transfers.begin(client, UPLOADS, arriving, info.size)}
 
-    def _piece(self, who: Who, piece: Buffer, upload: str, at: int) -> None:
+    def _piece(self, client: ClientId, piece: Buffer, upload: str, at: int) -> None:
         size = memoryview(piece).nbytes
         _require_piece(size)
-        with self.under_way.use(who, UPLOADS, upload) as (arriving, _):
+        with self.transfers.use(client, UPLOADS, upload) as (arriving, _):
             arriving.write(at, piece)
         self._note(bytes_in=size)
 
-    def _end(self, who: Who, token: str, number: int, delegation: bytes | None) -> VersionInfo:
-        with self.under_way.use(who, UPLOADS, token, alone=True) as (arriving, stand):
-            self.under_way.drop(who, token)
-            copy = _announced(arriving.seal(None), stand)
-            (copy.require_digest if _delegated(who, stand, delegation) else copy.require)(self.trust)
+    def _end(self, client: ClientId, token: str, number: int, delegation: bytes | None) -> VersionInfo:
+        with self.transfers.use(client, UPLOADS, token, alone=True) as (arriving, info):
+            self.transfers.drop(client, token)
+            copy = _announced(arriving.seal(None), info)
+            (copy.require_digest if _delegated(client, info, delegation) else copy.require)(self.trust)
             return self._store([copy], number)[0]
 
-    def _drop(self, who: Who, token: str) -> None:
-        self.under_way.drop(who, token)
+    def _drop(self, client: ClientId, token: str) -> None:
+        self.transfers.drop(client, token)
 
     def _received(
-        self, who: Who, name: str, stand: VersionInfo, data: Buffer, delegation: bytes | None
+        self, client: ClientId, name: str, info: VersionInfo, data: Buffer, delegation: bytes | None
     ) -> VersionFile:
         """Return the verified copy of a version that came in one piece. Raises ArtifactError."""
-        if delegation is None or not _delegated(who, stand, delegation) or len(data) != stand.size:
-            return _announced(VersionFile.of_bytes(name, data, self.trust), stand)
-        copy = VersionFile(name, stand, memoryview(data), certificate=certificate_in(delegation))
+        if delegation is None or not _delegated(client, info, delegation) or len(data) != info.size:
+            return _announced(VersionFile.of_bytes(name, data, self.trust), info)
+        copy = VersionFile(name, info, memoryview(data), certificate=certificate_in(delegation))
         copy.require_digest(self.trust)
         return copy
 
-    def _store(self, copies: Sequence[VersionFile], number: int, came: int = 0) -> list[VersionInfo]:
-        """Store verified copies. `came`: their bytes, unless they were counted before."""
+    def _store(self, copies: Sequence[VersionFile], number: int, size: int = 0) -> list[VersionInfo]:
+        """Store verified copies. `size`: their bytes, unless they were counted before."""
         found = self.replica.put_many(copies, number)
-        self._note(puts=len(copies), bytes_in=came)
+        self._note(puts=len(copies), bytes_in=size)
         for copy, there in zip(copies, found, strict=True):
-            if there.tag == copy.stand.tag:
+            if there.tag == copy.info.tag:
                 self.taken(copy.name)
         return found
 
     # ---- repair and verification ----
 
-    def _branches(self, who: Who, prefixes: list[str]) -> list[MerkleNode]:
+    def _branches(self, client: ClientId, prefixes: list[str]) -> list[MerkleNode]:
         """Return the first parts, at least one, up to about WEIGHT bytes."""
         found: list[MerkleNode] = []
         weight = 0
         for branch in self.replica.branches(prefixes):
             weight += 64 + len(branch.branches) + 400 * len(branch.entries)
-            if found and weight > WEIGHT:
+            if found and weight > MAX_ANSWER_SIZE:
                 break
             found.append(branch)
         return found
 
-    def _names(self, who: Who, number: int, after: str) -> dict[str, Any]:
+    def _names(self, client: ClientId, number: int, after: str) -> dict[str, Any]:
         listing = self.replica.names(number)
-        unsure = set(listing.unsure)
-        page, more = _page(sorted([*listing.live, *unsure]), after)
+        suspect = set(listing.suspect)
+        page, more = _page(sorted([*listing.live, *suspect]), after)
         return {
-            "names": [name for name in page if name not in unsure],
-            "unsure": [name for name in page if name in unsure],
+            "names": [name for name in page if name not in suspect],
+            "suspect": [name for name in page if name in suspect],
             "more": more,
         }
 
-    def _quarantined(self, who: Who, after: str) -> dict[str, Any]:
+    def _quarantined(self, client: ClientId, after: str) -> dict[str, Any]:
         page, more = _page(self.replica.quarantined(), after)
         return {"names": page, "more": more}
 
-    def _check(self, who: Who, name: str, number: int) -> Health:
-        with self._looking():
+    def _check(self, client: ClientId, name: str, number: int) -> Health:
+        with self._check_permit():
             return self.replica.check(name, number)
 
-    def _scrub(self, who: Who, run: str | None) -> dict[str, Any]:
+    def _scrub(self, client: ClientId, run: str | None) -> dict[str, Any]:
         if run is None:
-            return {"run": self.under_way.begin(who, SCRUBS, self.replica.scrub())}
-        with self._looking(), self.under_way.use(who, SCRUBS, run, alone=True) as found:
-            healths, done = next_healths(found, NAMES, TURN)
+            return {"run": self.transfers.begin(client, SCRUBS, self.replica.scrub())}
+        with self._check_permit(), self.transfers.use(client, SCRUBS, run, alone=True) as found:
+            results, done = next_scrub_results(found, MAX_NAMES, TURN)
         if done:
-            self.under_way.drop(who, run)
-        return {"healths": healths, "done": done}
+            self.transfers.drop(client, run)
+        return {"healths": results, "done": done}
 
     # ---- inside ----
 
     @contextlib.contextmanager
-    def _looking(self) -> Iterator[None]:
-        if not self._looks.acquire(blocking=False):
-            raise Busy(f"{LOOKS} checks of stored bytes are under way here; ask again in a moment")
+    def _check_permit(self) -> Iterator[None]:
+        if not self._checks.acquire(blocking=False):
+            raise Busy(f"{MAX_CHECKS} checks of stored bytes are under way here; ask again in a moment")
         try:
             yield
         finally:
-            self._looks.release()
+            self._checks.release()
 
     def _enter(self) -> int:
         """Count a call of this thread, and return the thread's id. Raises StorageError if too many others hang."""
         now, thread = time.monotonic(), threading.get_ident()
-        if len(self._inside) >= MAY_HANG:
-            hanging = sum(now - since > HUNG for since in list(self._inside.values()))
-            if hanging >= MAY_HANG:
+        if len(self._running) >= MAX_HUNG_CALLS:
+            hanging = sum(now - since > HUNG for since in list(self._running.values()))
+            if hanging >= MAX_HUNG_CALLS:
                 raise StorageError(
                     f"the disk of this replica does not answer: {hanging} calls have been waiting for it for more than "
                     f"{HUNG:g} s; see to it",
                     reason="ETIMEDOUT",
                 )
-        self._inside[thread] = now
+        self._running[thread] = now
         return thread
 
     def _note(self, **counts: int) -> None:
@@ -349,16 +357,16 @@ class ReplicaService:
         return data
 
 
-def _delegated(who: Who, stand: VersionInfo, delegation: bytes | None) -> bool:
+def _delegated(client: ClientId, info: VersionInfo, delegation: bytes | None) -> bool:
     """Return whether the writer of a version has sent it, and no relay could change it."""
-    return delegation is not None and not who[1] and is_valid(delegation, stand.tag.writer, who[0])
+    return delegation is not None and not client[1] and is_valid(delegation, info.tag.writer, client[0])
 
 
-def _announced(copy: VersionFile, stand: VersionInfo) -> VersionFile:
+def _announced(copy: VersionFile, info: VersionInfo) -> VersionFile:
     """Return the copy. Raises ArtifactCorrupt unless it is this version."""
-    if not same_file(copy.stand, stand):
+    if not same_file(copy.info, info):
         raise ArtifactCorrupt(
-            f"version {stand.tag} of {copy.name!r} was announced, and {copy.stand.tag} came", path=copy.name
+            f"version {info.tag} of {copy.name!r} was announced, and {copy.info.tag} came", path=copy.name
         )
     return copy
 
@@ -366,7 +374,7 @@ def _announced(copy: VersionFile, stand: VersionInfo) -> VersionFile:
 def _page(names: Sequence[str], after: str) -> tuple[Sequence[str], bool]:
     """Return the names after `after`, as many as fit into one answer, and whether there are more."""
     start = bisect.bisect_right(names, after)
-    return names[start : start + LISTED], start + LISTED < len(names)
+    return names[start : start + MAX_LISTED], start + MAX_LISTED < len(names)
 
 
 def _size_of_put(data: Buffer) -> int:
@@ -389,8 +397,8 @@ def _require_piece(count: int) -> None:
 @dataclass(slots=True)
 class _Item:
     kind: str
-    thing: Any
-    who: Who
+    value: Any
+    client: ClientId
     size: int
     last: float
     users: int = 0
@@ -399,7 +407,7 @@ class _Item:
 
 
 @dataclass(eq=False, repr=False)
-class UnderWay:
+class Transfers:
     """The open transfers and scrubs of all peers. Close it."""
 
     idle: float = IDLE
@@ -412,7 +420,7 @@ class UnderWay:
         self._watched = False
         self._closed = threading.Event()
 
-    def begin(self, who: Who, kind: str, thing: Any, size: int = 0) -> str:
+    def begin(self, client: ClientId, kind: str, value: Any, size: int = 0) -> str:
         """Add an item and return its token.
 
         Raises: Busy when there are too many, LimitExceeded for one that is too large, Closed.
@@ -423,55 +431,57 @@ class UnderWay:
             if self._closed.is_set():
                 raise Closed("this node is stopping; ask another")
             items = [item for item in self._items.values() if item.kind == kind]
-            own = [item for item in items if item.who == who]
-            if len(own) >= FOR_EACH or len(items) >= IN_ALL:
+            own = [item for item in items if item.client == client]
+            if len(own) >= MAX_PER_PEER or len(items) >= MAX_TOTAL:
                 raise Busy(
-                    f"{len(own)} {kind} of this peer are under way, {len(items)} in all; {FOR_EACH} and {IN_ALL} may "
-                    "be: try again when one has ended"
+                    f"{len(own)} {kind} of this peer are under way, {len(items)} in all; "
+                    f"{MAX_PER_PEER} and {MAX_TOTAL} may be: try again when one has ended"
                 )
-            if sum(item.size for item in own) + size > BYTES:
-                raise Busy(f"{kind} of more than {BYTES} bytes of this peer would be under way; try later")
-            self._items[token] = _Item(kind, thing, who, size, self.clock())
+            if sum(item.size for item in own) + size > MAX_TRANSFER_SIZE:
+                raise Busy(
+                    f"{kind} of more than {MAX_TRANSFER_SIZE} bytes of this peer would be under way; try later"
+                )
+            self._items[token] = _Item(kind, value, client, size, self.clock())
             if not self._watched:
                 threading.Thread(target=self._watch, name="laila-transfers", daemon=True).start()
                 self._watched = True
         return token
 
     @contextlib.contextmanager
-    def use(self, who: Who, kind: str, token: str, *, alone: bool = False) -> Iterator[Any]:
+    def use(self, client: ClientId, kind: str, token: str, *, alone: bool = False) -> Iterator[Any]:
         """The item. Raises Closed when there is none; Busy while another call uses it, if one of them is `alone`."""
         with self._lock:
             item = self._items.get(token)
-            if item is None or (item.who, item.kind) != (who, kind):
+            if item is None or (item.client, item.kind) != (client, kind):
                 raise Closed(f"this is none of the {kind} under way here, or is no longer; begin again")
             if item.users and (alone or item.alone):
                 raise Busy("another call uses it; wait for all answers, then ask again")
             item.users += 1
             item.alone = alone
         try:
-            yield item.thing
+            yield item.value
         finally:
             with self._lock:
                 item.users -= 1
                 item.last = self.clock()
 
-    def drop(self, who: Who, token: str) -> None:
+    def drop(self, client: ClientId, token: str) -> None:
         """Remove an item, if it still exists."""
         with self._lock:
             item = self._items.get(token)
-            if item is not None and item.who == who:
+            if item is not None and item.client == client:
                 del self._items[token]
 
     def sweep(self) -> None:
         """Drop items that were not used for too long, and those of peers that are gone."""
-        peers = {item.who[0] for item in list(self._items.values())}
+        peers = {item.client[0] for item in list(self._items.values())}
         gone = {peer for peer in peers if not self.alive(peer)}
         now = self.clock()
         with self._lock:
             self._items = {
                 token: item
                 for token, item in self._items.items()
-                if item.users or (now - item.last <= self.idle and item.who[0] not in gone)
+                if item.users or (now - item.last <= self.idle and item.client[0] not in gone)
             }
 
     def close(self) -> None:
@@ -482,7 +492,7 @@ class UnderWay:
 
     def _watch(self) -> None:
         """Sweep from time to time, while there are items."""
-        while not self._closed.wait(self.idle / _LOOKS):
+        while not self._closed.wait(self.idle / _SWEEPS):
             self.sweep()
             with self._lock:
                 if not self._items:

@@ -6,8 +6,8 @@ seconds. It reads all bytes at rest once every `scrub_every` seconds, a little a
 When several nodes maintain the same store
 - Each worker delivers the hints of its own process. Other processes do not know them.
 - Each worker is responsible for the replicas in `mine`: those that its node serves. It copies missing versions to
-  them and scrubs them, so that a scrub sends no bytes over the network. Every `NEIGHBOURS`-th comparison it repairs
-  all other replicas too, because the worker of such a replica may be dead.
+  them and scrubs them, so that a scrub sends no bytes over the network. Every `FULL_REPAIR_EVERY`-th comparison it
+  repairs all other replicas too, because the worker of such a replica may be dead.
 - A worker without own replicas (a program with a store on plain directories) is responsible for all.
 - All times have jitter, a comparison of equal replicas costs one exchange, and a replica takes only newer versions.
   So two workers that do the same work at the same time waste a little and do no harm.
@@ -28,13 +28,20 @@ from pathlib import Path
 from typing import Any
 
 from laila.common.clock import RateLimit
-from laila.stores.replicated.model.quorum_call import ReplicaGroup, listed, said_of
-from laila.stores.replicated.model.replica import Health, Replica, next_healths
+from laila.stores.replicated.model.quorum_call import ReplicaGroup, listed, with_location
+from laila.stores.replicated.model.replica import Health, Replica, next_scrub_results
 from laila.stores.replicated.model.time_limit import TimeLimit
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.repair.hinted_handoff import EVERYTHING, Hints
 from laila.stores.replicated.repair.repair import Repair
-from laila.stores.replicated.repair.reports import LISTED, SCRUB, Problem, Progress, RepairReport, ScrubReport
+from laila.stores.replicated.repair.reports import (
+    MAX_LISTED,
+    SCRUB,
+    Problem,
+    Progress,
+    RepairReport,
+    ScrubReport,
+)
 
 log = logging.getLogger("laila.stores.replicated")
 log.addHandler(logging.NullHandler())  # without a handler, logging prints warnings to stderr
@@ -45,7 +52,7 @@ RATE = 32 << 20
 """Maximum bytes per second for repairs."""
 SCRUB_RATE = 8 << 20
 """Maximum bytes per second that a scrub reads."""
-NEIGHBOURS = 4
+FULL_REPAIR_EVERY = 4
 SOON = 0.2
 """Seconds from a new hint to its delivery: usually more hints follow."""
 FIRST_TRY = 0.5
@@ -56,7 +63,7 @@ POLL = 5.0
 PING = 5.0
 LONGEST_SCRUB_PAUSE = 3600.0
 """Seconds until the next scrub, at most, when a replica could not be read: it may answer then."""
-_AT_ONCE = 256
+_HINT_BATCH = 256
 _SCRUBBED = "scrubbed"
 _HINTS, _COMPARISON, _SCRUB = "hints", "comparison", "scrub"
 _COUNTED = ("comparisons", "scrubs", "repairs", "failures", "quorum_failures")
@@ -82,15 +89,15 @@ class AntiEntropyWorker:
         self._rate = RateLimit(RATE)
         self._scrub_rate = RateLimit(SCRUB_RATE)
         self._scrubbed = None if self.state is None else Path(self.state) / _SCRUBBED
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._woken = threading.Event()
         self._mutex = threading.Lock()
-        self._troubles: dict[str, str] = {}
+        self._problems: dict[str, str] = {}
         """By work, why the replicas do not agree."""
         self._counts = Counter[str]()
         self._tries: dict[str, tuple[float, float]] = {}
         """For each replica that does not take its hints: the last pause, and the time of the next attempt."""
-        self._haste = 0.0
+        self._retry_delay = 0.0
         """Seconds until a failed comparison is repeated."""
         self._scrub: Iterator[tuple[list[str], str, float]] | None = None
         self._scrubbing = ScrubReport()
@@ -109,7 +116,7 @@ class AntiEntropyWorker:
         """Record that a replica (member id) missed the newest version of a name. Raises BadName for an invalid name."""
         self.hints.record_hint(replica, name)
         if replica not in self._tries:  # else the next attempt has its time already
-            self._hasten(_HINTS, SOON)
+            self._schedule_within(_HINTS, SOON)
             self._woken.set()
 
     def wake(self, replica: str | None = None) -> None:
@@ -117,9 +124,9 @@ class AntiEntropyWorker:
         with self._mutex:
             for id in [*self._tries] if replica is None else [replica]:
                 self._tries.pop(id, None)
-            self._haste = 0.0
-        self._hasten(_HINTS, 0.0)
-        self._hasten(_COMPARISON, _random.uniform(0, min(1.0, self.interval)))
+            self._retry_delay = 0.0
+        self._schedule_within(_HINTS, 0.0)
+        self._schedule_within(_COMPARISON, _random.uniform(0, min(1.0, self.interval)))
         self._woken.set()
 
     def note_quorum_lost(self) -> None:
@@ -127,24 +134,24 @@ class AntiEntropyWorker:
         self._count(quorum_failures=1)
 
     def status(self) -> dict[str, Any]:
-        """Return the state, for JSON: counters since the start; `trouble`, why the replicas do not agree, or None; and
-        for each replica `owed`, the number of its hints, or "everything".
+        """Return the state, for JSON: counters since the start; `problem`, why the replicas do not agree, or None; and
+        for each replica `pending`, the number of its hints, or "everything".
         """
-        owed: dict[str, list[str]] = {}
+        pending: dict[str, list[str]] = {}
         with contextlib.suppress(OSError):
-            owed = self.hints.pending()
-        amounts = {id: "everything" if EVERYTHING in names else len(names) for id, names in owed.items()}
+            pending = self.hints.pending()
+        amounts = {id: "everything" if EVERYTHING in names else len(names) for id, names in pending.items()}
         replicas = [{"id": one.id, "owed": amounts.get(one.id, 0)} for one in self.repair.members.view]
         with self._mutex:
             return {
                 **{name: self._counts[name] for name in _COUNTED},
-                "trouble": "; ".join(self._troubles.values()) or None,
+                "problem": "; ".join(self._problems.values()) or None,
                 "replicas": replicas,
             }
 
     def close(self, timeout: float = 10.0) -> None:
         """Stop within seconds and give up the current work. Idempotent."""
-        self._over.set()
+        self._stopped.set()
         self._woken.set()
         if self._thread is not threading.current_thread():
             self._thread.join(timeout)
@@ -157,18 +164,18 @@ class AntiEntropyWorker:
             _COMPARISON: (self._compare, self.interval),
             _SCRUB: (self._scrub_some, self.interval),
         }
-        while not self._over.is_set():
+        while not self._stopped.is_set():
             for name, (work, pause) in works.items():
                 with self._mutex:
-                    if self._over.is_set() or time.monotonic() < self._due[name]:
+                    if self._stopped.is_set() or time.monotonic() < self._due[name]:
                         continue
-                    self._due[name] = time.monotonic() + _about(pause)  # from now on it can be hastened
+                    self._due[name] = time.monotonic() + _jittered(pause)  # from now on it can be hastened
                 try:
-                    trouble = work()
+                    problem = work()
                 except Exception as error:  # no error may end this thread
-                    trouble = f"{type(error).__name__}: {error}"
+                    problem = f"{type(error).__name__}: {error}"
                     log.debug("the work of the anti-entropy worker failed", exc_info=True)
-                self._tell(name, trouble)
+                self._record_problem(name, problem)
             with self._mutex:
                 due = min(self._due.values())
             self._woken.wait(min(POLL, max(0.01, due - time.monotonic())))
@@ -181,7 +188,7 @@ class AntiEntropyWorker:
         """Deliver the hints of each replica whose next attempt is due."""
         members = self.repair.members.view.where
         for id in self.hints.pending():
-            if self._over.is_set():
+            if self._stopped.is_set():
                 return None
             if id not in members:
                 self.hints.drop(id)
@@ -189,26 +196,26 @@ class AntiEntropyWorker:
             elif time.monotonic() >= self._tries.get(id, (0.0, 0.0))[1]:
                 self._try(id, members[id])
         for _, at in list(self._tries.values()):
-            self._hasten(_HINTS, at - time.monotonic())
+            self._schedule_within(_HINTS, at - time.monotonic())
         return ""
 
     def _try(self, id: str, where: str) -> None:
         seconds = min(PING, self.repair.timeout)
-        answers = self.repair.crowd.ask(
-            [id], lambda id, replica: replica.stamp(), seconds, lambda _: self._over.is_set()
+        answers = self.repair.replicas.ask(
+            [id], lambda id, replica: replica.identity(), seconds, lambda _: self._stopped.is_set()
         )
         delivered = bool(answers.got) and self._deliver_all(id, where)
         with self._mutex:
             last, _ = self._tries.pop(id, (FIRST_TRY / 2, 0.0))
-            if not delivered and not self._over.is_set():
+            if not delivered and not self._stopped.is_set():
                 pause = min(last * 2, LONGEST_TRY, self.interval)
-                self._tries[id] = (pause, time.monotonic() + _about(pause))
+                self._tries[id] = (pause, time.monotonic() + _jittered(pause))
 
     def _deliver_all(self, id: str, where: str) -> bool:
         """Deliver all hints of one replica. Return False when some are left."""
-        while batch := self.hints.take(id, _AT_ONCE):
+        while batch := self.hints.take(id, _HINT_BATCH):
             names = [hint.name for hint in batch]
-            report = self._mend(None if EVERYTHING in names else names, {id})
+            report = self._repair(None if EVERYTHING in names else names, {id})
             failed = {one.name for one in report.failed if one.replica == where}
             bad = report.cancelled or where in report.unreachable or report.left.get(where, 0) > len(failed)
             for hint in batch:
@@ -221,20 +228,20 @@ class AntiEntropyWorker:
         return True
 
     def _compare(self) -> str | None:
-        neighbours = self._counts["comparisons"] % NEIGHBOURS == NEIGHBOURS - 1
-        report = self._mend(None, None if neighbours else self.mine or None)
+        repair_all = self._counts["comparisons"] % FULL_REPAIR_EVERY == FULL_REPAIR_EVERY - 1
+        report = self._repair(None, None if repair_all else self.mine or None)
         if report.cancelled:
             return None
         self._count(comparisons=1)
         if report.ok:
-            self._haste = 0.0
+            self._retry_delay = 0.0
             return ""
-        self._haste = min(self.interval, self._haste * 2 or POLL)
-        self._hasten(_COMPARISON, _about(self._haste))
-        words = [said_of(where, reason) for where, reason in report.unreachable.items()]
-        words += [f"{one.name!r} on {one.replica or 'none'}: {one.reason}" for one in report.failed[:3]]
+        self._retry_delay = min(self.interval, self._retry_delay * 2 or POLL)
+        self._schedule_within(_COMPARISON, _jittered(self._retry_delay))
+        details = [with_location(where, reason) for where, reason in report.unreachable.items()]
+        details += [f"{one.name!r} on {one.replica or 'none'}: {one.reason}" for one in report.failed[:3]]
         more = report.failures - 3
-        return "; ".join(words) + (f"; and {more} more" if more > 0 else "")
+        return "; ".join(details) + (f"; and {more} more" if more > 0 else "")
 
     def _scrub_some(self) -> str | None:
         run, self._scrub = self._scrub, None  # after an error, the next turn begins another scrub
@@ -242,34 +249,34 @@ class AntiEntropyWorker:
             view = self.repair.members.view
             where = {id: where for id, where in view.where.items() if not self.mine or id in self.mine}
             self._scrubbing = ScrubReport()
-            run = scrubbing(self.repair.crowd, where, self._scrub_rate, self._scrubbing, self._over)
+            run = scrubbing(self.repair.replicas, where, self._scrub_rate, self._scrubbing, self._stopped)
         damaged, _, pause = next(run, (None, "", 0.0))
         if damaged:
             log.warning("damaged files were found", extra={"names": damaged[:10], "count": len(damaged)})
-            self._mend(damaged, self.mine or None)
-        if damaged is not None or self._over.is_set():
+            self._repair(damaged, self.mine or None)
+        if damaged is not None or self._stopped.is_set():
             self._scrub = run
-            self._put_off(_SCRUB, pause)
+            self._postpone(_SCRUB, pause)
             return None
         self._count(scrubs=1)
         if unreachable := self._scrubbing.unreachable:
-            self._put_off(_SCRUB, min(LONGEST_SCRUB_PAUSE, self.scrub_every))
+            self._postpone(_SCRUB, min(LONGEST_SCRUB_PAUSE, self.scrub_every))
             return f"not everything could be read in a scrub: {listed(unreachable)}"
         if self._scrubbed is not None:
             with contextlib.suppress(OSError):
                 self._scrubbed.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 self._scrubbed.touch()
-        self._put_off(_SCRUB, self.scrub_every * _random.uniform(0.9, 1.0))
+        self._postpone(_SCRUB, self.scrub_every * _random.uniform(0.9, 1.0))
         return ""
 
     # -- parts -------------------------------------------------------------------------------------------
 
-    def _mend(self, names: Iterable[str] | None, targets: Collection[str] | None) -> RepairReport:
-        report = self.repair.run(names, targets, rate=self._rate, cancel=self._over)
+    def _repair(self, names: Iterable[str] | None, targets: Collection[str] | None) -> RepairReport:
+        report = self.repair.run(names, targets, rate=self._rate, cancel=self._stopped)
         self._count(repairs=report.repairs, failures=report.failures, quorum_failures=report.quorum_failures)
         if report.repairs:
-            words = {"repairs": report.repairs, "bytes": report.bytes, "seconds": round(report.seconds, 3)}
-            log.info("replicas were repaired", extra=words)
+            details = {"repairs": report.repairs, "bytes": report.bytes, "seconds": round(report.seconds, 3)}
+            log.info("replicas were repaired", extra=details)
         if report.rebuilt:
             log.info("a replica was rebuilt and counts again", extra={"replicas": report.rebuilt})
         return report
@@ -284,12 +291,12 @@ class AntiEntropyWorker:
             return every * _random.uniform(0.0, 0.1)
         return max(0.0, every - past) * _random.uniform(0.9, 1.0)
 
-    def _hasten(self, work: str, seconds: float) -> None:
+    def _schedule_within(self, work: str, seconds: float) -> None:
         """Do the work in so many seconds at the latest."""
         with self._mutex:
             self._due[work] = min(self._due[work], time.monotonic() + seconds)
 
-    def _put_off(self, work: str, seconds: float) -> None:
+    def _postpone(self, work: str, seconds: float) -> None:
         with self._mutex:
             self._due[work] = time.monotonic() + seconds
 
@@ -297,19 +304,19 @@ class AntiEntropyWorker:
         with self._mutex:
             self._counts.update(more)
 
-    def _tell(self, work: str, trouble: str | None) -> None:
+    def _record_problem(self, work: str, problem: str | None) -> None:
         """Keep why the replicas do not agree, and log it when it is new."""
-        if trouble is None:
+        if problem is None:
             return
         with self._mutex:
-            new = self._troubles.pop(work, "") != trouble
-            if trouble:
-                self._troubles[work] = trouble
-        if new and trouble:
-            log.warning("replicas could not be brought to agree", extra={"reason": trouble})
+            new = self._problems.pop(work, "") != problem
+            if problem:
+                self._problems[work] = problem
+        if new and problem:
+            log.warning("replicas could not be brought to agree", extra={"reason": problem})
 
 
-def _about(seconds: float) -> float:
+def _jittered(seconds: float) -> float:
     """With jitter."""
     return seconds * _random.uniform(0.75, 1.25)
 
@@ -318,14 +325,14 @@ def _about(seconds: float) -> float:
 
 TURN = 1.0
 """Approximate seconds of a turn; one large file may take longer."""
-MOST = 256
+MAX_TURN_NAMES = 256
 """Maximum names in a turn."""
 PATIENCE = 600.0
 """Seconds after which a replica that makes no progress in a turn counts as one that hangs."""
 
 
 def scrubbing(
-    crowd: ReplicaGroup,
+    replicas: ReplicaGroup,
     where: Mapping[str, str],
     rate: RateLimit,
     report: ScrubReport,
@@ -334,32 +341,32 @@ def scrubbing(
     """Scrub the replicas with these member ids (`where`: id and location), and fill in `report`. Yield after each turn
     the damaged names, the last name, and the seconds until the next turn.
     """
-    going: dict[str, Iterator[tuple[str, Health]] | None] = dict.fromkeys(where)
+    running: dict[str, Iterator[tuple[str, Health]] | None] = dict.fromkeys(where)
 
     def some(
         id: str, replica: Replica
     ) -> tuple[list[tuple[str, Health]], Iterator[tuple[str, Health]] | None]:
-        names = going[id] or replica.scrub()
-        healths, ended = next_healths(names, MOST, TURN)
-        return healths, None if ended else names
+        names = running[id] or replica.scrub()
+        results, ended = next_scrub_results(names, MAX_TURN_NAMES, TURN)
+        return results, None if ended else names
 
-    while going and not cancel.is_set():
-        answers = crowd.ask(going, some, TimeLimit(PATIENCE), lambda answers: cancel.is_set())
+    while running and not cancel.is_set():
+        answers = replicas.ask(running, some, TimeLimit(PATIENCE), lambda answers: cancel.is_set())
         damaged, last, size = dict[str, None](), "", 0
-        for id, (healths, names) in answers.got.items():
-            going[id] = names
-            for last, health in healths:
-                report.looked += 1
+        for id, (results, names) in answers.got.items():
+            running[id] = names
+            for last, health in results:
+                report.checked += 1
                 size += health.found.size if isinstance(health.found, VersionInfo) else 0
                 if not health.valid:
                     damaged[last] = None
-                    if len(report.damaged) < LISTED:
+                    if len(report.damaged) < MAX_LISTED:
                         report.damaged.append(Problem(last, where[id], health.error))
         if cancel.is_set():
             answers.silent.clear()
         report.unreachable |= answers.reasons(where, f"it was at one turn for {PATIENCE:g} s")
         # A turn that still runs uses its iterator, which nothing else may use then.
-        going = {id: going[id] for id in answers.got if going[id] is not None}
+        running = {id: running[id] for id in answers.got if running[id] is not None}
         report.bytes += size
         yield list(damaged), last, rate.delay(size)
 
@@ -376,12 +383,12 @@ def scrub(
     started = time.monotonic()
     where = repair.members.view.where
     report, damaged = ScrubReport(), dict[str, None]()
-    counts = repair.crowd.ask(where, lambda id, replica: replica.branches([""])[0].count, repair.timeout)
+    counts = repair.replicas.ask(where, lambda id, replica: replica.branches([""])[0].count, repair.timeout)
     total = sum(counts.got.values())  # approximate, for the progress
-    for found, last, pause in scrubbing(repair.crowd, where, rate or RateLimit(), report, cancel):
+    for found, last, pause in scrubbing(repair.replicas, where, rate or RateLimit(), report, cancel):
         damaged |= dict.fromkeys(found)
         if progress is not None:
-            progress(Progress(report.looked, max(total, report.looked), report.bytes, last, SCRUB))
+            progress(Progress(report.checked, max(total, report.checked), report.bytes, last, SCRUB))
         if cancel.wait(pause):
             break
     if damaged and not cancel.is_set():

@@ -1,8 +1,8 @@
 """Hinted handoff: names whose newest version a replica missed.
 
 Each replica has a directory with one empty file per name, and the file has that name. So no lock is needed, no write
-can be partial, several processes may share the directory, and it survives them. Beyond `MOST` names, one file stands
-for all names: comparing the digest trees is cheaper then.
+can be partial, several processes may share the directory, and it survives them. Beyond `MAX_HINTS` names, one file
+stands for all names: comparing the digest trees is cheaper then.
 
 - A hint is taken before it is delivered, by renaming its file. A hint that is recorded meanwhile is a new file, and
   stays when the first one is delivered. A hint that a killed process had taken still exists, under its new name.
@@ -26,7 +26,7 @@ from laila.common.system.durable_files import reported
 from laila.errors import StorageError
 from laila.stores.shared.store_directory import names_in
 
-MOST = 100_000
+MAX_HINTS = 100_000
 """Maximum hints for one replica; beyond it one hint stands for all names."""
 EVERYTHING = ".all"
 """The name in a hint for all names; no artifact name begins with a dot."""
@@ -46,11 +46,11 @@ class Hint:
 class Hints:
     """The hints in `directory`, which is created with the first hint. Safe for threads and processes."""
 
-    def __init__(self, directory: str | os.PathLike[str], *, most: int = MOST) -> None:
+    def __init__(self, directory: str | os.PathLike[str], *, limit: int = MAX_HINTS) -> None:
         self.directory = Path(directory)
-        self._most = most
+        self._limit = limit
         self._counts: dict[str, int] = {}
-        self._unkept: set[str] = set()
+        self._unsaved: set[str] = set()
 
     def record_hint(self, replica: str, name: str) -> None:
         """Record that this replica lacks the newest version of `name`. Raises BadName."""
@@ -60,7 +60,7 @@ class Hints:
             with reported(f"keep a hint in {self.directory}"):
                 self._record_hint(replica, name)
         except StorageError:
-            self._unkept.add(replica)
+            self._unsaved.add(replica)
 
     def pending(self) -> dict[str, list[str]]:
         """Names by replica, sorted; `[EVERYTHING]` where a whole comparison is due. Raises StorageError."""
@@ -68,7 +68,7 @@ class Hints:
             replica: sorted({name for name, _ in self._files(replica)})
             for replica in names_in(self.directory)
         }
-        pending |= {replica: [EVERYTHING] for replica in list(self._unkept)}
+        pending |= {replica: [EVERYTHING] for replica in list(self._unsaved)}
         return {
             replica: [EVERYTHING] if EVERYTHING in names else names
             for replica, names in sorted(pending.items())
@@ -78,15 +78,15 @@ class Hints:
     def take(self, replica: str, count: int = 256) -> list[Hint]:
         """Take up to `count` hints for delivery; only the hint for all names if there is one. Raises StorageError."""
         try:
-            self._unkept.remove(replica)  # in one step: another thread may add it at any time
-            unkept = True
+            self._unsaved.remove(replica)  # in one step: another thread may add it at any time
+            unsaved = True
         except KeyError:
-            unkept = False
+            unsaved = False
         files = sorted(self._files(replica))
-        if unkept or any(name == EVERYTHING for name, _ in files):
+        if unsaved or any(name == EVERYTHING for name, _ in files):
             # The names are part of it: a comparison that begins after they were taken finds them, too.
             count = len(files)
-        batch = [Hint(replica, EVERYTHING, "")] if unkept else []
+        batch = [Hint(replica, EVERYTHING, "")] if unsaved else []
         for name, file in files[:count]:
             taken = f".{secrets.token_hex(4)}.{name}"
             with reported(f"take {name!r} from the hints in {self.directory}"):
@@ -107,11 +107,11 @@ class Hints:
     def hint_failed(self, hint: Hint) -> None:
         """Keep a hint that was not delivered. A hint on disk is still there; one in memory is recorded again."""
         if not hint.file:
-            self._unkept.add(hint.replica)
+            self._unsaved.add(hint.replica)
 
     def drop(self, replica: str) -> None:
         """Remove all hints of a replica that is no longer a member."""
-        self._unkept.discard(replica)
+        self._unsaved.discard(replica)
         self._counts.pop(replica, None)
         shutil.rmtree(self.directory / check_name("replica", replica), ignore_errors=True)
 
@@ -123,7 +123,7 @@ class Hints:
         if count is None:
             count = len(self._files(replica))
         covered = []
-        if count >= self._most:
+        if count >= self._limit:
             covered, name = self._files(replica), EVERYTHING
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         (directory / name).touch(mode=0o600)

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from laila.errors import QuorumLost
-from laila.stores.replicated.members.member_connections import MemberConnections, enrol, share_vouchers
+from laila.stores.replicated.members.member_connections import MemberConnections, enrol, share_certificates
 from laila.stores.replicated.members.reconfiguration import Reconfiguration
 from laila.stores.replicated.model.configuration import READ, WRITE, verify_identity
 from laila.stores.replicated.model.quorum_call import listed, no_quorum
@@ -34,33 +34,37 @@ def recover(members: MemberConnections, reconfiguration: Reconfiguration, repair
     """Rebuild the lost members from those that are left, and return their locations. See `ReplicatedStore.recover`."""
     document = members.document
     view = document.view
-    stamps = _ask_every_member(members, lambda id, replica: verify_identity(view, id, replica, blank=True))
-    lost = [id for id in view.where if not stamps[id].store or stamps[id].rebuilding]
-    left = stamps.keys() - lost
+    identities = _ask_every_member(
+        members, lambda id, replica: verify_identity(view, id, replica, blank=True)
+    )
+    lost = [id for id in view.where if not identities[id].store or identities[id].rebuilding]
+    left = identities.keys() - lost
     if view.enough(READ, left) and view.enough(WRITE, left):
         return []
 
     def prepare(id: str, replica: Replica) -> None:
         if id in lost:
-            share_vouchers(replica, members.trust)
-            stamp = enrol(replica, id, document, confirm=lambda: document)
+            share_certificates(replica, members.trust)
+            identity = enrol(replica, id, document, confirm=lambda: document)
             # This tells running programs to accept versions that are older than those they have seen.
-            replica.mark(replace(stamp, incarnation=f"{RESTORED}{uuid.uuid4().hex[:16]}"), stamp)
+            replica.set_identity(
+                replace(identity, incarnation=f"{RESTORED}{uuid.uuid4().hex[:16]}"), identity
+            )
 
     _ask_every_member(members, prepare)
     reconfiguration.restore_votes()
     counts = _ask_every_member(members, lambda id, replica: replica.branches([""])[0].count)
     for id in sorted(lost, key=lambda id: -counts[id]):
-        members.vet_again()
+        members.expire_identities()
         report = repair.run(targets={id}, from_survivors=True)
         # The member's node may have completed the rebuild itself, once a quorum counted.
-        if _ask_every_member(members, lambda id, replica: replica.stamp())[id].rebuilding:
+        if _ask_every_member(members, lambda id, replica: replica.identity())[id].rebuilding:
             reasons = report.unreachable | {one.name: one.reason for one in report.failed}
             raise QuorumLost(
                 f"{view.where[id]} could not be rebuilt: {listed(reasons)}; run the recovery again",
                 reasons=report.unreachable,
             )
-    members.vet_again()
+    members.expire_identities()
     repair.run()  # a lost member may have had newer versions than the survivors; later repairs retry what fails here
     return [view.where[id] for id in lost]
 
@@ -72,10 +76,10 @@ def _ask_every_member(members: MemberConnections, call: Callable[[str, Replica],
     seconds after the pod has started.
     """
     where, limit = members.view.where, TimeLimit(members.timeout)
-    answers = members.crowd.ask(where, call, limit)
+    answers = members.replicas.ask(where, call, limit)
     while answers.failed and answers.failed.keys() <= answers.unreachable and limit.left > _RETRY_PAUSE:
         time.sleep(_RETRY_PAUSE)
-        answers = members.crowd.ask(where, call, limit)
+        answers = members.replicas.ask(where, call, limit)
     if answers.failed or answers.silent:
         raise no_quorum(
             "a recovery needs every member to answer",

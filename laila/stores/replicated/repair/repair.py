@@ -39,7 +39,7 @@ from laila.stores.replicated.model.versions import Found, Suspect, Tag, VersionI
 from laila.stores.replicated.register.quorum_register import QuorumRegister
 from laila.stores.replicated.repair.reports import (
     COMPARE,
-    LISTED,
+    MAX_LISTED,
     REPAIR,
     Problem,
     Progress,
@@ -52,11 +52,11 @@ T = TypeVar("T")
 
 PARALLEL = 4
 """Names that are repaired at the same time."""
-STRIKES = 8
+MAX_FAILURES = 8
 """Failures in a row after which a replica is left out."""
 _ATTEMPTS = 3
 _PAGE = 256
-_GIVEN_UP = "it was given up"
+_CANCELLED = "it was given up"
 
 
 class Repair:
@@ -69,7 +69,7 @@ class Repair:
     def __init__(self, register: QuorumRegister, *, rebuilt: Callable[[], None] = lambda: None) -> None:
         self.register = register
         self.members = register.members
-        self.crowd = register.crowd
+        self.replicas = register.replicas
         self.timeout = register.timeout
         self._rebuilt = rebuilt
 
@@ -104,7 +104,7 @@ class Repair:
         answers: the missing replicas may have a newer version.
         """
         run = _Pass(self.register, self.timeout, None, RateLimit(), None, threading.Event())
-        return self.register.under_the_view(partial(run.accept_loss, name), pauses=(), wait=False)
+        return self.register.with_retries(partial(run.accept_loss, name), pauses=(), wait=False)
 
 
 @dataclass(eq=False, repr=False)
@@ -123,49 +123,51 @@ class _Pass:
         self._started = time.monotonic()
         self._mutex = threading.Lock()
         self._turn = threading.Lock()  # held while a thread takes the next name
-        self._telling = threading.Lock()
+        self._reporting = threading.Lock()
         self._done = self._total = 0
         self._behind: Counter[str] = Counter()
         self._left: Counter[str] = Counter()
         self._unreachable: dict[str, str] = {}
-        self._strikes: Counter[tuple[str, str]] = Counter()
+        self._failures: Counter[tuple[str, str]] = Counter()
         self._answered: set[str] = set()
-        self._hopeless = False
+        self._quorum_lost = False
         self._view = self._register.members.view
         self._members = self._view.where
         self._report = RepairReport(self._view.number)
-        self._stamps: dict[str, ReplicaIdentity] = {}
+        self._initial_identities: dict[str, ReplicaIdentity] = {}
         self._rebuilding: dict[str, ReplicaIdentity] = {}
 
     # -- passes ------------------------------------------------------------------------------------------
 
     def run(self, names: list[str] | None) -> RepairReport:
-        self._stamps, failed = self._identities(self._members)
+        self._initial_identities, failed = self._read_identities(self._members)
         self._leave_out(failed)
-        self._rebuilding = {id: stamp for id, stamp in self._stamps.items() if stamp.rebuilding}
+        self._rebuilding = {
+            id: identity for id, identity in self._initial_identities.items() if identity.rebuilding
+        }
         if names is None:
             self._compare_all()
         else:
             self._total = len(names)
-            self._work(self._looked_at(names))
-            self._report.looked = self._done
+            self._work(self._stat_names(names))
+            self._report.checked = self._done
         return self._result()
 
     def _compare_all(self) -> None:
-        crowd, report = self._register.crowd, self._report
-        walk = TreeWalk(crowd, self._reachable(self._view), timeout=self._timeout, stop=self._over)
+        replicas, report = self._register.replicas, self._report
+        walk = TreeWalk(replicas, self._reachable(self._view), timeout=self._timeout, stop=self._is_stopped)
         self._work(self._differences(walk))
         self._leave_out(walk.unreachable)
-        report.looked = round(walk.names * walk.share)
+        report.checked = round(walk.names * walk.share)
         self._answered = walk.asked
-        if not self._over():
-            asked = self._unchanged(walk.asked & self._stamps.keys())
+        if not self._is_stopped():
+            asked = self._unchanged(walk.asked & self._initial_identities.keys())
             complete = walk.ended and self._register.members.view.number == report.number
             if complete and not report.unknown:
                 self._complete(asked)
             report.asked = frozenset(asked)
-            self._tell("", REPAIR, walk.names)
-            report.complete = complete and not self._over()
+            self._report_progress("", REPAIR, walk.names)
+            report.complete = complete and not self._is_stopped()
 
     def _differences(self, walk: TreeWalk) -> Iterator[TreeDifference]:
         for difference in walk:
@@ -174,10 +176,10 @@ class _Pass:
                 self._done = min(round(walk.names * walk.share), walk.names)
             yield difference
 
-    def _looked_at(self, names: list[str]) -> Iterator[TreeDifference]:
+    def _stat_names(self, names: list[str]) -> Iterator[TreeDifference]:
         for at in range(0, len(names), _PAGE):
             page = names[at : at + _PAGE]
-            states, failed = self._under_the_view(partial(self._stat, page))
+            states, failed = self._with_retries(partial(self._stat, page))
             self._leave_out(failed)
             self._answered |= states[0].keys()
             for name, found in zip(page, states, strict=True):
@@ -193,10 +195,10 @@ class _Pass:
             try:
                 while True:
                     with self._turn:
-                        difference = None if self._over() else next(differences, None)
+                        difference = None if self._is_stopped() else next(differences, None)
                     if difference is None:
                         return
-                    self._mend(difference)
+                    self._repair(difference)
             except BaseException as error:  # Ctrl-C, or an error in `progress`: all threads stop
                 errors.append(error)
                 self._cancel.set()
@@ -246,29 +248,29 @@ class _Pass:
         (found,), _ = self._stat([name], view, found)
         if (best := _newest(found)) is None:
             return None
-        copy = self._register.crowd.replicas[best[1]].fetch(name, view.number)
+        copy = self._register.replicas.by_id[best[1]].fetch(name, view.number)
         if copy is None:
             raise QuorumLost(f"version {best[0]} of {name!r} went away while it was accepted; try again")
         self._put(view, name, copy, found, marks)
-        return copy.stand
+        return copy.info
 
     # -- one name ----------------------------------------------------------------------------------------
 
-    def _mend(self, difference: TreeDifference) -> None:
+    def _repair(self, difference: TreeDifference) -> None:
         name, found, report = difference.name, dict(difference.found), self._report
-        lacking = difference.behind | {id for id, one in found.items() if isinstance(one, Suspect)}
+        missing = difference.behind | {id for id, one in found.items() if isinstance(one, Suspect)}
         with self._mutex:
-            self._behind.update(lacking)
-        self._tell(name, COMPARE)
-        mine = {id for id in lacking if self._targets is None or id in self._targets}
+            self._behind.update(missing)
+        self._report_progress(name, COMPARE)
+        mine = {id for id in missing if self._targets is None or id in self._targets}
         if self._cancel.is_set():
             mine.clear()
-        failed = dict.fromkeys(lacking - mine, "")
+        failed = dict.fromkeys(missing - mine, "")
         if mine:
             try:
-                failed |= self._under_the_view(lambda view: self._mend_once(view, name, found, mine))
+                failed |= self._with_retries(lambda view: self._repair_once(view, name, found, mine))
             except Exception as error:  # an error must not stop the other names
-                failed |= dict.fromkeys(mine, _in_words(error))
+                failed |= dict.fromkeys(mine, _describe(error))
                 with self._mutex:
                     report.unknown += 1
         with self._mutex:
@@ -276,19 +278,19 @@ class _Pass:
             for id, reason in failed.items():
                 if reason and id not in self._unreachable and not self._cancel.is_set():
                     report.failures += 1
-                    if len(report.failed) < LISTED:
+                    if len(report.failed) < MAX_LISTED:
                         report.failed.append(Problem(name, self._where(id), reason))
-        self._tell(name, REPAIR)
+        self._report_progress(name, REPAIR)
 
-    def _mend_once(
+    def _repair_once(
         self, view: Configuration, name: str, found: dict[str, Found], ids: set[str]
     ) -> dict[str, str]:
         """Repair one name on these replicas. Return the replicas for which it failed, with reasons."""
         failed: dict[str, str] = {}
         for _ in range(_ATTEMPTS):
-            copy, doubted = self._newest(view, name, found, ids)
-            trouble, unsettled = self._bring(view, name, copy, doubted, found, ids)
-            failed |= trouble
+            copy, suspected = self._newest(view, name, found, ids)
+            errors, unsettled = self._transfer(view, name, copy, suspected, found, ids)
+            failed |= errors
             if not unsettled:
                 return failed
             # These became suspect only now, so the quorum read may have included them.
@@ -308,48 +310,48 @@ class _Pass:
             tags = {id: one.tag for id, one in found.items() if isinstance(one, VersionInfo)}
             holders = [id for id, tag in tags.items() if tag == max(tags.values())]
             try:
-                return self._register.read(name, spread=False, holders=holders), {}
+                return self._register.read(name, write_back=False, holders=holders), {}
             except QuorumLost as error:
                 lost = error
         (there,), silent = self._stat([name], view, asked)
         if self._from_survivors and silent:
             raise lost
-        sure = [id for id, one in there.items() if not isinstance(one, Suspect)]
-        doubted = {id: str(lost) for id in ids if id in sure or not self._covered(view, sure, id)}
-        if len(doubted) == len(ids):
+        intact = [id for id, one in there.items() if not isinstance(one, Suspect)]
+        suspected = {id: str(lost) for id in ids if id in intact or not self._covered(view, intact, id)}
+        if len(suspected) == len(ids):
             with self._mutex:
                 self._report.quorum_failures += 1
-            stamps, failed = self._identities(self._reachable(view))
-            if not view.enough(READ, stamps) and not self._cancel.is_set():
-                self._hopeless = True
+            identities, failed = self._read_identities(self._reachable(view))
+            if not view.enough(READ, identities) and not self._cancel.is_set():
+                self._quorum_lost = True
                 self._leave_out(failed)
             raise lost
-        if not sure:  # in a recovery: no survivor has a version that counts
-            return None, doubted
-        members = tuple(member for member in view if member.id in sure)
+        if not intact:  # in a recovery: no survivor has a version that counts
+            return None, suspected
+        members = tuple(member for member in view if member.id in intact)
         everyone = Quorums(write=len(members), read=len(members))
         among = replace(view, members=members, next=(), quorums=everyone)
-        return self._register.read(name, spread=False, among=among), doubted
+        return self._register.read(name, write_back=False, among=among), suspected
 
-    def _covered(self, view: Configuration, sure: Collection[str], id: str) -> bool:
-        """Return whether every write that this replica acknowledged is also on one of `sure`.
+    def _covered(self, view: Configuration, intact: Collection[str], id: str) -> bool:
+        """Return whether every write that this replica acknowledged is also on one of `intact`.
 
         A new replica, which is not among the members yet, cannot have acknowledged a write that they do not know.
         """
         if self._from_survivors:
             return not self._unreachable  # the operator accepts a loss, but only of what no replica has
         new = id in self._rebuilding and all(member.id != id for member in view.members)
-        return view.enough(READ, sure) or all(
-            sum(member.id not in sure for member in group) < view.quorums.of(WRITE, len(group))
+        return view.enough(READ, intact) or all(
+            sum(member.id not in intact for member in group) < view.quorums.of(WRITE, len(group))
             for group in ((view.members,) if new else view.groups)
         )
 
-    def _bring(
+    def _transfer(
         self,
         view: Configuration,
         name: str,
         copy: VersionFile | None,
-        doubted: Mapping[str, str],
+        suspected: Mapping[str, str],
         found: Mapping[str, Found],
         ids: set[str],
     ) -> tuple[dict[str, str], dict[str, Found]]:
@@ -361,32 +363,32 @@ class _Pass:
         there |= answered
         # Another mark means another loss, perhaps after the quorum read.
         before = dict(_marks(found).items() & _marks(there).items())
-        lacking = {id for id, one in there.items() if copy is not None and _less(one, copy.stand.tag)}
-        doubted = {id: doubted[id] for id in doubted.keys() & (before.keys() | self._rebuilding.keys())}
-        marks = {id: mark for id, mark in before.items() if id not in doubted}
+        missing = {id for id, one in there.items() if copy is not None and _is_older(one, copy.info.tag)}
+        suspected = {id: suspected[id] for id in suspected.keys() & (before.keys() | self._rebuilding.keys())}
+        marks = {id: mark for id, mark in before.items() if id not in suspected}
         size = 0 if copy is None else copy.size
-        if not lacking or self._rate.take(size * len(lacking), self._cancel):
-            wrong = self._put(view, name, copy, lacking, marks)
+        if not missing or self._rate.take(size * len(missing), self._cancel):
+            wrong = self._put(view, name, copy, missing, marks)
             with self._mutex:
-                self._report.transferred += len(lacking - wrong.keys())
-                self._report.bytes += len(lacking - wrong.keys()) * size
+                self._report.transferred += len(missing - wrong.keys())
+                self._report.bytes += len(missing - wrong.keys()) * size
         else:
-            wrong = dict.fromkeys(lacking | marks.keys(), _GIVEN_UP)
-        failed = {**doubted, **failed, **silent, **wrong}
+            wrong = dict.fromkeys(missing | marks.keys(), _CANCELLED)
+        failed = {**suspected, **failed, **silent, **wrong}
         unsettled = {id: there[id] for id in _marks(there).keys() - before.keys() - failed.keys()}
-        for id in sorted((lacking | marks.keys()) - failed.keys() - unsettled.keys()):
-            version = copy.stand.sequence if copy is not None and id in lacking else 0
+        for id in sorted((missing | marks.keys()) - failed.keys() - unsettled.keys()):
+            version = copy.info.sequence if copy is not None and id in missing else 0
             with self._mutex:
                 self._report.repairs += 1
-                if len(self._report.repaired) < LISTED:
+                if len(self._report.repaired) < MAX_LISTED:
                     self._report.repaired.append(
-                        Repaired(name, self._where(id), version, _was(found.get(id)))
+                        Repaired(name, self._where(id), version, _previous_state(found.get(id)))
                     )
         return failed, unsettled
 
     # -- calls -------------------------------------------------------------------------------------------
 
-    def _identities(self, ids: Iterable[str]) -> tuple[dict[str, ReplicaIdentity], dict[str, str]]:
+    def _read_identities(self, ids: Iterable[str]) -> tuple[dict[str, ReplicaIdentity], dict[str, str]]:
         """Ask these members for their stamps. Replicas that are blank or not this member fail."""
         return self._ask(ids, partial(verify_identity, self._view))
 
@@ -396,31 +398,33 @@ class _Pass:
         """Ask all members, or these ones, for the state of each name."""
         asked = [id for id in (self._reachable(view) if ids is None else ids) if id not in self._unreachable]
         found, failed = self._ask(asked, lambda id, replica: replica.stat(names, view.number))
-        return [{id: stands[place] for id, stands in found.items()} for place in range(len(names))], failed
+        return [
+            {id: infos[position] for id, infos in found.items()} for position in range(len(names))
+        ], failed
 
     def _put(
         self,
         view: Configuration,
         name: str,
         copy: VersionFile | None,
-        lacking: Collection[str],
+        missing: Collection[str],
         marks: Mapping[str, str],
     ) -> dict[str, str]:
         """Put the newest version to the replicas that lack it, and clear suspect marks, in parallel. Return failures.
 
         `copy`: None when there is no version. `marks`: by id, the mark that was seen before the copy was read.
         """
-        tag = None if copy is None else copy.stand.tag
+        tag = None if copy is None else copy.info.tag
 
         def call(id: str, replica: Replica) -> None:
-            if copy is not None and id in lacking:
+            if copy is not None and id in missing:
                 there = replica.put(copy, view.number).tag
-                if there < copy.stand.tag:
+                if there < copy.info.tag:
                     raise ArtifactError(f"it acknowledged version {tag} and says that it has {there}")
             if id in marks:
                 replica.clear_suspect(name, tag, marks[id])
 
-        return self._ask({*lacking, *marks}, call, "put")[1]
+        return self._ask({*missing, *marks}, call, "put")[1]
 
     def _ask(
         self,
@@ -433,7 +437,7 @@ class _Pass:
         Failures are counted per `kind` of call, because a full disk can still be read. An error about one name does
         not count. Raises MembershipStale when a replica does.
         """
-        answers = self._register.crowd.ask(
+        answers = self._register.replicas.ask(
             ids, call, TimeLimit(self._timeout), lambda answers: self._cancel.is_set()
         )
         if answers.outdated is not None:
@@ -441,19 +445,19 @@ class _Pass:
         errors = dict(answers.failed)
         if not self._cancel.is_set():
             errors |= dict.fromkeys(answers.silent, DeadlineExceeded(f"no answer within {self._timeout:g} s"))
-        failed = {id: _in_words(error) for id, error in errors.items()}
+        failed = {id: _describe(error) for id, error in errors.items()}
         with self._mutex:
             for id in answers.got:
-                self._strikes[id, kind] = 0
+                self._failures[id, kind] = 0
             for id, error in errors.items():
                 if not isinstance(error, ArtifactError):
-                    self._strikes[id, kind] += STRIKES if id in answers.silent else 1
-                if self._strikes[id, kind] >= STRIKES:
+                    self._failures[id, kind] += MAX_FAILURES if id in answers.silent else 1
+                if self._failures[id, kind] >= MAX_FAILURES:
                     self._unreachable.setdefault(id, failed[id])
-        return answers.got, dict.fromkeys(answers.silent, _GIVEN_UP) | failed
+        return answers.got, dict.fromkeys(answers.silent, _CANCELLED) | failed
 
-    def _under_the_view(self, work: Callable[[Configuration], T]) -> T:
-        return self._register.under_the_view(work, pauses=(), wait=False)
+    def _with_retries(self, work: Callable[[Configuration], T]) -> T:
+        return self._register.with_retries(work, pauses=(), wait=False)
 
     def _reachable(self, view: Configuration) -> list[str]:
         return [id for id in view.where if id not in self._unreachable]
@@ -468,29 +472,29 @@ class _Pass:
 
     def _unchanged(self, asked: Collection[str]) -> set[str]:
         """Return the replicas of `asked` that still answer and have the same stamp as at the start."""
-        last, failed = self._identities(id for id in asked if id not in self._unreachable)
-        changed = {id for id, stamp in last.items() if stamp != self._stamps[id]}
+        last, failed = self._read_identities(id for id in asked if id not in self._unreachable)
+        changed = {id for id, identity in last.items() if identity != self._initial_identities[id]}
         self._leave_out(failed | dict.fromkeys(changed, "its disk was exchanged meanwhile"))
         return last.keys() - changed
 
     def _complete(self, asked: set[str]) -> None:
         """Mark rebuilt replicas as complete, if this pass compared all names with enough other replicas."""
         others = asked - self._rebuilding.keys()
-        for id, stamp in self._rebuilding.items():
+        for id, identity in self._rebuilding.items():
             wanted = self._targets is None or id in self._targets
             whole = id in asked and id not in self._unreachable and not self._left[id]
             if wanted and whole and self._covered(self._view, others, id):
-                marked, _ = self._ask([id], partial(_mark_complete, stamp))
+                marked, _ = self._ask([id], partial(_mark_complete, identity))
                 if marked.get(id):
                     self._report.rebuilt.append(self._where(id))
 
     # -- parts -------------------------------------------------------------------------------------------
 
-    def _over(self) -> bool:
-        return self._hopeless or self._cancel.is_set()
+    def _is_stopped(self) -> bool:
+        return self._quorum_lost or self._cancel.is_set()
 
-    def _tell(self, name: str, phase: str, done: int | None = None) -> None:
-        with self._telling:  # one at a time, and in order
+    def _report_progress(self, name: str, phase: str, done: int | None = None) -> None:
+        with self._reporting:  # one at a time, and in order
             with self._mutex:
                 if done is not None:
                     self._done = self._total = done
@@ -503,8 +507,8 @@ class _Pass:
         return self._members.get(id, id)
 
 
-def _mark_complete(stamp: ReplicaIdentity, id: str, replica: Replica) -> bool:
-    return replica.mark(replace(stamp, rebuilding=False), stamp)
+def _mark_complete(identity: ReplicaIdentity, id: str, replica: Replica) -> bool:
+    return replica.set_identity(replace(identity, rebuilding=False), identity)
 
 
 def _marks(found: Mapping[str, Found]) -> dict[str, str]:
@@ -517,15 +521,15 @@ def _newest(found: Mapping[str, Found]) -> tuple[Tag, str] | None:
     return max(((one.tag, id) for id, one in found.items() if isinstance(one, VersionInfo)), default=None)
 
 
-def _less(found: Found, tag: Tag) -> bool:
+def _is_older(found: Found, tag: Tag) -> bool:
     return not isinstance(found, VersionInfo) or found.tag < tag
 
 
-def _was(found: Found) -> str:
+def _previous_state(found: Found) -> str:
     if found is None:
         return "missing"
-    return "unsure" if isinstance(found, Suspect) else "stale"
+    return "suspect" if isinstance(found, Suspect) else "stale"
 
 
-def _in_words(error: Exception) -> str:
+def _describe(error: Exception) -> str:
     return str(error) if isinstance(error, LailaError) else f"{type(error).__name__}: {error}"

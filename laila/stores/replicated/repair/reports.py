@@ -20,7 +20,7 @@ from laila.stores.replicated.storage.merkle_tree import TreeDifference, TreeWalk
 if TYPE_CHECKING:
     from laila.stores.replicated.members.member_connections import MemberConnections
 
-LISTED = 10_000
+MAX_LISTED = 10_000
 """Maximum repairs, failures and damaged files in a report; further ones are only counted."""
 COMPARE, REPAIR, SCRUB = "compare", "repair", "scrub"
 OK, BEHIND, REBUILDING, UNREACHABLE, FOREIGN = "ok", "behind", "rebuilding", "unreachable", "foreign"
@@ -69,7 +69,7 @@ class RepairReport:
 
     number: int
     """The number of the membership at the start."""
-    looked: int = 0
+    checked: int = 0
     """Names that were compared."""
     transferred: int = 0
     """Copies that were put to replicas."""
@@ -118,19 +118,19 @@ class RepairReport:
             return f"the comparison was made under membership {self.number}, and {view.number} is asked for"
         if self.cancelled:
             return "it was given up"
-        problem = self._lacking(view)
-        return f"{problem}: {self._troubles(view) or 'the others do not count'}" if problem else ""
+        problem = self._shortfall(view)
+        return f"{problem}: {self._problems(view) or 'the others do not count'}" if problem else ""
 
-    def _lacking(self, view: Configuration) -> str:
+    def _shortfall(self, view: Configuration) -> str:
         if not self.complete:
             return "the comparison did not finish"
         for group, which in ((view.members, "present"), (view.next, "next")):
-            telling = [one for one in group if one.id in self.asked and one.id not in self.incomplete]
+            listing = [one for one in group if one.id in self.asked and one.id not in self.incomplete]
             least = min(
                 view.quorums.of(READ, len(group)), len(group) - view.quorums.of(WRITE, len(group)) + 1
             )
-            if len(telling) < least:
-                return f"{len(telling)} of the {len(group)} {which} members listed all their names, and {least} have to"
+            if len(listing) < least:
+                return f"{len(listing)} of the {len(group)} {which} members listed all their names, and {least} have to"
         if self.unknown:
             return f"the newest version of {self.unknown} names is not known"
         fit = [one for one in view.next if self._has_all(one)]
@@ -141,34 +141,34 @@ class RepairReport:
 
     def _has_all(self, member: Member) -> bool:
         whole = member.id not in self.incomplete or member.where in self.rebuilt
-        lacks = self.left.get(member.where, 0)
-        return whole and member.id in self.asked and member.where not in self.unreachable and not lacks
+        missing = self.left.get(member.where, 0)
+        return whole and member.id in self.asked and member.where not in self.unreachable and not missing
 
-    def _troubles(self, view: Configuration) -> str:
+    def _problems(self, view: Configuration) -> str:
         """Describe the errors: one reason per replica."""
         reasons = {
             member.where: "it is being rebuilt"
             for member in view
             if member.id in self.incomplete and member.where not in self.rebuilt
         }
-        reasons |= {where: f"it lacks {lacks} names" for where, lacks in self.left.items() if lacks}
+        reasons |= {where: f"it lacks {missing} names" for where, missing in self.left.items() if missing}
         reasons |= {one.replica: f"{one.name!r}: {one.reason}" for one in reversed(self.failed)}
         reasons |= self.unreachable
         return "; ".join(f"{where or 'a name'}: {reason}" for where, reason in sorted(reasons.items()))
 
     def as_dict(self) -> dict[str, Any]:
         """For JSON."""
-        words = {"ok": self.ok, **asdict(self), "seconds": round(self.seconds, 3)}
+        fields = {"ok": self.ok, **asdict(self), "seconds": round(self.seconds, 3)}
         for inner in ("number", "asked", "incomplete"):
-            del words[inner]
-        return words
+            del fields[inner]
+        return fields
 
 
 @dataclass(slots=True)
 class ScrubReport:
     """The result of a scrub, which fills it in."""
 
-    looked: int = 0
+    checked: int = 0
     """Files that were read."""
     bytes: int = 0
     damaged: list[Problem] = field(default_factory=list)
@@ -181,8 +181,8 @@ class ScrubReport:
     @property
     def ok(self) -> bool:
         """Whether everything was read and all damage was repaired."""
-        mended = self.repair.ok if self.repair is not None else not self.damaged
-        return mended and not self.unreachable and not self.cancelled
+        repaired = self.repair.ok if self.repair is not None else not self.damaged
+        return repaired and not self.unreachable and not self.cancelled
 
     def as_dict(self) -> dict[str, Any]:
         """For JSON."""
@@ -202,7 +202,7 @@ def describe(
     no content.
     """
     view, answers = _survey(members, timeout)
-    walk = TreeWalk(members.crowd, answers.got, timeout=timeout or members.timeout)
+    walk = TreeWalk(members.replicas, answers.got, timeout=timeout or members.timeout)
     behind, suspect = Counter[str](), Counter[str]()
     rebuilding_ids = {id for id, (rebuilding, _, _) in answers.got.items() if rebuilding}
     lost = []
@@ -240,7 +240,7 @@ def describe(
         "count": len(rows),
         "needed": max(view.needed(READ), view.needed(WRITE)),
         "quorum": view.enough(READ, counting) and view.enough(WRITE, counting),
-        "lost": {"count": len(lost), "names": sorted(lost)[:LISTED]},
+        "lost": {"count": len(lost), "names": sorted(lost)[:MAX_LISTED]},
         "replicas": rows,
     }
 
@@ -259,7 +259,7 @@ def _survey(
             document = SignedMembership.read(raw, members.trust)
             number = document.view.number
             documents[number] = document
-        return replica.stamp().rebuilding, len(replica.quarantined()), number
+        return replica.identity().rebuilding, len(replica.quarantined()), number
 
     while True:
         view = members.view
@@ -312,7 +312,7 @@ class Comparison:
 def compare_all(members: MemberConnections, label: Callable[[Member], str]) -> Comparison:
     """Compare all names of all members."""
     labels = {member.id: label(member) for member in members.view}
-    walk = TreeWalk(members.crowd, labels, timeout=members.timeout)
+    walk = TreeWalk(members.replicas, labels, timeout=members.timeout)
     differing = {
         one.name: {labels[id]: _version(found) for id, found in one.found.items()}
         for one in walk
@@ -340,7 +340,7 @@ def compare(answers: Responses[Health], labels: Mapping[str, str]) -> dict[str, 
     that has its tombstone is valid.
     """
     valid = [one.found for one in answers.got.values() if one.valid and isinstance(one.found, VersionInfo)]
-    newest = max(valid, key=lambda stand: stand.tag, default=None)
+    newest = max(valid, key=lambda info: info.tag, default=None)
     reasons = answers.reasons({})
     empty = {"exists": False, "valid": False, "version": 0, "digest": "", "lag": None, "error": ""}
     results = {}

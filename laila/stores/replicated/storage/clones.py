@@ -47,7 +47,7 @@ def is_clone(replica: Replica, original: Replica, number: int) -> bool:
     the original. If the mark is visible in `replica` too, both are one place. `number`: of the newest membership that
     `replica` knows. Raises what calls to `original` raise.
     """
-    mine, other = replica.stamp(), original.stamp()
+    mine, other = replica.identity(), original.identity()
     if (mine.store, mine.replica) != (other.store, other.replica) or same_directory(replica, original):
         return False
     for _ in range(_ATTEMPTS):
@@ -87,15 +87,15 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
     layout = DirectoryLayout(expanded(Path(directory)), create=False)
     layout.open()
     with reported(f"read {layout.housekeeping}"):
-        if not layout.stamp.exists():
+        if not layout.identity.exists():
             raise BadConfig(
                 f"{layout.root} belongs to no store, so there is nothing to detach; open it as it is"
             )
         if layout.membership.exists() and not copy:
             view = SignedMembership.read(contents(layout.membership), None).view
-            stamp = stamp_in(contents(layout.stamp), layout.housekeeping)
+            identity = decode_identity(contents(layout.identity), layout.housekeeping)
             for member in view:
-                at_home = stamp.at_home and member.id == stamp.replica
+                at_home = identity.at_home and member.id == identity.replica
                 if at_home or place(member.where) == place(str(layout.root)):
                     raise BadConfig(
                         f"{layout.root} is a replica in its own place, and no copy; `laila replicas members remove "
@@ -108,7 +108,7 @@ def detach(directory: str | os.PathLike[str], *, copy: bool = False) -> None:
         for record in ("stamp", "membership", "ballot"):
             held.enter_context(stripes.record(record))
         # The stamp is the last: until then the replica remains a clone.
-        for file in (layout.ballot, layout.membership, layout.stamp):
+        for file in (layout.ballot, layout.membership, layout.identity):
             file.unlink(missing_ok=True)
         sync_directory(layout.housekeeping)
 
@@ -119,7 +119,7 @@ def detach_pool(pool: Pool, store: str = "store") -> None:
 
     layout = PoolLayout(pool, store)
     layout.check_format(repr(pool))
-    for key in (layout.ballot, layout.membership, layout.stamp):  # in the order of `detach`
+    for key in (layout.ballot, layout.membership, layout.identity):  # in the order of `detach`
         pool.delete(key)
 
 
@@ -143,30 +143,30 @@ def _check(replica: Replica, name: str, number: int) -> Health:
 # -- stamps, and the places where they were written --
 
 
-def stamp_record(stamp: ReplicaIdentity, home: str | os.PathLike[str]) -> bytes:
-    words = {
-        "store": stamp.store,
-        "replica": stamp.replica,
-        "rebuilding": stamp.rebuilding,
-        "life": stamp.incarnation,
+def encode_identity(identity: ReplicaIdentity, home: str | os.PathLike[str]) -> bytes:
+    fields = {
+        "store": identity.store,
+        "replica": identity.replica,
+        "rebuilding": identity.rebuilding,
+        "life": identity.incarnation,
         "home": _home_of(home),
     }
-    return json.dumps(words).encode()
+    return json.dumps(fields).encode()
 
 
-def stamp_in(record: bytes, home: str | os.PathLike[str]) -> ReplicaIdentity:
+def decode_identity(record: bytes, home: str | os.PathLike[str]) -> ReplicaIdentity:
     """Read a stamp; `home` is the place where it is now. Raises Corrupt."""
     try:
-        words = json.loads(record)
-        store, replica, rebuilding = words["store"], words["replica"], words["rebuilding"]
-        life, written = words.get("life", ""), words.get("home")
+        fields = json.loads(record)
+        store, replica, rebuilding = fields["store"], fields["replica"], fields["rebuilding"]
+        incarnation, written = fields.get("life", ""), fields.get("home")
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise Corrupt("it is no stamp") from error
-    if [type(value) for value in (store, replica, rebuilding, life)] != [str, str, bool, str]:
+    if [type(value) for value in (store, replica, rebuilding, incarnation)] != [str, str, bool, str]:
         raise Corrupt("a field is of the wrong type")
     known = type(written) is list and [type(part) for part in written] == [str, str]
     at_home = written[1:] == _home_of(home)[1:] if known else None
-    return ReplicaIdentity(store, replica, rebuilding, life, at_home)
+    return ReplicaIdentity(store, replica, rebuilding, incarnation, at_home)
 
 
 def original_of(record: bytes, home: str | os.PathLike[str]) -> str:

@@ -54,12 +54,12 @@ READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 """Flags to open a file that any program may have put there."""
 UNREADABLE = ("EIO", "EILSEQ", "EUCLEAN", "EBADMSG", "ELOOP")
 """Errors of the system for bytes that a disk does not return, or returns damaged."""
-COUNT = 64
+STRIPES = 64
 PATIENCE = 20.0
 """Seconds that a call waits for a lock."""
 _DISK = re.compile(r"\((EROFS|ENOSPC|EDQUOT|EACCES|EPERM)\)")
 """The system's error in a message that a lock file cannot be written."""
-_MOST = 2000
+_MAX_MARK_SIZE = 2000
 """Bytes of a suspect mark."""
 _MARK = re.compile(rb"([0-9a-f]{16})\n(.*)", re.DOTALL)
 LOG_SUFFIX = ".log"
@@ -73,10 +73,17 @@ class DirectoryLayout:
     def __init__(self, root: str | os.PathLike[str], *, create: bool = True) -> None:
         self.root = Path(root).absolute()
         self.housekeeping = self.root / METADATA_DIR
-        self.stamp = self.housekeeping / "replica.json"
+        self.identity = self.housekeeping / "replica.json"
         self.membership = self.housekeeping / f"membership{SUFFIX}"
         self.ballot = self.housekeeping / "ballot"
-        self.vouchers = self.housekeeping / "vouchers"
+        self.certificates = self.housekeeping / "vouchers"
+        self.records = {
+            "stamp": self.identity,
+            "membership": self.membership,
+            "ballot": self.ballot,
+            "vouchers": self.certificates,
+        }
+        """The file of each record, by the name that its lock file has too."""
         self.gone, self.suspect, self.quarantine, self.incoming, self.log, self.locks = (
             self.housekeeping / part for part in PARTS
         )
@@ -112,14 +119,14 @@ class DirectoryLayout:
         self.format.check()
         self.require_real()
 
-    def identity(self) -> tuple[int, int]:
+    def inode(self) -> tuple[int, int]:
         """Device and inode, which differ from those of another directory at the same path. Raises StorageError."""
         try:
             return identity(self.root)
         except OSError as error:
-            raise self.out_of_reach() from error
+            raise self.unavailable() from error
 
-    def out_of_reach(self) -> StorageError:
+    def unavailable(self) -> StorageError:
         return StorageError(
             f"{self.root} is out of reach: the directory that was opened there is gone; mount it again, or put the "
             "directory back, then try again",
@@ -166,12 +173,12 @@ class DirectoryLayout:
         except FileNotFoundError:
             return None
         with closing(descriptor):
-            data, status = os.read(descriptor, _MOST), os.fstat(descriptor)
+            data, status = os.read(descriptor, _MAX_MARK_SIZE), os.fstat(descriptor)
         if found := _MARK.fullmatch(data):
             return Suspect(found[2].decode("utf-8", "replace"), found[1].decode())
         # On a full disk the mark was written without its id: derive one from the file's inode and time.
-        told = hashlib.sha256(b"%d %d" % (status.st_ino, status.st_ctime_ns) + data).hexdigest()[:16]
-        return Suspect("the version here was damaged or lost", told)
+        digest = hashlib.sha256(b"%d %d" % (status.st_ino, status.st_ctime_ns) + data).hexdigest()[:16]
+        return Suspect("the version here was damaged or lost", digest)
 
     def mark(self, name: str, reason: str) -> None:
         """Write a new mark, durably. It contains an id and the reason, for people. The id is random for each loss, so a
@@ -180,7 +187,7 @@ class DirectoryLayout:
         with closing(open_shared(self._marks + name, os.O_WRONLY | os.O_NOFOLLOW)) as descriptor:
             with contextlib.suppress(OSError):  # on a full disk the empty file is the mark
                 os.truncate(descriptor, 0)
-                os.write(descriptor, f"{secrets.token_hex(8)}\n{reason}".encode()[:_MOST])
+                os.write(descriptor, f"{secrets.token_hex(8)}\n{reason}".encode()[:_MAX_MARK_SIZE])
             fsync(descriptor)
         sync_directory(self.suspect)
 
@@ -197,8 +204,8 @@ class DirectoryLayout:
 
 
 class Stripes:
-    """The locks of a replica whose housekeeping exists: flock files, `COUNT` for all names and one for each record. NOT
-    re-entrant.
+    """The locks of a replica whose housekeeping exists: flock files, `STRIPES` for all names and one for each record.
+    NOT re-entrant.
     """
 
     def __init__(self, layout: DirectoryLayout) -> None:
@@ -207,19 +214,19 @@ class Stripes:
         self._service: LockService | None = None
         self._closed = False
 
-    def name(self, name: str, patience: float | None = None) -> contextlib.AbstractContextManager[object]:
+    def name(self, name: str, timeout: float | None = None) -> contextlib.AbstractContextManager[object]:
         """Hold the lock of a name against all other writers. Raises StorageError."""
         if not IS_MACOS:
-            return self.record(_stripe(name), patience)
+            return self.record(_stripe(name), timeout)
         with contextlib.ExitStack() as held:  # names that differ only in case may have one file
             for stripe in sorted({_stripe(name), _stripe(name.casefold())}):
-                held.enter_context(self.record(stripe, patience))
+                held.enter_context(self.record(stripe, timeout))
             return held.pop_all()
 
     @contextlib.contextmanager
-    def record(self, record: str, patience: float | None = None) -> Iterator[None]:
-        """Hold the lock of a record against all other writers. Raises StorageError after `patience` seconds."""
-        service, seconds = self._opened(), PATIENCE if patience is None else patience
+    def record(self, record: str, timeout: float | None = None) -> Iterator[None]:
+        """Hold the lock of a record against all other writers. Raises StorageError after `timeout` seconds."""
+        service, seconds = self._opened(), PATIENCE if timeout is None else timeout
         try:
             hold = service.lock(record).acquire(seconds)
         except LockTimeout as error:
@@ -229,8 +236,8 @@ class Stripes:
                 reason="EBUSY",
             ) from error
         except LockUnavailable as error:
-            if word := _DISK.search(str(error)):
-                number = getattr(errno, word[1])
+            if match := _DISK.search(str(error)):
+                number = getattr(errno, match[1])
                 reason = OSError(number, os.strerror(number))
                 raise storage_error(f"write to {self._root}", reason) from error
             raise StorageError(f"cannot write to {self._root}: {error}", reason="ENOLCK") from error
@@ -256,7 +263,7 @@ class Stripes:
 
 
 def _stripe(name: str) -> str:
-    return f"{zlib.crc32(name.encode()) % COUNT:02}"
+    return f"{zlib.crc32(name.encode()) % STRIPES:02}"
 
 
 def contents(path: str | os.PathLike[str]) -> bytes:

@@ -61,11 +61,11 @@ from laila.stores.replicated.storage.directory_layout import (
     contents,
 )
 from laila.stores.replicated.storage.index import File, Index, IndexEntry
-from laila.stores.replicated.storage.stored_records import BALLOT, STAMP, VOUCHERS
+from laila.stores.replicated.storage.stored_records import BALLOT, CERTIFICATES, IDENTITY
 from laila.stores.replicated.storage.stored_replica import StoredReplica
 from laila.stores.shared.store_directory import Fingerprint, check_volume
 
-GROUP = 16
+GROUP_SIZE = 16
 """Maximum versions of one group commit. Each has an open file, and a process often may have only 1024."""
 SLOW = 0.01
 """Seconds of a group's first fsync from which on the others run in parallel, as a network volume allows."""
@@ -101,8 +101,8 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         self._disk: Disk | None = None
         """The disk that the directory was on when it had a stamp."""
 
-    def _know_nothing(self) -> None:
-        super()._know_nothing()
+    def _reset(self) -> None:
+        super()._reset()
         self._records: dict[str, tuple[Fingerprint, bytes]] = {}
         self._stripes = Stripes(self._layout)
         self._index = Index(self._layout, self._trust, self._names, self._state)
@@ -113,14 +113,14 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
                 require_mounted(self._layout.root)
             make_directory(self._layout.root)
 
-    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
-        done = super().mark(stamp, before)
+    def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+        done = super().set_identity(identity, before)
         if done:
             self._identity()
             self._remember_mount()
         return done
 
-    def arrival(self, name: str, size: int) -> IncomingVersion:
+    def receive(self, name: str, size: int) -> IncomingVersion:
         self._require()
         self._layout.make_housekeeping()
         return IncomingVersion(name, size, self._layout.incoming)
@@ -132,9 +132,9 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         for copy in copies:
             self._admit(copy)
         with self._member(number):
-            groups = (copies[at : at + GROUP] for at in range(0, len(copies), GROUP))
+            groups = (copies[at : at + GROUP_SIZE] for at in range(0, len(copies), GROUP_SIZE))
             placed = {copy for group in groups for copy in self._put_together(group)}
-            return [copy.stand if copy in placed else self._put(copy) for copy in copies]
+            return [copy.info if copy in placed else self._put(copy) for copy in copies]
 
     def quarantined(self) -> list[str]:
         self._require()
@@ -152,14 +152,14 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         if self._known is None:
             self._first()
         try:
-            identity = self._layout.identity()
+            inode = self._layout.inode()
         except StorageError:
             if not (self._disk is not None and self._disk.exchanged()):
                 raise
             self.prepare()
-            identity = self._layout.identity()
-        if identity != self._known:
-            self._again(identity)
+            inode = self._layout.inode()
+        if inode != self._known:
+            self._again(inode)
         self._layout.format.check()
 
     def _first(self) -> None:
@@ -178,39 +178,39 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
                     f"(`laila volume check`), or a pool (`pool:NICKNAME`). In detail: {error}",
                     reason="UNSAFE",
                 ) from error
-            identity = self._layout.identity()
+            inode = self._layout.inode()
             if self._identity().store:
                 self._remember_mount()
             else:  # a new one, or the mount point of one whose disk is not mounted
                 require_mounted(self._layout.root)
-            self._certified(self._record(VOUCHERS))
+            self._certified(self._record(CERTIFICATES))
             if self._layout.incoming.is_dir():
                 with contextlib.suppress(OSError):  # a read-only directory can still be read
                     sweep(self._layout.incoming)
-            self._known = identity
+            self._known = inode
 
-    def _again(self, identity: tuple[int, int]) -> None:
+    def _again(self, inode: tuple[int, int]) -> None:
         """Handle another directory at the same path. It is the same replica, mounted again, or an empty one after its
         disk was exchanged. A bare mount point raises StorageError.
         """
         with self._opening:
-            if identity == self._known:
+            if inode == self._known:
                 return
             self._layout.require_real()
             self._records.clear()
-            before, now = self._stamped[1], self._identity_in(self._record(STAMP))
+            before, now = self._last_identity[1], self._identity_in(self._record(IDENTITY))
             if not before.store or (now.store, now.replica) != (before.store, before.replica):
                 if before.store and not self._exchanged():
-                    raise self._layout.out_of_reach()
+                    raise self._layout.unavailable()
                 self._stripes.close()
                 self._layout = DirectoryLayout(self._layout.root, create=False)
-                self._know_nothing()
-            self._known = identity
+                self._reset()
+            self._known = inode
 
     def _exchanged(self) -> bool:
         """Return whether an empty directory is on a disk that is mounted where the old one was."""
         disk, layout = self._disk, self._layout
-        return disk is not None and not layout.stamp.exists() and mount_of(layout.root).point == disk.point
+        return disk is not None and not layout.identity.exists() and mount_of(layout.root).point == disk.point
 
     def _remember_mount(self) -> None:
         self._disk = Disk(self._layout.root)
@@ -228,10 +228,10 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         return self._layout.housekeeping
 
     def _location(self, record: str) -> str:
-        return str(getattr(self._layout, record))
+        return str(self._layout.records[record])
 
     def _read(self, record: str) -> bytes | None:
-        path, known = getattr(self._layout, record), self._records.get(record)
+        path, known = self._layout.records[record], self._records.get(record)
         try:
             status = os.lstat(path)
             if known is not None and known[0].matches(status):
@@ -240,7 +240,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             data = contents(path)
         except OSError as cause:
             error = storage_error(f"read {path}", cause)
-            if error.reason == "ENOENT" or record == VOUCHERS:
+            if error.reason == "ENOENT" or record == CERTIFICATES:
                 return None  # without certificates, fewer signers are trusted
             if error.reason in UNREADABLE:
                 raise Corrupt(str(error)) from cause
@@ -252,13 +252,13 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         self._records[record] = fingerprint, data
         return data
 
-    def _change(self, record: str, doing: str, decide: Callable[[bytes | None], bytes | None]) -> bool:
-        with self._writing(doing), self._stripes.record(record):
+    def _change(self, record: str, action: str, decide: Callable[[bytes | None], bytes | None]) -> bool:
+        with self._writing(action), self._stripes.record(record):
             now = self._undamaged(record, lambda: self._read(record))
             after = decide(now)
             if after is not None and after != now:
                 checksum = hashlib.sha256(after).digest() if record == BALLOT else b""
-                path, incoming = getattr(self._layout, record), self._layout.incoming
+                path, incoming = self._layout.records[record], self._layout.incoming
                 replace_durably(path, checksum + after, None, directory=incoming)
             return after is not None
 
@@ -273,23 +273,23 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             yield from self._index.stat(names)
 
     def _open(self, name: str, slot: IndexEntry, again: bool) -> VersionFile | None:
-        path, file = next((path, file) for path, file in self._files(name, slot) if file.found == slot.stand)
+        path, file = next((path, file) for path, file in self._files(name, slot) if file.found == slot.info)
         try:
             with reported_unless_missing(f"read {path}"):
                 if again:
                     _forget_cached(path)
                 size = os.lstat(path).st_size
-                if size > SMALL and file.put_here and not again and slot.stand and size == slot.stand.size:
+                if size > SMALL and file.put_here and not again and slot.info and size == slot.info.size:
                     # It was verified when it was put. A digest can stop after any piece; a signature check cannot.
                     copy = VersionFile(
-                        name, slot.stand, None, os.open(path, READING), certificate=file.certificate
+                        name, slot.info, None, os.open(path, READING), certificate=file.certificate
                     )
                     copy.require_digest(self._trust)
                     return copy
                 if size > SMALL:
                     return VersionFile.of_descriptor(name, os.open(path, READING), self._trust)
                 copy = VersionFile.of_bytes(name, contents(path), None)
-                known = file.put_here and copy.stand == file.found and not again
+                known = file.put_here and copy.info == file.found and not again
                 (copy.require_digest if known else copy.require)(self._trust)
                 return copy
         except FileNotFoundError:
@@ -303,10 +303,10 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         """Store the copies that only replace an older live file, or nothing. Return those that are on disk now."""
         newest: dict[str, VersionFile] = {}
         for copy in copies:
-            if newest.setdefault(copy.name, copy).stand.tag < copy.stand.tag:
+            if newest.setdefault(copy.name, copy).info.tag < copy.info.tag:
                 newest[copy.name] = copy
         plain = {
-            newest[name]: slot for name, slot in self._looked_at(newest) if follows(newest[name].stand, slot)
+            newest[name]: slot for name, slot in self._stat_slots(newest) if follows(newest[name].info, slot)
         }
         if not plain:
             return ()
@@ -319,7 +319,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
                     if self._still(copy.name, slot):
                         status = file.publish(self._layout.live_file(copy.name), durably=False)
                         placed[copy] = IndexEntry.of(
-                            _written_now(status, copy.stand, copy.certificate), None, None
+                            _written_now(status, copy.info, copy.certificate), None, None
                         )
             sync_directory(self._layout.root)
             for copy, entry in placed.items():
@@ -341,21 +341,23 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
             file.sync()
             yield file, copy.certificate
 
-    def _place(self, name: str, slot: IndexEntry, stand: VersionInfo, body: _Body) -> IndexEntry | None:
+    def _place(self, name: str, slot: IndexEntry, info: VersionInfo, body: _Body) -> IndexEntry | None:
         written, certificate = body
         # The tag has the footer's digest, so a file with a damaged footer may look like an older version.
-        damaged = bool(slot.fear and slot.stand) and isinstance(
-            self._whole(name, slot, again=True), ArtifactError
+        damaged = bool(slot.suspect and slot.info) and isinstance(
+            self._read_verified(name, slot, again=True), ArtifactError
         )
 
         def change() -> IndexEntry:
             self._quarantine(name, slot, newest=damaged)
             live, gone = self._layout.live_file(name), self._layout.gone_file(name)
-            status = written.publish(gone if stand.gone else live)
-            _remove(live if stand.gone else gone)
-            file = _written_now(status, stand, certificate)
+            status = written.publish(gone if info.gone else live)
+            _remove(live if info.gone else gone)
+            file = _written_now(status, info, certificate)
             return (
-                IndexEntry.of(None, file, slot.fear) if stand.gone else IndexEntry.of(file, None, slot.fear)
+                IndexEntry.of(None, file, slot.suspect)
+                if info.gone
+                else IndexEntry.of(file, None, slot.suspect)
             )
 
         return self._locked(name, slot, "keep", change)
@@ -363,7 +365,7 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
     def _mark(self, name: str, slot: IndexEntry, reason: str, writing: bool) -> IndexEntry | None:
         return self._locked(name, slot, "mark", lambda: self._layout.mark(name, reason))
 
-    def _aside(self, name: str, slot: IndexEntry, reason: str) -> IndexEntry | None:
+    def _set_aside_in(self, name: str, slot: IndexEntry, reason: str) -> IndexEntry | None:
         def change() -> None:
             self._layout.mark(name, reason)
             self._quarantine(name, slot, newest=True)
@@ -385,24 +387,24 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         super()._refresh()
         self._index.scanned()
         for name, slot in self._names.slots().items():
-            if slot.live and slot.gone and slot.live.found != slot.gone.found and not slot.trouble:
-                older = next(path for path, file in self._files(name, slot) if file.found != slot.stand)
+            if slot.live and slot.gone and slot.live.found != slot.gone.found and not slot.problem:
+                older = next(path for path, file in self._files(name, slot) if file.found != slot.info)
                 with contextlib.suppress(StorageError):  # read-only, or its writer is still at work
-                    self._locked(name, slot, "tidy", partial(_remove, older), patience=0)
+                    self._locked(name, slot, "tidy", partial(_remove, older), timeout=0)
 
     def _locked(
         self,
         name: str,
         slot: IndexEntry,
-        doing: str,
+        action: str,
         change: Callable[[], IndexEntry | None],
-        patience: float | None = None,
+        timeout: float | None = None,
     ) -> IndexEntry | None:
         """Change a name under its lock, if it is still in this state. Return the state then, else None.
 
         Raises the errors of `_require_own`.
         """
-        with self._writing(f"{doing} {name!r}"), self._stripes.name(name, patience):
+        with self._writing(f"{action} {name!r}"), self._stripes.name(name, timeout):
             if not self._still(name, slot):
                 return None
             self._require_own(name, slot)
@@ -414,15 +416,15 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
 
     def _require_own(self, name: str, slot: IndexEntry) -> None:
         """Raise the error for a file that only this process cannot verify, and so must not touch."""
-        if not slot.ours:
+        if not slot.local_error:
             return
         if slot.clash:
-            raise BadName(slot.trouble)
-        if all(file.ours is not UntrustedSigner for _, file in self._files(name, slot)):
-            raise StorageError(f"{slot.trouble}; try again", reason="EAGAIN")
+            raise BadName(slot.problem)
+        if all(file.local_error is not UntrustedSigner for _, file in self._files(name, slot)):
+            raise StorageError(f"{slot.problem}; try again", reason="EAGAIN")
         raise UntrustedSigner(
             f"{self.where} has a version of {name!r} by a signer that this program does not trust, so it must not be "
-            f"replaced: add the signer to the trust set ({slot.trouble})",
+            f"replaced: add the signer to the trust set ({slot.problem})",
             path=name,
         )
 
@@ -435,13 +437,13 @@ class DirectoryReplica(StoredReplica[IndexEntry]):
         files = self._files(name, slot)
         damaged = [path for path, file in files if isinstance(file.found, Suspect)]
         if newest and not damaged:
-            damaged = [path for path, file in files if file.found == slot.stand]
+            damaged = [path for path, file in files if file.found == slot.info]
         for path in damaged:
             self._layout.set_aside(path, name)
 
     @contextlib.contextmanager
-    def _writing(self, doing: str) -> Iterator[None]:
-        with reported(f"{doing} in {self._layout.root}"):
+    def _writing(self, action: str) -> Iterator[None]:
+        with reported(f"{action} in {self._layout.root}"):
             self._layout.make_housekeeping()
             yield
 
@@ -455,20 +457,20 @@ def _sync(files: Sequence[AtomicWrite]) -> None:
     in_threads([file.sync for file in files[1:]], threads, "laila-replica-sync")
 
 
-def follows(stand: VersionInfo, slot: IndexEntry) -> bool:
+def follows(info: VersionInfo, slot: IndexEntry) -> bool:
     """Return whether a version is live and newer than the name's, and the name has no other file or mark."""
-    if stand.gone or slot.gone is not None or isinstance(slot.found, Suspect):
+    if info.gone or slot.gone is not None or isinstance(slot.found, Suspect):
         return False
-    return slot.stand is None or slot.stand.tag < stand.tag
+    return slot.info is None or slot.info.tag < info.tag
 
 
-def _written_now(status: os.stat_result, stand: VersionInfo, certificate: bytes | None) -> File:
+def _written_now(status: os.stat_result, info: VersionInfo, certificate: bytes | None) -> File:
     """Describe a file that this program has just published.
 
     It counts as unchanged at once, although it is too young for its fingerprint to prove that. A change by another
     program in the same clock tick is found when the bytes are read.
     """
-    return File(Fingerprint(Fingerprint.of(status).stat_fields), stand, None, certificate, put_here=True)
+    return File(Fingerprint(Fingerprint.of(status).stat_fields), info, None, certificate, put_here=True)
 
 
 def _write(file: AtomicWrite, copy: VersionFile) -> None:
@@ -479,7 +481,7 @@ def _write(file: AtomicWrite, copy: VersionFile) -> None:
         file.write(piece)
         if hash is not None:
             hash.update(memoryview(piece)[: max(0, covered - at)])
-    if hash is not None and hash.hexdigest() != copy.stand.tag.digest:
+    if hash is not None and hash.hexdigest() != copy.info.tag.digest:
         raise ArtifactCorrupt(f"the copy of {copy.name!r} was changed while it was read", path=copy.name)
 
 

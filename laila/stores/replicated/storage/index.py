@@ -30,23 +30,23 @@ from laila.stores.replicated.storage.known_names import KnownNames, Slot
 from laila.stores.shared.store_directory import SUFFIX, Fingerprint
 
 _ATTEMPTS = 20
-WORTH_SAVING = 200
+MIN_CHANGES_TO_SAVE = 200
 """Minimum names that changed since the index was saved, for saving it again; also a sixteenth of all names."""
 _BATCH = 1000
 """Names that are read before their directories are synced."""
-_SEVERAL = 3
+_MIN_FOR_LISTING = 3
 """Names from which on the marks are listed once. A listing takes several system calls, and each name saves two."""
 
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """One file as it was when its head was read. `ours`: set when only this process cannot use the file; the class of
-    the error that it must raise before it touches the file.
+    """One file as it was when its head was read. `local_error`: set when only this process cannot use the file; the
+    class of the error that it must raise before it touches the file.
     """
 
     fingerprint: Fingerprint
     found: VersionInfo | Suspect
-    ours: type[LailaError] | None = None
+    local_error: type[LailaError] | None = None
     certificate: bytes | None = field(default=None, compare=False)
     """The certificate of the writer's key, as the file has it."""
     put_here: bool = field(default=False, compare=False)
@@ -61,16 +61,16 @@ class IndexEntry(Slot):
     gone: File | None = None
 
     @classmethod
-    def of(cls, live: File | None, gone: File | None, fear: Suspect | None) -> Self:
+    def of(cls, live: File | None, gone: File | None, suspect: Suspect | None) -> Self:
         files = [file for file in (live, gone) if file is not None]
-        stands = [file.found for file in files if isinstance(file.found, VersionInfo)]
+        infos = [file.found for file in files if isinstance(file.found, VersionInfo)]
         reasons = [file.found.reason for file in files if isinstance(file.found, Suspect)]
         return cls(
-            max(stands, key=lambda stand: stand.tag, default=None),
-            fear,
+            max(infos, key=lambda info: info.tag, default=None),
+            suspect,
             reasons[0] if reasons else "",
-            any(file.ours is not None for file in files),
-            clash=bool(reasons) and any(file.ours is BadName for file in files),
+            any(file.local_error is not None for file in files),
+            clash=bool(reasons) and any(file.local_error is BadName for file in files),
             live=live,
             gone=gone,
         )
@@ -97,7 +97,7 @@ class Index:
         """End a scan: save the index if many names have changed."""
         self._saved = {}
         changes, entries = self._known.changes, self._known.slots()
-        if changes - self._changes_saved < max(WORTH_SAVING, len(entries) // 16):
+        if changes - self._changes_saved < max(MIN_CHANGES_TO_SAVE, len(entries) // 16):
             return
         self._changes_saved = changes
         files = [(self._layout.live_file(name), entry.live) for name, entry in entries.items()]
@@ -114,19 +114,19 @@ class Index:
 
     def changed(self) -> list[str]:
         """Return the names whose files or marks may have changed since their state was kept."""
-        fears = self._layout.marked()
+        marked = self._layout.marked()
         entries = self._known.slots()
         live = _listed(self._layout.root, entries)
         gone = _listed(self._layout.gone, entries)
-        if self._saved is None and len(live) + len(gone) >= WORTH_SAVING:
+        if self._saved is None and len(live) + len(gone) >= MIN_CHANGES_TO_SAVE:
             self._saved = saved_index.load(self._layout.root, self._state)
-        changed = [name for name in {*live, *gone, *fears} if name not in entries]
+        changed = [name for name in {*live, *gone, *marked} if name not in entries]
         changed += [
             name
             for name, entry in entries.items()
-            if entry.doubt
-            or entry.fear is not None  # another mark may be there by now
-            or name in fears
+            if entry.suspicion
+            or entry.suspect is not None  # another mark may be there by now
+            or name in marked
             or not unchanged(entry.live, live.get(name))
             or not unchanged(entry.gone, gone.get(name))
         ]
@@ -137,10 +137,10 @@ class Index:
         left = iter(names)
         while some := list(islice(left, _BATCH)):
             now, live, gone = {}, False, False
-            same = self._unchanged(some) if len(some) >= _SEVERAL else {}
+            same = self._unchanged(some) if len(some) >= _MIN_FOR_LISTING else {}
             for name in some:
                 known = same.get(name) or self._known.get(name) or _NOTHING
-                entry = now[name] = known if name in same else self._look(name, known)
+                entry = now[name] = known if name in same else self._stat_one(name, known)
                 if entry is not known:
                     live, gone = (
                         live or _other(entry.live, known.live),
@@ -161,7 +161,7 @@ class Index:
         layout, plain = self._layout, {}
         for name in names:
             entry = self._known.get(name)
-            if entry is None or entry.gone or entry.fear or entry.doubt:
+            if entry is None or entry.gone or entry.suspect or entry.suspicion:
                 continue
             if _status(layout.gone_file(name)) is None:
                 plain[name] = entry
@@ -171,13 +171,13 @@ class Index:
             name: one for name, one in plain.items() if unchanged(one.live, _status(layout.live_file(name)))
         }
 
-    def _look(self, name: str, known: IndexEntry) -> IndexEntry:
-        fear = self._layout.mark_of(name)  # it may be cleared, or set, while the files are read
+    def _stat_one(self, name: str, known: IndexEntry) -> IndexEntry:
+        suspect = self._layout.mark_of(name)  # it may be cleared, or set, while the files are read
         live, gone = self._both(name, known)
-        fear = self._layout.mark_of(name) or fear
-        if live is known.live and gone is known.gone and fear is known.fear and not known.doubt:
+        suspect = self._layout.mark_of(name) or suspect
+        if live is known.live and gone is known.gone and suspect is known.suspect and not known.suspicion:
             return known
-        return IndexEntry.of(live, gone, fear)
+        return IndexEntry.of(live, gone, suspect)
 
     def _both(self, name: str, known: IndexEntry) -> tuple[File | None, File | None]:
         """Return the live file and the tombstone.
@@ -202,34 +202,34 @@ class Index:
                 fingerprint = Fingerprint.of(status)
                 if saved := self._as_saved(path, fingerprint):
                     return saved
-                file = File(fingerprint, *self._judged(path, name, status, known))
+                file = File(fingerprint, *self._verify_head(path, name, status, known))
                 if Fingerprint.of(os.lstat(path)) == fingerprint:
                     return file
             except FileNotFoundError:
                 if not os.path.lexists(path):  # else it was replaced just now
                     return None
-        return File(fingerprint, Suspect(f"{path} changes all the time"), ours=StorageError)
+        return File(fingerprint, Suspect(f"{path} changes all the time"), local_error=StorageError)
 
     def _as_saved(self, path: str, fingerprint: Fingerprint) -> File | None:
         """Return a file as the saved index has it, if it is unchanged and its writer is still trusted."""
-        facts, stand, certificate = (self._saved or {}).get(path, ((), None, None))
-        if stand is None or facts != fingerprint.stat_fields:
+        facts, info, certificate = (self._saved or {}).get(path, ((), None, None))
+        if info is None or facts != fingerprint.stat_fields:
             return None
-        if not self._trust.trusts(bytes.fromhex(stand.tag.writer), certificate):
+        if not self._trust.trusts(bytes.fromhex(info.tag.writer), certificate):
             return None
         self._changes_saved += 1
-        return File(fingerprint, stand, None, certificate)
+        return File(fingerprint, info, None, certificate)
 
-    def _judged(
+    def _verify_head(
         self, path: str, name: str, status: os.stat_result, known: File | None
     ) -> tuple[VersionInfo | Suspect, type[LailaError] | None, bytes | None]:
-        """Return the fields of a `File`: its version or why it is suspect, `ours`, and `certificate`."""
+        """Return the fields of a `File`: its version or why it is suspect, `local_error`, and `certificate`."""
         if not stat.S_ISREG(status.st_mode):
             return Suspect(f"{path} is no regular file"), None, None
         try:
             head = read_head(path)
-            stand = VersionInfo.of(head, head.size, unpack_file_header(head.header).modified / 1e6)
-            if known is not None and known.found == stand:
+            info = VersionInfo.of(head, head.size, unpack_file_header(head.header).modified / 1e6)
+            if known is not None and known.found == info:
                 return known.found, None, known.certificate  # read again only because the file is so new
             head.require(self._trust)
         except UntrustedSigner as error:
@@ -245,7 +245,7 @@ class Index:
             return Suspect(reason), None, None
         if head.version is None:  # written in place by a program that does not sync
             sync_file(path)
-        return stand, None, None if head.version is None else head.version.certificate
+        return info, None, None if head.version is None else head.version.certificate
 
 
 def _listed(directory: Path, known: Container[str]) -> dict[str, os.stat_result]:
@@ -273,7 +273,7 @@ def unchanged(file: File | None, status: os.stat_result | None) -> bool:
     """Return whether a file, and the trust in its signer, are surely unchanged. None is a missing file."""
     if file is None or status is None:
         return file is None and status is None
-    if file.ours is UntrustedSigner:  # the trust set may change while the file does not
+    if file.local_error is UntrustedSigner:  # the trust set may change while the file does not
         return False
     return file.fingerprint.matches(status)
 

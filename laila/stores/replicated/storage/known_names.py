@@ -16,25 +16,25 @@ from laila.stores.replicated.storage.merkle_tree import NameTree
 class Slot:
     """The state of a name in a storage. An empty one: the name never existed."""
 
-    stand: VersionInfo | None = None
+    info: VersionInfo | None = None
     """The newest version that can be read."""
-    fear: Suspect | None = None
+    suspect: Suspect | None = None
     """The suspect mark."""
-    trouble: str = ""
+    problem: str = ""
     """Why something there cannot be read or is not trusted."""
-    ours: bool = False
+    local_error: bool = False
     """Whether that is so only for this process: others may trust it."""
-    doubt: str = field(default="", compare=False)
+    suspicion: str = field(default="", compare=False)
     """Why the name does not count although it could not be marked, as on a read-only disk."""
     clash: bool = False
     """Whether its file is that of a name that differs only in case. Then this name is not stored, and cannot be."""
 
     @property
     def found(self) -> Found:
-        if self.fear is not None:
-            return self.fear
-        reason = self.doubt or self.trouble
-        return Suspect(reason) if reason else self.stand
+        if self.suspect is not None:
+            return self.suspect
+        reason = self.suspicion or self.problem
+        return Suspect(reason) if reason else self.info
 
 
 S = TypeVar("S", bound=Slot)
@@ -80,14 +80,14 @@ class KnownNames(Generic[S]):
     def loss(self, name: str, slot: S) -> str:
         """Return why a name that has this state now must be marked as suspect, in words; "" if it need not be."""
         known = self._slots.get(name)
-        if slot.ours or _newly_marked(slot, known):
+        if slot.local_error or _newly_marked(slot, known):
             return ""
-        if slot.fear is None and slot.trouble:
-            return slot.trouble
+        if slot.suspect is None and slot.problem:
+            return slot.problem
         seen = self._seen.get(name)
-        if seen is None or (slot.stand is not None and (slot.stand.tag is seen or slot.stand.tag >= seen)):
-            return known.doubt if known is not None and known == slot else ""
-        now = "nothing is" if slot.stand is None else f"version {slot.stand.tag} is"
+        if seen is None or (slot.info is not None and (slot.info.tag is seen or slot.info.tag >= seen)):
+            return known.suspicion if known is not None and known == slot else ""
+        now = "nothing is" if slot.info is None else f"version {slot.info.tag} is"
         return (
             f"version {seen} of {name!r} was in {self._where}, and {now} there now: it was removed, or an older one "
             "was put back"
@@ -101,12 +101,12 @@ class KnownNames(Generic[S]):
             known = self._slots.get(name)
             if known is slot and name in self._seen:
                 return
-            self.changes += slot != known and slot.stand is not None
+            self.changes += slot != known and slot.info is not None
             if _newly_marked(slot, known):
                 self._seen.pop(name, None)
-            if slot.stand is not None:
-                self._seen[name] = max(slot.stand.tag, self._seen.get(name, slot.stand.tag))
-            if slot.stand is None and slot == type(slot)() and not slot.doubt:
+            if slot.info is not None:
+                self._seen[name] = max(slot.info.tag, self._seen.get(name, slot.info.tag))
+            if slot.info is None and slot == type(slot)() and not slot.suspicion:
                 self._slots.pop(name, None)
             else:
                 self._slots[name] = slot
@@ -117,16 +117,16 @@ class KnownNames(Generic[S]):
         with self._mutex:
             self._seen[name] = max(tag, self._seen.get(name, tag))
 
-    def forgive(self, *names: str) -> None:
+    def forget_seen(self, *names: str) -> None:
         """Forget the versions that were seen of these names, or of all: an older one is no loss any more."""
         with self._mutex:
             for name in names or {*self._seen, *self._slots}:
                 self._seen.pop(name, None)
                 slot = self._slots.get(name)
-                if slot is not None and slot.doubt:
-                    self._slots[name] = replace(slot, doubt="")
+                if slot is not None and slot.suspicion:
+                    self._slots[name] = replace(slot, suspicion="")
 
 
 def _newly_marked(slot: Slot, known: Slot | None) -> bool:
     """Return whether the mark is another one than before. It covers all versions that were seen until then."""
-    return slot.fear is not None and (known is None or known.fear != slot.fear)
+    return slot.suspect is not None and (known is None or known.suspect != slot.suspect)

@@ -31,8 +31,8 @@ from laila.common.system.mounts import mount_of
 from laila.errors import LailaError, StorageError
 from laila.stores.replicated.model.replica import (
     ANY,
+    MAX_BATCHED_SIZE,
     RESTORED,
-    SHARED,
     Health,
     Listing,
     MerkleNode,
@@ -45,7 +45,7 @@ from laila.stores.replicated.storage.write_ahead_log import Logged, Segment, Wri
 
 log = logging.getLogger("laila.stores.replicated")
 
-BUSY = 32
+BUSY_THRESHOLD = 32
 """Versions in a row, without a pause of `QUIET` between their puts, after which a node logs them. A rate would not do:
 a slow disk, which needs the log most, keeps the saves of one thread below it.
 """
@@ -80,16 +80,16 @@ class LoggedReplica(DirectoryReplica):
         self._logs = logs and not IS_MACOS
         self._mutex, self._checkpointing = threading.Lock(), threading.Lock()
         self._thread: threading.Thread | None = None
-        self._over = threading.Event()
-        self._in_a_row = 0
+        self._stopped = threading.Event()
+        self._consecutive = 0
         self._last_put = -math.inf
         """When the last put ended (monotonic); infinite from the beginning of one."""
         self._failed_at = -math.inf
-        self._life = ""
+        self._incarnation = ""
         """The incarnation in the stamp when the segments of others were read last."""
 
-    def _know_nothing(self) -> None:
-        super()._know_nothing()
+    def _reset(self) -> None:
+        super()._reset()
         before, self._log = getattr(self, "_log", None), WriteAheadLog(self._layout, self._trust)
         if before is not None:
             before.close()
@@ -100,14 +100,14 @@ class LoggedReplica(DirectoryReplica):
 
     # -- calls --
 
-    def stamp(self) -> ReplicaIdentity:
+    def identity(self) -> ReplicaIdentity:
         if any(segment.damaged for segment in self._read_log().segments.values()):
             self.checkpoint()  # it sets the suspect marks, or marks the replica as rebuilding
-        return super().stamp()
+        return super().identity()
 
-    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+    def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
         self.checkpoint()  # at the end of a rebuild, the files are complete
-        return super().mark(stamp, before)
+        return super().set_identity(identity, before)
 
     def stat(self, names: Sequence[str], number: int) -> list[Found]:
         wal = self._read_log()
@@ -120,26 +120,26 @@ class LoggedReplica(DirectoryReplica):
         logged = self._read_log().newest(name)
         if logged is None or not logged.follows(super().stat([name], number)[0]):
             return super().fetch(name, number)
-        if logged.doubt is not None:
-            raise self._no_answer(name, logged.doubt)
+        if logged.suspicion is not None:
+            raise self._no_answer(name, logged.suspicion)
         return logged.copy
 
     def put_many(self, copies: Sequence[VersionFile], number: int) -> list[VersionInfo]:
         wal = self._read_log()
         newest = [wal.newest(copy.name) for copy in copies]
         if self._quiet:
-            self._in_a_row = 0
+            self._consecutive = 0
         try:
             self._last_put = math.inf
             if self._worth_logging(copies) and self._appended(copies, number, wal):
-                found = [copy.stand for copy in copies]
+                found = [copy.info for copy in copies]
             else:
                 found = super().put_many(copies, number)
         finally:
             self._last_put = time.monotonic()
         return [
-            one.copy.stand if one is not None and one.doubt is None and one.follows(stand) else stand
-            for one, stand in zip(newest, found, strict=True)
+            one.copy.info if one is not None and one.suspicion is None and one.follows(info) else info
+            for one, info in zip(newest, found, strict=True)
         ]
 
     def branches(self, prefixes: Sequence[str]) -> list[MerkleNode]:
@@ -156,9 +156,11 @@ class LoggedReplica(DirectoryReplica):
         logged, health = self._log.newest(name), super().check(name, number)
         if logged is None or not logged.follows(health.found):
             return health
-        if logged.doubt is None:
+        if logged.suspicion is None:
             logged = self._log.verified(logged.copy)  # it is newer than the checkpoint, or that failed
-        return Health(logged.found, logged.doubt is None, logged.doubt.reason if logged.doubt else "")
+        return Health(
+            logged.found, logged.suspicion is None, logged.suspicion.reason if logged.suspicion else ""
+        )
 
     def mark_suspect(self, name: str, reason: str) -> None:
         self._write_file_of(name)
@@ -182,14 +184,14 @@ class LoggedReplica(DirectoryReplica):
             {
                 one.copy.name
                 for one in logged
-                if one.copy.name not in files or one.follows(files[one.copy.name].stand)
+                if one.copy.name not in files or one.follows(files[one.copy.name].info)
             }
         )
 
     def close(self) -> None:
         if any(one.ended for one in self._log.segments.values()):
             self._start_checkpoints()  # an earlier one failed, and the disk may have room by now
-        self._over.set()
+        self._stopped.set()
         if (thread := self._thread) is not None:
             thread.join(_PATIENCE)
         self._log.close()
@@ -207,11 +209,13 @@ class LoggedReplica(DirectoryReplica):
             raise storage_error(f"read the log of {self.where}", error) from error
         others = [one for one in wal.segments.values() if not one.own]
         if others:
-            life = self._identity().incarnation
+            incarnation = self._identity().incarnation
             for segment in removed:
-                self._expect_files(segment, restored=life != self._life and life.startswith(RESTORED))
+                self._expect_files(
+                    segment, restored=incarnation != self._incarnation and incarnation.startswith(RESTORED)
+                )
                 wal.forget(segment)
-            self._life = life
+            self._incarnation = incarnation
             if any(one.ended for one in others) and time.monotonic() - self._failed_at >= DELAY:
                 self._start_checkpoints()
         return wal
@@ -222,9 +226,9 @@ class LoggedReplica(DirectoryReplica):
         """
         versions = dict(segment.versions)
         for name, one in versions.items():
-            if one.doubt is None and not restored:
-                self._names.saw(name, one.copy.stand.tag)
-        for _ in self._looked_at(versions):
+            if one.suspicion is None and not restored:
+                self._names.saw(name, one.copy.info.tag)
+        for _ in self._stat_slots(versions):
             pass
 
     def _write_file_of(self, name: str) -> None:
@@ -238,8 +242,8 @@ class LoggedReplica(DirectoryReplica):
             raise StorageError(f"{self.where}: {_DAMAGED}", reason="EBADMSG")
         return wal.everything()
 
-    def _unsure(self) -> Suspect | None:
-        return Suspect(_DAMAGED) if self._log.lost_unknown else super()._unsure()
+    def _why_not_counted(self) -> Suspect | None:
+        return Suspect(_DAMAGED) if self._log.lost_unknown else super()._why_not_counted()
 
     @property
     def _quiet(self) -> bool:
@@ -247,17 +251,15 @@ class LoggedReplica(DirectoryReplica):
 
     def _worth_logging(self, copies: Sequence[VersionFile]) -> bool:
         """Return whether the node is busy, and these are small new versions from their writer."""
-        if not self._logs or self._over.is_set():
+        if not self._logs or self._stopped.is_set():
             return False
-        if not all(copy.intact_for is self._trust and copy.size <= SHARED for copy in copies):
+        if not all(copy.intact_for is self._trust and copy.size <= MAX_BATCHED_SIZE for copy in copies):
             return False
-        self._in_a_row += len(copies)
-        if self._in_a_row <= BUSY:
+        self._consecutive += len(copies)
+        if self._consecutive <= BUSY_THRESHOLD:
             return False
         # What was read last will do: the checkpoint looks at the files again.
-        return all(
-            follows(copy.stand, self._names.get(copy.name) or self._slot(copy.name)) for copy in copies
-        )
+        return all(follows(copy.info, self._names.get(copy.name) or self._slot(copy.name)) for copy in copies)
 
     def _appended(self, copies: Sequence[VersionFile], number: int, wal: WriteAheadLog) -> bool:
         """Log the copies. Return whether they are on disk."""
@@ -271,7 +273,7 @@ class LoggedReplica(DirectoryReplica):
 
     def _start_checkpoints(self) -> None:
         with self._mutex:
-            if self._thread is None and not self._over.is_set():
+            if self._thread is None and not self._stopped.is_set():
                 thread = threading.Thread(target=self._checkpoints, name="laila-checkpoints", daemon=True)
                 with contextlib.suppress(RuntimeError):  # there is no thread now; the next put tries again
                     thread.start()
@@ -297,7 +299,7 @@ class LoggedReplica(DirectoryReplica):
         """Wait for `DELAY`, or until no put comes and no checkpoint has just failed. Return whether it is closed."""
         now = time.monotonic()
         end, failed = now + DELAY, now - self._failed_at < DELAY
-        while not self._over.wait(QUIET):
+        while not self._stopped.wait(QUIET):
             if time.monotonic() >= end or (self._quiet and not failed):
                 return False
         return True
@@ -319,24 +321,24 @@ class LoggedReplica(DirectoryReplica):
         if wal.segments.get(segment.path.name) is not segment or wal is not self._log:
             return  # another thread was first, or the disk was exchanged
         ended, versions = segment.ended, list(segment.versions.values())
-        super().put_many([one.copy for one in versions if one.doubt is None], ANY)
+        super().put_many([one.copy for one in versions if one.suspicion is None], ANY)
         if not ended:
             return
-        if segment.lost_unknown and (stamp := self._identity()).store:
-            rebuilding = replace(stamp, rebuilding=True, incarnation=uuid.uuid4().hex[:16])
-            if not super().mark(rebuilding, stamp):
+        if segment.lost_unknown and (identity := self._identity()).store:
+            rebuilding = replace(identity, rebuilding=True, incarnation=uuid.uuid4().hex[:16])
+            if not super().set_identity(rebuilding, identity):
                 return
             log.warning("the log was damaged: the replica will be rebuilt", extra={"replica": self.where})
-        doubted = [one for one in (*versions, *segment.lost.values()) if one.doubt]
-        lacking = [one for one in doubted if one.follows(self._slot(one.copy.name).stand)]
-        if not segment.lost_unknown and any(one.untrusted for one in lacking):
+        suspected = [one for one in (*versions, *segment.lost.values()) if one.suspicion]
+        missing = [one for one in suspected if one.follows(self._slot(one.copy.name).info)]
+        if not segment.lost_unknown and any(one.untrusted for one in missing):
             self._failed_at = time.monotonic()  # a program that trusts their writer must find them
             return
-        for one in lacking:
-            self._mark_lost(one.copy.name, one.doubt.reason if one.doubt else "")
+        for one in missing:
+            self._mark_lost(one.copy.name, one.suspicion.reason if one.suspicion else "")
         wal.remove(segment)
         if segment.damaged:
-            names = sorted(one.copy.name for one in lacking)
+            names = sorted(one.copy.name for one in missing)
             log.warning("a damaged log is in quarantine", extra={"replica": self.where, "suspect": names})
 
     def _mark_lost(self, name: str, reason: str) -> None:

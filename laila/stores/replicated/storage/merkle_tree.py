@@ -47,7 +47,7 @@ _PREFIX = re.compile("(?:[0-9a-f]{2}){0,32}", re.ASCII)
 BATCH = 4096
 """Maximum size of the answer to one exchange, in names of about 250 bytes."""
 _BRANCHES = 256
-_MOST = 16
+_BRANCHES_COST = 16
 """The digests of a large part are as long as this many names."""
 _BYTES = [bytes([number]) for number in range(_BRANCHES)]
 _ABOVE = b"\xff" * 32
@@ -191,7 +191,7 @@ class _Open:
 
     prefix: str
     known: Mapping[str, MerkleNode] = field(default_factory=dict)
-    cost: int = _MOST
+    cost: int = _BRANCHES_COST
     """Approximate number of names in the answer."""
 
 
@@ -204,7 +204,7 @@ class TreeWalk:
     true when all names were compared, on the replicas that answered.
     """
 
-    crowd: ReplicaGroup
+    replicas: ReplicaGroup
     ids: Collection[str]
     timeout: float = 30.0
     stop: Callable[[], bool] = lambda: False
@@ -230,8 +230,8 @@ class TreeWalk:
         while parts and not self.stop():
             now = self._next(parts)
             answers = self._ask(now)
-            for place, part in enumerate(now):
-                sides = {id: answered[place] for id, answered in answers.items()}
+            for position, part in enumerate(now):
+                sides = {id: answered[position] for id, answered in answers.items()}
                 if not part.prefix:
                     self.counts = {id: side.count for id, side in sides.items()}
                 different, deeper = _compare(part.prefix, sides)
@@ -255,7 +255,7 @@ class TreeWalk:
         """Return the answers for these parts, by id. Parts that are known already are not requested."""
         wanted = {id: [part.prefix for part in parts if id not in part.known] for id in self.asked}
         asked = [id for id in wanted if wanted[id]]
-        answers = self.crowd.ask(
+        answers = self.replicas.ask(
             asked,
             lambda id, replica: replica.branches(wanted[id]),
             TimeLimit(self.timeout),
@@ -267,12 +267,12 @@ class TreeWalk:
         for id, branches in answers.got.items():
             if wrong := wrong_parts(branches, wanted[id]):
                 self.unreachable[id] = wrong
-        laid: dict[str, list[MerkleNode]] = {}
+        aligned: dict[str, list[MerkleNode]] = {}
         for id in self.ids:
             if id not in self.unreachable:
-                came = iter(answers.got.get(id, ()))
-                laid[id] = [part.known[id] if id in part.known else next(came) for part in parts]
-        return laid
+                received = iter(answers.got.get(id, ()))
+                aligned[id] = [part.known[id] if id in part.known else next(received) for part in parts]
+        return aligned
 
 
 def _compare(prefix: str, sides: Mapping[str, MerkleNode]) -> tuple[list[TreeDifference], list[_Open]]:
@@ -284,7 +284,7 @@ def _compare(prefix: str, sides: Mapping[str, MerkleNode]) -> tuple[list[TreeDif
         return _differing({id: dict(side.entries) for id, side in sides.items()}), []
     # A small part is compared by the branches that it would have if it were large.
     small = {id: NameTree(side.entries) for id, side in sides.items() if not side.branches}
-    cost = max(1, min(_MOST, max(side.count for side in large) // _BRANCHES))
+    cost = max(1, min(_BRANCHES_COST, max(side.count for side in large) // _BRANCHES))
     deeper = []
     for number in range(_BRANCHES):
         branch, at = f"{prefix}{number:02x}", number * DIGEST

@@ -32,7 +32,7 @@ from laila.common.name_rules import check_name, is_name
 from laila.common.system.format_file import REPLICA, unknown_format
 from laila.errors import ArtifactCorrupt, Corrupt, StorageError
 from laila.pools import Pool
-from laila.stores.replicated.model.field_types import STRING, perhaps, row
+from laila.stores.replicated.model.field_types import STRING, optional, row
 from laila.stores.replicated.model.version_file import IncomingVersion, VersionFile
 from laila.stores.replicated.model.versions import VERSION, Suspect
 from laila.stores.replicated.storage.known_names import Slot
@@ -44,8 +44,8 @@ _BATCH = 5000
 """Slots in one request."""
 UNREADABLE = Encoded(b"unreadable")
 """Stands for the entry of a slot that the pool cannot return."""
-_STAND = perhaps(VERSION)
-_MARK = perhaps(row(Suspect, STRING, STRING))
+_INFO = optional(VERSION)
+_MARK = optional(row(Suspect, STRING, STRING))
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,13 +57,13 @@ class NameRecord(Slot):
     parts: int = 0
     entry: Encoded | None = field(default=None, compare=False)
 
-    def feared(self, reason: str) -> NameRecord:
+    def with_new_mark(self, reason: str) -> NameRecord:
         """Return the same record with a new suspect mark."""
-        return replace(self, fear=Suspect(reason, secrets.token_hex(8)), trouble="")
+        return replace(self, suspect=Suspect(reason, secrets.token_hex(8)), problem="")
 
     def record(self) -> Encoded:
-        stand, fear = _STAND.encode(self.stand), _MARK.encode(self.fear)
-        return written({"stand": stand, "body": self.body, "parts": self.parts, "fear": fear})
+        info, suspect = _INFO.encode(self.info), _MARK.encode(self.suspect)
+        return written({"stand": info, "body": self.body, "parts": self.parts, "fear": suspect})
 
     @classmethod
     def of(cls, entry: Encoded | None) -> Self:
@@ -71,29 +71,29 @@ class NameRecord(Slot):
         if entry is None:
             return cls()
         try:
-            words = parsed(entry)
-            stand, fear = _STAND.decode(words["stand"]), _MARK.decode(words["fear"])
-            body, parts = words["body"], words["parts"]
-            if type(body) is not str or type(parts) is not int or (stand is None) != (not body):
+            fields = parsed(entry)
+            info, suspect = _INFO.decode(fields["stand"]), _MARK.decode(fields["fear"])
+            body, parts = fields["body"], fields["parts"]
+            if type(body) is not str or type(parts) is not int or (info is None) != (not body):
                 raise ValueError("a version has a body")
         except (Corrupt, KeyError, ValueError, TypeError):
-            return cls(trouble="its record is damaged", entry=entry)
-        return cls(stand, fear, body=body, parts=parts, entry=entry)
+            return cls(problem="its record is damaged", entry=entry)
+        return cls(info, suspect, body=body, parts=parts, entry=entry)
 
 
 def parsed(record: Encoded) -> dict[str, Any]:
     """Return the fields of a small entry. Raises Corrupt."""
     try:
-        words = json.loads(record.head)
+        fields = json.loads(record.head)
     except ValueError:
-        words = None
-    if type(words) is not dict:
+        fields = None
+    if type(fields) is not dict:
         raise Corrupt("it is no entry of a replica")
-    return words
+    return fields
 
 
-def written(words: dict[str, Any]) -> Encoded:
-    return Encoded(json.dumps(words).encode())
+def written(fields: dict[str, Any]) -> Encoded:
+    return Encoded(json.dumps(fields).encode())
 
 
 def content(record: Encoded) -> bytes:
@@ -107,9 +107,9 @@ class PoolLayout:
     def __init__(self, pool: Pool, store: str) -> None:
         self._pool = pool
         self._root = f"replica/{check_name('store', store)}/"
-        self.stamp, self.membership, self.ballot, self.vouchers = (
-            f"{self._root}{what}" for what in ("stamp", "membership", "ballot", "vouchers")
-        )
+        self.records = {name: self._root + name for name in ("stamp", "membership", "ballot", "vouchers")}
+        """The key of each record, by its name."""
+        self.identity, self.membership, self.ballot, self.certificates = self.records.values()
         self._format = f"{self._root}format"
         self._heads, self._bodies, self._notes = (
             f"{self._root}{what}/" for what in ("head", "body", "quarantine")
@@ -167,7 +167,7 @@ class PoolLayout:
 
     def store(self, copy: VersionFile) -> NameRecord:
         """Write a version's bytes, durably. Return the record, which the caller puts into the slot."""
-        body = f"{self._bodies}{copy.name}/{copy.stand.tag.digest[:16]}.{secrets.token_hex(8)}"
+        body = f"{self._bodies}{copy.name}/{copy.info.tag.digest[:16]}.{secrets.token_hex(8)}"
         parts = 0
         try:
             for _, piece in copy.chunks(PART):
@@ -176,12 +176,12 @@ class PoolLayout:
         except BaseException:
             self._pool.delete_many(_parts(body, parts))
             raise
-        return NameRecord(copy.stand, body=body, parts=parts)
+        return NameRecord(copy.info, body=body, parts=parts)
 
     def open(self, name: str, slot: NameRecord, trust: TrustSet) -> VersionFile | None:
         """Return the version that a slot names, verified; None when its bytes are missing. Raises ArtifactError."""
-        assert slot.stand is not None
-        arrival = IncomingVersion(name, slot.stand.size)
+        assert slot.info is not None
+        incoming = IncomingVersion(name, slot.info.size)
         at = 0
         for key in _parts(slot.body, slot.parts):
             if at:
@@ -193,12 +193,12 @@ class PoolLayout:
             if record is None:
                 return None
             for piece in record.buffers:
-                arrival.write(at, piece)
+                incoming.write(at, piece)
                 at += memoryview(piece).nbytes
-        copy = arrival.seal(trust)
-        if copy.stand != slot.stand:
+        copy = incoming.seal(trust)
+        if copy.info != slot.info:
             raise ArtifactCorrupt(
-                f"the copy of {name!r} stored as version {slot.stand.tag} is another one", path=name
+                f"the copy of {name!r} stored as version {slot.info.tag} is another one", path=name
             )
         return copy
 
@@ -223,7 +223,7 @@ class PoolLayout:
         named = set()
         for _, entry in self.heads(self.names()):
             slot = NameRecord.of(entry)
-            if slot.trouble:
+            if slot.problem:
                 raise Corrupt("a slot cannot be read")
             named.add(slot.body)
         for note in self.pool.get_many(notes):
@@ -237,8 +237,8 @@ class PoolLayout:
         if not slot.body:
             return ""
         key = f"{self._notes}{name}/{secrets.token_hex(8)}"
-        words = {"body": slot.body, "parts": slot.parts, "stand": _STAND.encode(slot.stand), "reason": reason}
-        self.pool.put(key, written(words))
+        fields = {"body": slot.body, "parts": slot.parts, "stand": _INFO.encode(slot.info), "reason": reason}
+        self.pool.put(key, written(fields))
         return key
 
     def noted(self) -> list[str]:

@@ -31,7 +31,7 @@ from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import VersionInfo
 from laila.stores.replicated.storage.clones import original_of
 from laila.stores.replicated.storage.pool_layout import UNREADABLE, NameRecord, PoolLayout, content, parsed
-from laila.stores.replicated.storage.stored_records import MEMBERSHIP, STAMP
+from laila.stores.replicated.storage.stored_records import IDENTITY, MEMBERSHIP
 from laila.stores.replicated.storage.stored_replica import StoredReplica
 
 STRAY = 3600.0
@@ -61,66 +61,66 @@ class PoolReplica(StoredReplica[NameRecord]):
     def __init__(self, pool: Pool, trust: TrustSet, *, where: str, store: str = "store") -> None:
         super().__init__(where, trust)
         self.remote = pool.kind not in _LOCAL
-        self._shelf = PoolLayout(pool, store)
-        self._mending = threading.Lock()
+        self._layout = PoolLayout(pool, store)
+        self._replacing = threading.Lock()
         self._document: tuple[Encoded, bytes] | None = None
         self._strays: dict[str, float] = {}
 
-    def stamp(self) -> ReplicaIdentity:
+    def identity(self) -> ReplicaIdentity:
         """Programs ask for the stamp first, and again every second. So this is where the format is checked."""
         self._require()
-        self._shelf.check_format(self.where)
-        return super().stamp()
+        self._layout.check_format(self.where)
+        return super().identity()
 
-    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+    def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
         self._require()
-        if not self._shelf.check_format(self.where):
-            self._shelf.write_format()
-        return super().mark(stamp, before)
+        if not self._layout.check_format(self.where):
+            self._layout.write_format()
+        return super().set_identity(identity, before)
 
     def mark_suspect(self, name: str, reason: str) -> None:
         self._require()
         slot = self._slot(check_name("artifact", name))
-        copy = None if slot.stand is None else self._whole(name, slot)
+        copy = None if slot.info is None else self._read_verified(name, slot)
         if isinstance(copy, UntrustedSigner):  # other processes may trust it
             raise copy
         super().mark_suspect(name, reason)
 
     def quarantined(self) -> list[str]:
         self._require()
-        return self._shelf.noted()
+        return self._layout.noted()
 
     # -- records --
 
     @property
     def _pool(self) -> Pool:
         self._require()
-        return self._shelf.pool
+        return self._layout.pool
 
     def _home(self) -> str:
         kind, _, path = self._pool.place.partition(":")
         return path if kind in ("filesystem", "sqlite") else ""
 
     def _location(self, record: str) -> str:
-        return f"the pool's entry {getattr(self._shelf, record)!r}"
+        return f"the pool's entry {self._layout.records[record]!r}"
 
     def _identity_in(self, record: bytes | None) -> ReplicaIdentity:
         """A pool that was copied also tells where its original is."""
-        stamp = super()._identity_in(record)
-        if record is None or stamp.at_home is not False:
-            return stamp
-        return replace(stamp, original=original_of(record, self._home()))
+        identity = super()._identity_in(record)
+        if record is None or identity.at_home is not False:
+            return identity
+        return replace(identity, original=original_of(record, self._home()))
 
     def _number(self) -> int:
         with self._readable(MEMBERSHIP):
-            entry = self._pool.get(self._shelf.membership)
+            entry = self._pool.get(self._layout.membership)
             number = 0 if entry is None else parsed(entry).get("number")
             if type(number) is not int:
                 raise Corrupt("it names no number")
             return number
 
     def _read(self, record: str) -> bytes | None:
-        key = getattr(self._shelf, record)
+        key = self._layout.records[record]
         for _ in self._tries(f"read the {record}"):
             entry = self._pool.get(key)
             try:
@@ -131,7 +131,7 @@ class PoolReplica(StoredReplica[NameRecord]):
         raise AssertionError
 
     def _content(self, record: str, entry: Encoded | None) -> bytes | None:
-        if entry is None or record == STAMP:
+        if entry is None or record == IDENTITY:
             return entry and entry.head
         if record != MEMBERSHIP:
             return content(entry)
@@ -143,16 +143,16 @@ class PoolReplica(StoredReplica[NameRecord]):
             known = self._document = entry, content(document)
         return known[1]
 
-    def _change(self, record: str, doing: str, decide: Callable[[bytes | None], bytes | None]) -> bool:
-        key, member = getattr(self._shelf, record), record == MEMBERSHIP
-        for _ in self._tries(doing):
+    def _change(self, record: str, action: str, decide: Callable[[bytes | None], bytes | None]) -> bool:
+        key, member = self._layout.records[record], record == MEMBERSHIP
+        for _ in self._tries(action):
             with self._readable(record):
                 entry = self._pool.get(key)
             now = self._undamaged(record, partial(self._content, record, entry))
             after = decide(now)
             if after is None or after == now:
                 return after is not None
-            mine = self._shelf.entry_of(record, after, self._number_in(after) if member else 0)
+            mine = self._layout.entry_of(record, after, self._number_in(after) if member else 0)
             taken = self._exchanged(key, entry, mine)
             unused = entry if taken else mine
             if member and unused is not None:
@@ -186,21 +186,21 @@ class PoolReplica(StoredReplica[NameRecord]):
             ) from error
 
     def _changed(self) -> list[str]:
-        names = self._shelf.names()
+        names = self._layout.names()
         return [*names, *(self._names.slots().keys() - set(names))]
 
     def _slots(self, names: Iterable[str]) -> Iterator[tuple[str, NameRecord]]:
-        for name, entry in self._shelf.heads(names):
+        for name, entry in self._layout.heads(names):
             known = self._names.get(name)
             if known is None or known.entry is None or entry is None or known.entry.head != entry.head:
                 known = NameRecord.of(entry)
             yield name, known
 
     def _open(self, name: str, slot: NameRecord, again: bool) -> VersionFile | None:
-        return self._shelf.open(name, slot, self._trust)
+        return self._layout.open(name, slot, self._trust)
 
     def _complete(self, slot: NameRecord) -> bool:
-        return self._shelf.whole(slot)
+        return self._layout.whole(slot)
 
     @contextlib.contextmanager
     def _written(self, copy: VersionFile) -> Iterator[_Body]:
@@ -210,15 +210,15 @@ class PoolReplica(StoredReplica[NameRecord]):
         finally:
             if body.slot is not None:
                 with contextlib.suppress(StorageError):  # then they are stray
-                    self._shelf.drop(body.slot)
+                    self._layout.drop(body.slot)
 
-    def _place(self, name: str, slot: NameRecord, stand: VersionInfo, body: _Body) -> NameRecord | None:
+    def _place(self, name: str, slot: NameRecord, info: VersionInfo, body: _Body) -> NameRecord | None:
         if body.slot is None:
             body.since = time.time()
-            body.slot = self._shelf.store(body.copy)
+            body.slot = self._layout.store(body.copy)
         mine, body.slot = body.slot, None
         try:
-            after = self._swap(name, slot, replace(mine, fear=slot.fear))
+            after = self._swap(name, slot, replace(mine, suspect=slot.suspect))
         except LimitExceeded:  # the swap was not started
             body.slot = mine
             raise
@@ -226,45 +226,45 @@ class PoolReplica(StoredReplica[NameRecord]):
             body.slot = mine
             return None
         with contextlib.suppress(StorageError):  # then they are stray
-            self._shelf.drop(slot)
-        if abs(time.time() - body.since) > SLOW and not self._shelf.whole(after):
+            self._layout.drop(slot)
+        if abs(time.time() - body.since) > SLOW and not self._layout.whole(after):
             return None  # they were deleted as stray meanwhile: they are written again
         return after
 
     def _mark(self, name: str, slot: NameRecord, reason: str, writing: bool) -> NameRecord | None:
         if slot.entry is UNREADABLE and not writing:
             raise StorageError("it cannot be compared, so a read must not replace it", reason="EBADMSG")
-        return self._swap(name, slot, slot.feared(reason))
+        return self._swap(name, slot, slot.with_new_mark(reason))
 
-    def _aside(self, name: str, slot: NameRecord, reason: str) -> NameRecord | None:
-        note = self._shelf.note(name, slot, reason)
-        after = self._swap(name, slot, NameRecord().feared(reason))
+    def _set_aside_in(self, name: str, slot: NameRecord, reason: str) -> NameRecord | None:
+        note = self._layout.note(name, slot, reason)
+        after = self._swap(name, slot, NameRecord().with_new_mark(reason))
         if after is None and note:
             self._pool.delete(note)
         return after
 
     def _clear(self, name: str, slot: NameRecord) -> NameRecord | None:
-        return self._swap(name, slot, replace(slot, fear=None))
+        return self._swap(name, slot, replace(slot, suspect=None))
 
     def _swap(self, name: str, slot: NameRecord, after: NameRecord) -> NameRecord | None:
         """Replace the state of a name. Return the new state; None when the old one was not there any more."""
-        key, entry = self._shelf.head(name), after.record()
+        key, entry = self._layout.head(name), after.record()
         if slot.entry is not UNREADABLE:
             done = self._exchanged(key, slot.entry, entry)
         else:
             # It cannot be compared. If another process stores a version at the same moment, the mark replaces it: the
             # name is suspect then, and the loss is visible.
-            with self._mending:
-                done = dict(self._shelf.heads([name]))[name] is UNREADABLE
+            with self._replacing:
+                done = dict(self._layout.heads([name]))[name] is UNREADABLE
                 if done:
                     self._pool.put(key, entry)
-        return replace(after, entry=entry, doubt="") if done else None
+        return replace(after, entry=entry, suspicion="") if done else None
 
     def _sweep(self) -> None:
         """Delete bodies that this process has seen for an hour without a slot that names them."""
         now = time.monotonic()
         try:
-            strays = self._shelf.strays()
+            strays = self._layout.strays()
         except Corrupt:  # the slot may name any of the bodies
             return
         since = {body: self._strays.get(body, now) for body in strays}

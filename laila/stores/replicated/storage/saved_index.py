@@ -32,12 +32,12 @@ Entry = tuple[tuple[int, ...], VersionInfo, bytes | None]
 """The facts of a file's fingerprint, its version, and the certificate of its writer."""
 UNUSED = 90 * 86_400
 """Seconds without a load or a save after which an index is removed."""
-_TROUBLE = (OSError, LailaError, OverflowError)
+_IO_ERRORS = (OSError, LailaError, OverflowError)
 """OverflowError: a file time exceeds 64 bits."""
 _SCHEME = b"laila replica index, version 2\0"
 _CHECKSUM = 32
 _NAME = re.compile("[0-9a-f]{32}")
-_LONGEST_PLACE = 8192
+_MAX_LOCATION = 8192
 
 
 def load(root: Path, state: Path | None) -> dict[str, Entry]:
@@ -45,7 +45,7 @@ def load(root: Path, state: Path | None) -> dict[str, Entry]:
 
     `state`: the private directory; None is the cache directory of this user or node.
     """
-    with contextlib.suppress(*_TROUBLE):
+    with contextlib.suppress(*_IO_ERRORS):
         file = _file_of(root, state)
         data = contents(file).partition(b"\0")[2]
         checksum, data = data[:_CHECKSUM], data[_CHECKSUM:]
@@ -54,16 +54,16 @@ def load(root: Path, state: Path | None) -> dict[str, Entry]:
                 os.utime(file)
             rows = msgpack.unpackb(data, use_list=False, unicode_errors="surrogateescape")
             return {
-                path: (facts, VersionInfo(Tag(*words[:3]), *words[3:]), certificate)
-                for path, facts, words, certificate in rows
+                path: (facts, VersionInfo(Tag(*fields[:3]), *fields[3:]), certificate)
+                for path, facts, fields, certificate in rows
             }
     return {}
 
 
 def save(root: Path, state: Path | None, entries: Iterable[tuple[str, Entry]]) -> None:
     """Replace the saved entries, if that is possible."""
-    with contextlib.suppress(*_TROUBLE):
-        rows = [(path, facts, stand.words(), certificate) for path, (facts, stand, certificate) in entries]
+    with contextlib.suppress(*_IO_ERRORS):
+        rows = [(path, facts, info.encode(), certificate) for path, (facts, info, certificate) in entries]
         data = msgpack.packb(rows, unicode_errors="surrogateescape")
         target = _file_of(root, state)
         _remove_unneeded(target.parent)
@@ -101,7 +101,7 @@ def _remove_unneeded(directory: Path) -> None:
             status = path.lstat()
             if _NAME.fullmatch(path.name) and stat.S_ISREG(status.st_mode):
                 with path.open("rb") as file:
-                    place = file.read(_LONGEST_PLACE).partition(b"\0")[0]
+                    place = file.read(_MAX_LOCATION).partition(b"\0")[0]
                 if time.time() - status.st_mtime > UNUSED or _is_gone(place):
                     path.unlink()
     with contextlib.suppress(OSError):

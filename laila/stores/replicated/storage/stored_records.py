@@ -27,11 +27,11 @@ from laila.errors import (
 from laila.stores.replicated.model.configuration import NAME, SignedMembership
 from laila.stores.replicated.model.replica import RESTORED, Replica, ReplicaIdentity
 from laila.stores.replicated.model.version_file import VersionFile
-from laila.stores.replicated.storage.clones import stamp_in, stamp_record
+from laila.stores.replicated.storage.clones import decode_identity, encode_identity
 from laila.stores.replicated.storage.known_names import KnownNames
 
-STAMP, MEMBERSHIP, BALLOT, VOUCHERS = "stamp", "membership", "ballot", "vouchers"
-MOST_TRIES = 1000
+IDENTITY, MEMBERSHIP, BALLOT, CERTIFICATES = "stamp", "membership", "ballot", "vouchers"
+MAX_ATTEMPTS = 1000
 """Maximum attempts at a change that loses against changes by other programs."""
 BLANK = ReplicaIdentity()
 _DAMAGED = "EBADMSG"
@@ -43,26 +43,26 @@ class StoredRecords(Replica):
     def __init__(self, where: str, trust: TrustSet) -> None:
         self.where = where
         self._trust = trust
-        self._know_nothing()
+        self._reset()
 
-    def _know_nothing(self) -> None:
+    def _reset(self) -> None:
         """Forget all that was read from the storage."""
-        self._stamped: tuple[bytes | None, ReplicaIdentity] = (None, BLANK)
+        self._last_identity: tuple[bytes | None, ReplicaIdentity] = (None, BLANK)
         """The record of the stamp as read last, and the stamp in it."""
         self._learned: tuple[bytes | None, int] = (None, 0)
         """The membership document as read last, and its number."""
-        self._book: tuple[bytes, list[CertifiedKey]] = (b"", [])
+        self._certificates: tuple[bytes, list[CertifiedKey]] = (b"", [])
         """The key certificates as read last, and those of them that are trusted."""
         self._names = KnownNames[Any](self.where)
 
     # -- identity and membership --
 
-    def stamp(self) -> ReplicaIdentity:
+    def identity(self) -> ReplicaIdentity:
         self._require()
         return self._identity()
 
-    def mark(self, stamp: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
-        if not stamp.store or not stamp.replica:
+    def set_identity(self, identity: ReplicaIdentity, before: ReplicaIdentity | None = None) -> bool:
+        if not identity.store or not identity.replica:
             raise BadValue("a stamp names a store and a replica")
         self._require()
 
@@ -70,15 +70,18 @@ class StoredRecords(Replica):
             now = self._identity_in(record)
             if before is not None and now != before:
                 return None
-            if (now.store or stamp.store, now.replica or stamp.replica) != (stamp.store, stamp.replica):
+            if (now.store or identity.store, now.replica or identity.replica) != (
+                identity.store,
+                identity.replica,
+            ):
                 raise MixedReplicas(
-                    f"{self.where} is replica {now.replica} of store {now.store}, not replica {stamp.replica} of store "
-                    f"{stamp.store}: two stores were mixed up; give the directory or pool that belongs here, or an "
-                    "empty one"
+                    f"{self.where} is replica {now.replica} of store {now.store}, not replica {identity.replica} of "
+                    f"store {identity.store}: two stores were mixed up; give the directory or pool that belongs here, "
+                    "or an empty one"
                 )
-            return stamp_record(stamp, self._home())
+            return encode_identity(identity, self._home())
 
-        return self._change(STAMP, "mark it", decide)
+        return self._change(IDENTITY, "mark it", decide)
 
     def membership(self) -> bytes | None:
         self._require()
@@ -89,10 +92,10 @@ class StoredRecords(Replica):
         view = SignedMembership.read(document, self._trust).view
         if self.membership() == document:
             return  # without a change, which needs write permission
-        stamp = self._identity()
+        identity = self._identity()
 
         def decide(known: bytes | None) -> bytes | None:
-            stores = {stamp.store}
+            stores = {identity.store}
             if known is not None:
                 with contextlib.suppress(ArtifactError):  # an unreadable document names no store
                     stores.add(SignedMembership.read(known, self._trust).view.store)
@@ -109,7 +112,7 @@ class StoredRecords(Replica):
         self._require()
         return self._record(BALLOT)
 
-    def cast(self, before: bytes | None, after: bytes) -> bool:
+    def swap_ballot(self, before: bytes | None, after: bytes) -> bool:
         self._require()
         done = self._change(BALLOT, "cast a ballot", lambda now: after if now == before else None)
         self._require()
@@ -117,20 +120,20 @@ class StoredRecords(Replica):
 
     # -- key certificates --
 
-    def vouchers(self) -> list[CertifiedKey]:
+    def certificates(self) -> list[CertifiedKey]:
         self._require()
-        return self._certified(self._record(VOUCHERS))
+        return self._certified(self._record(CERTIFICATES))
 
-    def vouch(self, vouchers: Collection[CertifiedKey]) -> None:
-        believed = {pair for pair in vouchers if self._trust.certifies(*pair)}
-        if believed <= set(self.vouchers()):
+    def certify(self, certificates: Collection[CertifiedKey]) -> None:
+        trusted = {pair for pair in certificates if self._trust.certifies(*pair)}
+        if trusted <= set(self.certificates()):
             return
 
         def decide(record: bytes | None) -> bytes | None:
-            return pack_certificates(sorted(believed.union(self._certified(record)))[:MAX_CERTIFICATES])
+            return pack_certificates(sorted(trusted.union(self._certified(record)))[:MAX_CERTIFICATES])
 
-        self._change(VOUCHERS, "keep key certificates", decide)
-        self._trust.learn(believed)
+        self._change(CERTIFICATES, "keep key certificates", decide)
+        self._trust.learn(trusted)
 
     # -- records --
 
@@ -172,19 +175,19 @@ class StoredRecords(Replica):
 
     def _identity(self) -> ReplicaIdentity:
         """Return the stamp. After older versions were restored on purpose, forget the newer ones that were seen."""
-        record = self._record(STAMP)
-        known, last = self._stamped
+        record = self._record(IDENTITY)
+        known, last = self._last_identity
         if record == known:
             return last
-        stamp = self._identity_in(record)
-        if stamp.incarnation != last.incarnation and stamp.incarnation.startswith(RESTORED):
-            self._names.forgive()
-        self._stamped = record, stamp
-        return stamp
+        identity = self._identity_in(record)
+        if identity.incarnation != last.incarnation and identity.incarnation.startswith(RESTORED):
+            self._names.forget_seen()
+        self._last_identity = record, identity
+        return identity
 
     def _identity_in(self, record: bytes | None) -> ReplicaIdentity:
-        with self._readable(STAMP):
-            return BLANK if record is None else stamp_in(record, self._home())
+        with self._readable(IDENTITY):
+            return BLANK if record is None else decode_identity(record, self._home())
 
     def _number(self) -> int:
         """Return the number of the newest membership that was learned; 0 when there is none."""
@@ -196,10 +199,10 @@ class StoredRecords(Replica):
         known, number = self._learned
         if document == known:
             return number
-        self._certified(self._record(VOUCHERS))  # the trust in its signer may depend on them
+        self._certified(self._record(CERTIFICATES))  # the trust in its signer may depend on them
         with self._readable(MEMBERSHIP):
             try:
-                number = VersionFile.of_bytes(NAME, document, self._trust).stand.sequence
+                number = VersionFile.of_bytes(NAME, document, self._trust).info.sequence
             except UntrustedSigner:
                 raise
             except ArtifactError as error:
@@ -212,11 +215,11 @@ class StoredRecords(Replica):
         unchanged.
         """
         record = record or b""
-        if record != self._book[0]:
+        if record != self._certificates[0]:
             found = unpack_certificates(record)
             self._trust.learn(found)
-            self._book = record, sorted(pair for pair in found if pair in self._trust.learned)
-        return self._book[1]
+            self._certificates = record, sorted(pair for pair in found if pair in self._trust.learned)
+        return self._certificates[1]
 
     # -- parts --
 
@@ -239,10 +242,10 @@ class StoredRecords(Replica):
                 document=document,
             )
 
-    def _tries(self, doing: str) -> Iterator[int]:
-        yield from range(MOST_TRIES)
+    def _tries(self, action: str) -> Iterator[int]:
+        yield from range(MAX_ATTEMPTS)
         raise StorageError(
-            f"cannot {doing} in {self.where}: others change it all the time; try again", reason="EAGAIN"
+            f"cannot {action} in {self.where}: others change it all the time; try again", reason="EAGAIN"
         )
 
     # -- storage --
@@ -265,7 +268,7 @@ class StoredRecords(Replica):
         """Return the content of a record, None when there is none. Raises Corrupt."""
 
     @abstractmethod
-    def _change(self, record: str, doing: str, decide: Callable[[bytes | None], bytes | None]) -> bool:
+    def _change(self, record: str, action: str, decide: Callable[[bytes | None], bytes | None]) -> bool:
         """Replace a record, atomically and durably, by what `decide` returns for its present content (`_undamaged`).
         Return whether that was something. `decide` may be called several times.
         """

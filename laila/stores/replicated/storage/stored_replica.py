@@ -36,8 +36,8 @@ class StoredReplica(StoredRecords, Generic[S]):
 
     _names: KnownNames[S]
 
-    def _know_nothing(self) -> None:
-        super()._know_nothing()
+    def _reset(self) -> None:
+        super()._reset()
         self._scanning = threading.Lock()
         self._scanned = -FRESH
 
@@ -47,17 +47,17 @@ class StoredReplica(StoredRecords, Generic[S]):
         for name in names:
             check_name("artifact", name)
         self._require()
-        found = {name: slot.found for name, slot in self._looked_at(dict.fromkeys(names))}
-        unsure = self._unsure()
+        found = {name: slot.found for name, slot in self._stat_slots(dict.fromkeys(names))}
+        suspect = self._why_not_counted()
         self._require_member(number)
-        return [found[name] if unsure is None else unsure for name in names]
+        return [found[name] if suspect is None else suspect for name in names]
 
     def fetch(self, name: str, number: int) -> VersionFile | None:
         check_name("artifact", name)
         with self._member(number):
             copy = self._fetch(name)
-            if (unsure := self._unsure()) is not None:
-                raise self._no_answer(name, unsure)
+            if (suspect := self._why_not_counted()) is not None:
+                raise self._no_answer(name, suspect)
         return copy
 
     def put(self, copy: VersionFile, number: int) -> VersionInfo:
@@ -77,7 +77,7 @@ class StoredReplica(StoredRecords, Generic[S]):
     def check(self, name: str, number: int) -> Health:
         check_name("artifact", name)
         with self._member(number):
-            return self._judge(name)[0]
+            return self._verify(name)[0]
 
     def scrub(self) -> Iterator[tuple[str, Health]]:
         self._require()
@@ -85,7 +85,7 @@ class StoredReplica(StoredRecords, Generic[S]):
         with contextlib.suppress(OSError):  # a read-only replica can still be read
             self._sweep()
         for name in sorted(self._names.slots()):
-            health, damaged = self._judge(name)
+            health, damaged = self._verify(name)
             if damaged is not None:
                 self._set_aside(name, health.error, damaged)
             yield name, health
@@ -100,13 +100,13 @@ class StoredReplica(StoredRecords, Generic[S]):
         self._require()
         for _ in self._tries(f"clear the mark of {name!r}"):
             slot = self._slot(name, writing=True)
-            if slot.fear is None or slot.fear.mark != mark:
+            if slot.suspect is None or slot.suspect.mark != mark:
                 return  # a later loss has its own mark
-            if tag is not None and (slot.stand is None or slot.stand.tag < tag):
+            if tag is not None and (slot.info is None or slot.info.tag < tag):
                 return
             after = self._clear(name, slot)
             if after is not None:
-                self._names.forgive(name)
+                self._names.forget_seen(name)
                 self._names.keep(name, after)
                 return
 
@@ -118,17 +118,17 @@ class StoredReplica(StoredRecords, Generic[S]):
         if copy.intact_for is not self._trust:
             copy.require(self._trust)
 
-    def _unsure(self) -> Suspect | None:
+    def _why_not_counted(self) -> Suspect | None:
         """Why the versions here do not count; None when they count."""
-        stamp = self._identity()
-        if stamp.rebuilding:
+        identity = self._identity()
+        if identity.rebuilding:
             return Suspect("it is being rebuilt, and its answers do not count yet")
-        if not stamp.replica:
+        if not identity.replica:
             return Suspect("it has no stamp: it is new, or lost everything")
         return None
 
-    def _no_answer(self, name: str, unsure: Suspect) -> ArtifactError:
-        return ArtifactError(f"{self.where} cannot confirm {name!r}: {unsure.reason}", path=name)
+    def _no_answer(self, name: str, suspect: Suspect) -> ArtifactError:
+        return ArtifactError(f"{self.where} cannot confirm {name!r}: {suspect.reason}", path=name)
 
     def _scan_for(self, prefixes: Sequence[str]) -> None:
         """Bring the digest tree up to date for a step of a comparison."""
@@ -145,13 +145,13 @@ class StoredReplica(StoredRecords, Generic[S]):
 
     def _refresh(self) -> None:
         with self._scanning:
-            for _ in self._looked_at(self._changed()):
+            for _ in self._stat_slots(self._changed()):
                 pass
             self._scanned = time.monotonic()
 
     # -- names --
 
-    def _looked_at(self, names: Iterable[str]) -> Iterator[tuple[str, S]]:
+    def _stat_slots(self, names: Iterable[str]) -> Iterator[tuple[str, S]]:
         """Yield each name with its state. A loss that it shows is marked before."""
         for name, slot in self._slots(names):
             yield name, self._marked(name, slot) or self._slot(name)
@@ -180,40 +180,40 @@ class StoredReplica(StoredRecords, Generic[S]):
                 if writing:
                     raise
                 ((_, now),) = self._slots([name])
-                marked = replace(slot, doubt=loss) if now == slot else None
+                marked = replace(slot, suspicion=loss) if now == slot else None
             if marked is None:
                 return None
             slot = marked
         self._names.keep(name, slot)
         return slot
 
-    def _set_aside(self, name: str, reason: str, judged: S | None = None) -> bool:
-        """Mark a name as suspect and move its version to quarantine; with `judged`, only if that is still its state.
+    def _set_aside(self, name: str, reason: str, expected: S | None = None) -> bool:
+        """Mark a name as suspect and move its version to quarantine; with `expected`, only if that is still its state.
         Return whether it was.
         """
         for _ in self._tries(f"set {name!r} aside"):
             try:
                 slot = self._slot(name, writing=True)
-                if judged is not None and slot != judged:
+                if expected is not None and slot != expected:
                     return False
-                after = self._aside(name, slot, reason)
+                after = self._set_aside_in(name, slot, reason)
             except StorageError:
-                if judged is None:
+                if expected is None:
                     raise
-                after = replace(judged, doubt=reason)  # as above
+                after = replace(expected, suspicion=reason)  # as above
             if after is not None:
                 self._names.keep(name, after)
                 return True
         raise AssertionError
 
-    def _whole(self, name: str, slot: S, *, again: bool = False) -> VersionFile | ArtifactError:
+    def _read_verified(self, name: str, slot: S, *, again: bool = False) -> VersionFile | ArtifactError:
         """Return the newest version, verified, or the error that was found in it."""
-        assert slot.stand is not None
+        assert slot.info is not None
         try:
             copy = self._open(name, slot, again)
         except ArtifactError as error:
             return error
-        missing = f"the bytes of version {slot.stand.tag} of {name!r} are not there any more"
+        missing = f"the bytes of version {slot.info.tag} of {name!r} are not there any more"
         return copy or ArtifactCorrupt(missing, path=name)
 
     def _fetch(self, name: str) -> VersionFile | None:
@@ -224,12 +224,12 @@ class StoredReplica(StoredRecords, Generic[S]):
                 return None
             if isinstance(found, Suspect):
                 # A damaged version may look like an older one. Over a network, only a scrub reads its bytes.
-                if slot.fear is not None and not slot.ours and (slot.trouble or not self.remote):
-                    health, damaged = self._judge(name)
+                if slot.suspect is not None and not slot.local_error and (slot.problem or not self.remote):
+                    health, damaged = self._verify(name)
                     if damaged is not None:
                         self._set_aside(name, health.error, damaged)
                 raise self._no_answer(name, found)
-            copy = self._whole(name, slot)
+            copy = self._read_verified(name, slot)
             if isinstance(copy, VersionFile):
                 return copy
             if isinstance(copy, UntrustedSigner):
@@ -245,29 +245,29 @@ class StoredReplica(StoredRecords, Generic[S]):
         with contextlib.ExitStack() as written:
             for _ in self._tries(f"keep {name!r}"):
                 slot = self._slot(name, writing=True)
-                there = slot.stand
-                if there is not None and there.tag >= copy.stand.tag:
-                    if there.tag > copy.stand.tag or self._complete(slot):
+                there = slot.info
+                if there is not None and there.tag >= copy.info.tag:
+                    if there.tag > copy.info.tag or self._complete(slot):
                         return there
                     self._set_aside(name, "its bytes are not there any more", slot)
                     continue
                 body = body or written.enter_context(self._written(copy))
-                after = self._place(name, slot, copy.stand, body)
+                after = self._place(name, slot, copy.info, body)
                 if after is not None:
                     self._names.keep(name, after)
-                    return copy.stand
+                    return copy.info
         raise AssertionError
 
-    def _judge(self, name: str) -> tuple[Health, S | None]:
+    def _verify(self, name: str) -> tuple[Health, S | None]:
         """Verify every byte of a name. Return the result, and the state in which it must be set aside, if so."""
         for _ in self._tries(f"read {name!r}"):
             slot = self._slot(name)
             found = slot.found
             reason = found.reason if isinstance(found, Suspect) else ""
-            damaged = slot if slot.trouble and not slot.ours else None
-            if slot.stand is None:
+            damaged = slot if slot.problem and not slot.local_error else None
+            if slot.info is None:
                 return Health(found, False, reason), damaged
-            copy = self._whole(name, slot, again=True)
+            copy = self._read_verified(name, slot, again=True)
             if isinstance(copy, VersionFile):
                 return Health(found, not isinstance(found, Suspect), reason), damaged
             if self._slot(name) == slot:  # else another one took its place just now
@@ -303,7 +303,7 @@ class StoredReplica(StoredRecords, Generic[S]):
     # The following change a name, durably, if it is still in this state. They return the state then, else None.
 
     @abstractmethod
-    def _place(self, name: str, slot: S, stand: VersionInfo, body: Any) -> S | None:
+    def _place(self, name: str, slot: S, info: VersionInfo, body: Any) -> S | None:
         """Replace the newest version by the one in `body`. The mark stays."""
 
     @abstractmethod
@@ -311,7 +311,7 @@ class StoredReplica(StoredRecords, Generic[S]):
         """Set a new suspect mark. Without `writing`, change nothing else."""
 
     @abstractmethod
-    def _aside(self, name: str, slot: S, reason: str) -> S | None:
+    def _set_aside_in(self, name: str, slot: S, reason: str) -> S | None:
         """Set a new suspect mark, and move what is damaged, else the newest version, to quarantine."""
 
     @abstractmethod

@@ -53,11 +53,11 @@ from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.model.versions import VERSION, Found, Suspect, Tag, VersionInfo
 from laila.stores.replicated.storage.directory_layout import LOG_SUFFIX, READING, UNREADABLE, DirectoryLayout
 
-FULL = 4 << 20
+SEGMENT_SIZE = 4 << 20
 """Bytes from which on a segment takes no further record. Its versions are in memory, and are verified after a crash."""
-AHEAD = 256 << 10
+PREALLOCATION = 256 << 10
 """Bytes of zeros that are written behind a record. A sync takes half as long if the file has not grown."""
-_LONGEST = 64 << 20
+_MAX_LENGTH = 64 << 20
 """Maximum bytes of a segment, whose last group may have the versions of many threads."""
 _HEAD = struct.Struct(">II")
 _SYNCED = 8
@@ -66,26 +66,26 @@ _BLOCK = 4096
 """Bytes that a disk loses together."""
 INDEX, DATA = _BLOCK, 128 << 10
 """The offsets of the index and of the versions. The index has room for some 3,000 versions with short names."""
-_GREATEST = "f" * 64
+_MAX_HASH = "f" * 64
 _NAME = re.compile("[0-9a-f]{32}")
 
 
 @dataclass(slots=True)
 class Logged:
-    """A version in the log. `doubt`: why this process does not accept it, if so."""
+    """A version in the log. `suspicion`: why this process does not accept it, if so."""
 
     copy: VersionFile
-    doubt: Suspect | None = None
+    suspicion: Suspect | None = None
     untrusted: bool = False
     """Whether the only reason is that this process does not trust the writer; others may."""
 
     def follows(self, found: Found) -> bool:
         """Return whether this version counts instead of the state of its name in the files."""
-        return found is None or (not isinstance(found, Suspect) and found.tag < self.copy.stand.tag)
+        return found is None or (not isinstance(found, Suspect) and found.tag < self.copy.info.tag)
 
     @property
     def found(self) -> Found:
-        return self.doubt or self.copy.stand
+        return self.suspicion or self.copy.info
 
 
 @dataclass(eq=False, repr=False)
@@ -97,7 +97,7 @@ class Segment:
     """Whether this object's log made it."""
     versions: dict[str, Logged] = field(default_factory=dict)
     lost: dict[str, Logged] = field(default_factory=dict)
-    """The newest version of each name among the damaged records. It has no bytes, only its number and a `doubt`."""
+    """The newest version of each name among the damaged records. It has no bytes, only its number and a `suspicion`."""
     size: int = 0
     """Bytes that were written or read."""
     index_end: int = INDEX
@@ -113,14 +113,14 @@ class Segment:
     def add(self, versions: Iterable[Logged]) -> None:
         for one in versions:
             known = self.versions.get(one.copy.name)
-            if known is None or not known.follows(one.copy.stand):
+            if known is None or not known.follows(one.copy.info):
                 self.versions[one.copy.name] = one
 
     def lose(self, name: str, sequence: int) -> None:
         """Record a damaged version. Its tag is unknown, so only a version with a higher number supersedes it."""
         known = self.lost.get(name)
-        if known is None or known.copy.stand.sequence < sequence:
-            version = VersionInfo(Tag(sequence, _GREATEST, _GREATEST), _GREATEST, False, 0, 0.0)
+        if known is None or known.copy.info.sequence < sequence:
+            version = VersionInfo(Tag(sequence, _MAX_HASH, _MAX_HASH), _MAX_HASH, False, 0, 0.0)
             reason = f"version {sequence} of {name!r} was damaged in the write-ahead log"
             self.lost[name] = Logged(VersionFile(name, version, b""), Suspect(reason))
 
@@ -154,7 +154,7 @@ class WriteAheadLog:
         found = None
         for segment in self.segments.values():
             for one in (segment.versions.get(name), segment.lost.get(name)):
-                if one is not None and (found is None or one.follows(found.copy.stand)):
+                if one is not None and (found is None or one.follows(found.copy.info)):
                     found = one
         return found
 
@@ -205,7 +205,7 @@ class WriteAheadLog:
             copies = _recover(segment, descriptor)
         else:  # a running writer changes the header, and has all its versions in memory
             at = segment.size or _first_record(os.pread(descriptor, _HEAD.size, 0))
-            count = min(os.fstat(descriptor).st_size, _LONGEST) - at
+            count = min(os.fstat(descriptor).st_size, _MAX_LENGTH) - at
             copies, size = _copies(os.pread(descriptor, max(count, 0), at), 0)
         new = Segment(segment.path, own=False)
         new.add(map(Logged, copies))
@@ -221,8 +221,8 @@ class WriteAheadLog:
         try:
             copy.require(self._trust)
         except ArtifactError as error:
-            doubt = Suspect(f"in the log of {self._layout.root}: {error}")
-            return Logged(copy, doubt, isinstance(error, UntrustedSigner))
+            suspicion = Suspect(f"in the log of {self._layout.root}: {error}")
+            return Logged(copy, suspicion, isinstance(error, UntrustedSigner))
         return Logged(copy)
 
     # -- writing --
@@ -253,14 +253,14 @@ class WriteAheadLog:
         segment, file, same = self._open
         records, index = _packed(copies, segment.size)
         size = segment.size + len(records)
-        if size > _LONGEST or segment.index_end + len(index) > DATA:
+        if size > _MAX_LENGTH or segment.index_end + len(index) > DATA:
             self._end()
             return False
         file.write_at(segment.index_end, index)
         file.write(records)
         if size > segment.room:
-            file.write_at(size, bytes(AHEAD))
-            segment.room = size + AHEAD
+            file.write_at(size, bytes(PREALLOCATION))
+            segment.room = size + PREALLOCATION
         file.sync_data()
         if identity(segment.path) != same:
             raise FileNotFoundError(f"{segment.path} was replaced")
@@ -268,7 +268,7 @@ class WriteAheadLog:
         file.write_at(0, _header(size))
         segment.size = size
         segment.index_end += len(index)
-        if size >= FULL or self._closed:
+        if size >= SEGMENT_SIZE or self._closed:
             self._end()
         return True
 
@@ -310,7 +310,7 @@ class WriteAheadLog:
 
     def remove(self, segment: Segment) -> None:
         """Remove a segment whose versions are in their files; one with damage goes to quarantine. Raises OSError."""
-        if segment.damaged or any(one.doubt for one in segment.versions.values()):
+        if segment.damaged or any(one.suspicion for one in segment.versions.values()):
             move_durably(segment.path, self._layout.quarantine / f"{segment.path.name}{LOG_SUFFIX}")
         else:
             with contextlib.suppress(FileNotFoundError):
@@ -355,9 +355,9 @@ def _packed(copies: Sequence[VersionFile], start: int) -> tuple[bytes, bytes]:
     """Return the records of these copies, which are written at the offset `start`, and their records for the index."""
     records, index = [], []
     for copy in copies:
-        records.append(_record(msgpack.packb([(copy.name, copy.stand.words(), copy.read(0, copy.size))])))
+        records.append(_record(msgpack.packb([(copy.name, copy.info.encode(), copy.read(0, copy.size))])))
         end = start + len(records[-1])
-        index.append(_record(msgpack.packb([start, end, copy.name, copy.stand.sequence])))
+        index.append(_record(msgpack.packb([start, end, copy.name, copy.info.sequence])))
         start = end
     return b"".join(records), b"".join(index)
 
@@ -369,7 +369,7 @@ def _first_record(data: bytes) -> int:
 
 def _read_all(descriptor: int) -> tuple[bytes, bool]:
     """Return the bytes of a segment, with zeros for unreadable blocks, and whether all were readable."""
-    size = min(os.fstat(descriptor).st_size, _LONGEST)
+    size = min(os.fstat(descriptor).st_size, _MAX_LENGTH)
     data = _read(descriptor, size, 0)
     if data is not None:
         return data, True
@@ -443,5 +443,5 @@ def _copies(data: bytes, at: int) -> tuple[list[VersionFile], int]:
     return copies, at
 
 
-def _copy(name: str, words: object, data: bytes) -> VersionFile:
-    return VersionFile(check_name("artifact", name), VERSION.decode(words), data)
+def _copy(name: str, fields: object, data: bytes) -> VersionFile:
+    return VersionFile(check_name("artifact", name), VERSION.decode(fields), data)

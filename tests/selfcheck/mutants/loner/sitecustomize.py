@@ -15,8 +15,8 @@ def one_is_asked(module):
     honest = module.QuorumRounds.ask
 
     def ask(self, view, call, enough, deadline, ids=None, *more, **named):
-        everybody = [member.id for member in view] if ids is None else list(ids)
-        one = [random.choice(everybody)]  # noqa: S311  no secret
+        members = [member.id for member in view] if ids is None else list(ids)
+        one = [random.choice(members)]  # noqa: S311  no secret
         return honest(self, view, call, enough, deadline, one, *more, **named)
 
     module.QuorumRounds.ask = ask

@@ -7,6 +7,6 @@ import broken
 def never_puts_back(module):
     def _write_back(self, view, name, copy, *more, **named):
         if copy is not None:
-            self._seen.remember(name, copy.stand.tag)
+            self._seen.remember(name, copy.info.tag)
 
     module.QuorumRegister._write_back = _write_back

@@ -5,10 +5,10 @@ import broken
 
 @broken.when_imported("laila.stores.replicated.repair.repair")
 def skips_tombstones(module):
-    honest = module._Pass._mend
+    honest = module._Pass._repair
 
-    def _mend(self, difference):
+    def _repair(self, difference):
         if not any(getattr(found, "gone", False) for found in difference.found.values()):
             honest(self, difference)
 
-    module._Pass._mend = _mend
+    module._Pass._repair = _repair
