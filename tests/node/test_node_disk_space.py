@@ -76,7 +76,7 @@ def test_a_node_that_stops_with_versions_only_in_its_log_says_so_and_fails(
 ) -> None:
     always_busy = (
         "from laila.stores.replicated.storage import logged_replica as it\n"
-        "it.BUSY = 0; it.QUIET = it.DELAY = 600\n"
+        "it.BUSY_THRESHOLD = 0; it.QUIET = it.DELAY = 600\n"
         "from laila.cli.main import program; program()"
     )
     monkeypatch.setattr(running, "LAILA", (sys.executable, "-c", always_busy))

@@ -21,7 +21,7 @@ from laila.peering.transport.identity import Identity
 from laila.stores.replicated.model.replica import ReplicaIdentity
 from laila.stores.replicated.model.version_file import VersionFile
 from laila.stores.replicated.remote.peer_replica import PeerReplica
-from laila.stores.replicated.storage.index import WORTH_SAVING
+from laila.stores.replicated.storage.index import MIN_CHANGES_TO_SAVE
 from laila.stores.replicated.store import ReplicatedStore
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
@@ -156,9 +156,9 @@ def test_a_node_saves_its_index_in_the_configured_state_directory(nodes: Nodes, 
     node = nodes.node("n1", "--replicas", f"store={tmp_path}/replica").start().ready()
     with asked(node, nodes.secret) as (replica, version):
         replica.set_identity(ReplicaIdentity("one", "first"))
-        for name in map(str, range(WORTH_SAVING)):
+        for name in map(str, range(MIN_CHANGES_TO_SAVE)):
             (tmp_path / "replica" / f"{name}.maif").write_bytes(version(name, 1, "").read(0, 1 << 20))
-        assert len(replica.names(0).live) == WORTH_SAVING
+        assert len(replica.names(0).live) == MIN_CHANGES_TO_SAVE
     assert node.stop() == 0
     assert len(list((node.state / "cache" / "replica-indexes").iterdir())) == 1
 

@@ -151,7 +151,9 @@ def test_what_was_acknowledged_survives_a_power_failure_of_all() -> None:
 def test_versions_that_are_only_in_the_log_survive_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings = "import laila.stores.replicated.storage.logged_replica as it; it.BUSY = 0; it.QUIET = 3600"
+    settings = (
+        "import laila.stores.replicated.storage.logged_replica as it; it.BUSY_THRESHOLD = 0; it.QUIET = 3600"
+    )
     (tmp_path / "sitecustomize.py").write_text(f"import sys\nif 'node' in sys.orig_argv:\n    {settings}\n")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with three_nodes() as context:
