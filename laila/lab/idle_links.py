@@ -1,7 +1,7 @@
-"""Find the links on which network faults met none of the system's own traffic.
+"""Find the links on which network faults hit none of the system's own traffic.
 
-A proof shows that a fault works on the lab's probes. A link that the system did not use meanwhile, or used by a path
-that the lab does not know, has not been tested.
+A proof shows that a fault works on the lab's probes. A link that the system did not use during the fault, or
+reached by a path that the lab does not know, has not been tested.
 """
 
 from __future__ import annotations
@@ -10,8 +10,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-FACT = "idle_links"
-"""The key of the result of `find` in the facts of a run."""
 _LISTED = 6
 """Maximum number of links of one fault in a sentence."""
 
@@ -40,6 +38,6 @@ def listed(idle: Mapping[str, Sequence[Sequence[str]]]) -> str:
     return "; ".join(describe(kind, links) for kind, links in idle.items())
 
 
-def caveat(facts: Mapping[str, Any]) -> str:
-    """The idle links of a run for its verdict, without a full stop; empty when there are none."""
-    return f"Not covered, because the links were idle: {listed(facts[FACT])}" if facts.get(FACT) else ""
+def caveat(idle: Mapping[str, Sequence[Sequence[str]]]) -> str:
+    """Describe the idle links for a verdict, without a full stop; empty if there are none."""
+    return f"Not covered, because the links were idle: {listed(idle)}" if idle else ""

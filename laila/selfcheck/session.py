@@ -6,16 +6,18 @@ Every operation of a step goes through `LailaSession.op`, so that it is in the h
 from __future__ import annotations
 
 import json
+import operator
 from collections.abc import Sequence
 from typing import Any
 
+from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.client_connection import Outcome, RemoteClient
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
 from laila.lab.run.session import Session
-from laila.lab.run.steps import CheckContext, Unsupported, remaining
+from laila.lab.run.steps import SkipStep, StepContext
 from laila.lab.topology import VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
 from laila.selfcheck.commands import client_argv
@@ -33,11 +35,11 @@ class LailaSession(Session):
 
     thresholds: LailaThresholds
 
-    def __init__(self, context: CheckContext, thresholds: LailaThresholds) -> None:
+    def __init__(self, context: StepContext, thresholds: LailaThresholds) -> None:
         super().__init__(context.driver, thresholds)
         self.context = context
         self.topology, self.names, self.history = context.topology, context.names, context.history
-        self.random, self.tell, self.each = context.random, context.tell, context.each
+        self.rng, self.set_status, self.each = context.rng, context.set_status, context.each
         self.fail, self.fail_on = context.fail, context.fail_on
         self.links = LinkMonitor(context.history)
         self.clients: dict[str, ProgramClient] = {}
@@ -85,7 +87,7 @@ class LailaSession(Session):
         return UNSAFE if self._volume_is_unsafe and kind in NEED_SAFE_VOLUME else ""
 
     def summary(self) -> Summary:
-        return summarize(self.findings, self.names, self.history.events, bool(self.context.judged))
+        return summarize(self.findings, self.names, self.history.events, bool(self.context.trial.judgements))
 
     def close(self) -> None:
         super().close()
@@ -107,9 +109,9 @@ class LailaSession(Session):
         self._volume_is_unsafe = self.skip_faults = True
 
     def require_safe_volume(self) -> None:
-        """Raise Unsupported if the volume is known to be UNSAFE."""
+        """Raise SkipStep if the volume is known to be UNSAFE."""
         if self._volume_is_unsafe:
-            raise Unsupported(UNSAFE)
+            raise SkipStep(UNSAFE)
 
     def op(
         self,
@@ -151,7 +153,7 @@ class LailaSession(Session):
 
         Raises LabError with the node's last log line.
         """
-        timeout, runs = self.thresholds.ready_within, self.context.runs
+        timeout, runs = self.thresholds.ready_within, self.context.is_running
         try:
             client = self.driver.client(name, wait=timeout)
             client.greet(f"the client beside {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
@@ -174,10 +176,13 @@ class LailaSession(Session):
         def down() -> list[tuple[str, str]]:
             found = [link for link in links if not self.links.up(*link)]
             if found:
-                self.tell(f"{len(links) - len(found)} of {len(links)} links are up")
+                self.set_status(f"{len(links) - len(found)} of {len(links)} links are up")
             return found
 
-        missing = [f"{a} does not see {b}{self._link_error(a, b)}" for a, b in remaining(down, timeout)]
+        missing = [
+            f"{a} does not see {b}{self._link_error(a, b)}"
+            for a, b in wait_until(down, timeout, interval=0.02, done=operator.not_)
+        ]
         count = f"{len(missing)} of {len(links)} directed links"
         self.fail_on(missing, f"{count} did not come up within {timeout:g} s{since}")
 

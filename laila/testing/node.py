@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from laila.common.line_channel import Output
-from laila.errors import BadConfig
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
 from laila.lab.drivers.base import Driver
 from laila.lab.history import client_errors
-from laila.lab.report import causes, run_folder
+from laila.lab.report import causes
+from laila.lab.report.result import RunResult
+from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import address_lookup
-from laila.testing.manual import ManualActions
+from laila.lab.run.manual import ManualActions
 
 
 class LabOfNode(Protocol):
@@ -92,58 +93,72 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """A trial that was played. `folder` has its report and its history."""
+    """The result of `Lab.run`.
 
-    said: str
-    """A sentence that says what was done."""
-    judgements: tuple[Judgement, ...]
-    faults: tuple[dict[str, Any], ...]
-    """The faults with their proofs: `spec`, `nodes`, `proof`, `proof_of_healing`, `traffic`, times."""
-    folder: Path
-    command: str = ""
-    """The command that repeats the same operations and faults."""
-    trouble: str = ""
-    """Why the trial shows nothing; empty if it does."""
-    facts: Mapping[str, Any] = field(default_factory=dict, repr=False)
-    """The facts of `result.json`, such as `client_errors` and `spared`."""
-    _asked: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
+    Example:
+        result = lab.run("register", client=Client, faults="kill")
+        print(result.verdict, result.folder)
+        result.check()
+
+    Attributes:
+        result: Everything in the run's `result.json`, such as `client_errors` and `idle_links`.
+        judgements: The checkers' results, one for each check and key.
+        summary: A sentence that describes the trial; empty if it ended with an error.
+        error: Why the trial proves nothing, or that the system did not recover; otherwise empty.
+    """
+
+    result: RunResult = field(repr=False)
+    judgements: tuple[Judgement, ...] = ()
+    summary: str = ""
+    error: str = ""
+    _read: set[str] = field(default_factory=set, init=False, repr=False, compare=False)
+
+    @property
+    def folder(self) -> Path:
+        """The directory with the report, the history and the logs."""
+        return self.result.directory
+
+    @property
+    def faults(self) -> tuple[Mapping[str, Any], ...]:
+        """The injected faults, each with its `spec`, `nodes`, `proof`, `proof_of_healing`, `traffic` and times."""
+        return self.result.faults
+
+    @property
+    def command(self) -> str:
+        """The command that reproduces the operations and faults."""
+        return self.result.command
 
     @property
     def unread(self) -> bool:
-        """Whether nobody has asked for the verdict, by `check`, `ok` or `verdict`."""
-        return not self._asked
+        """Whether none of `check`, `ok` and `verdict` has been used."""
+        return not self._read
 
     @property
     def verdict(self) -> str:
         """`ok`, `illegal` or `unknown`."""
         found = worst(self.judgements)
-        self._asked.add("verdict")
-        return Verdict.UNKNOWN.value if self.trouble and found is Verdict.OK else found.value
+        self._read.add("verdict")
+        return Verdict.UNKNOWN.value if self.error and found is Verdict.OK else found.value
 
     @property
     def ok(self) -> bool:
+        """Whether the verdict is `ok`."""
         return self.verdict == Verdict.OK.value
 
-    def _causes(self) -> str:
-        """The causes with their circumstances, which are in the folder; without it, the illegal judgements."""
-        try:
-            return causes.as_text(run_folder.read(self.folder, history=False).result.facts["causes"])
-        except (BadConfig, KeyError):
-            return "\n".join(str(one) for one in self.judgements if one.verdict is Verdict.ILLEGAL)
-
     def check(self) -> TrialResult:
-        """Return this result if the verdict is ok; else raise AssertionError with the problems and the report.
+        """Assert that the verdict is `ok`, and return this result.
 
-        An ok verdict gives a warning for each volume that a power loss could not strike.
+        Warns about each volume that a power loss could not affect.
+
+        Raises:
+            AssertionError: The verdict is `illegal` or `unknown`. The message has the causes and the report's path.
         """
-        __tracebackhide__ = True  # pytest shows the test's line, and not this source
+        __tracebackhide__ = True  # pytest shows the test's line, not this source
         if self.ok:
-            for text in self.facts.get("spared", ()):
+            for text in self.result.unaffected_volumes:
                 warnings.warn(text, stacklevel=2)
             return self
-        lines = [str(one) for one in self.judgements if one.verdict is Verdict.UNKNOWN]
-        if self.verdict == Verdict.ILLEGAL.value:
-            lines.insert(0, self._causes())
-        text = "\n".join(filter(None, [f"verdict: {self.verdict}", self.trouble, *lines]))
-        text += client_errors.told(self.facts)
-        raise AssertionError(f"{text}\nreport: {self.folder / 'report.html'}\nagain: {self.command}")
+        undecided = [str(one) for one in self.judgements if one.verdict is Verdict.UNKNOWN]
+        lines = [f"verdict: {self.verdict}", self.error, causes.as_text(self.result.causes), *undecided]
+        text = "\n".join(filter(None, lines)) + client_errors.summarize(self.result.client_errors)
+        raise AssertionError(f"{text}\nreport: {self.folder / REPORT}\nagain: {self.command}")

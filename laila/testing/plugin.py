@@ -21,7 +21,7 @@ import pytest
 
 if TYPE_CHECKING:
     from laila.lab.checkers.operations import Op
-    from laila.lab.run.trial_steps import TrialOptions
+    from laila.lab.run.plan import Plan
     from laila.testing.lab import Lab
     from laila.testing.node import Node
 
@@ -30,7 +30,7 @@ _FAILED = pytest.StashKey[str]()
 _ATTEMPTS = pytest.StashKey[list["_Attempt"]]()
 """The failed attempts of a test. A plugin such as pytest-rerunfailures runs the same item again."""
 _LABS = pytest.StashKey["Labs"]()
-_OF_WORKERS = "laila_labs"
+_WORKER_OUTPUT = "laila_labs"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -78,16 +78,16 @@ class Labs:
 
     key: tuple[Any, ...] = ()
     lab: Lab | None = None
-    said: list[str] = field(default_factory=list)
+    messages: list[str] = field(default_factory=list)
 
-    def want(self, key: tuple[Any, ...], start: Callable[[], Lab]) -> Lab:
+    def get_or_start(self, key: tuple[Any, ...], start: Callable[[], Lab]) -> Lab:
         """Return the running lab if it has this key; else start a new one."""
         if self.lab is None or self.key != key:
-            self.drop()
+            self.close()
             self.lab, self.key = start(), key
         return self.lab
 
-    def drop(self) -> None:
+    def close(self) -> None:
         lab, self.lab = self.lab, None
         if lab is not None:
             lab.close()
@@ -98,7 +98,7 @@ class _Attempt:
     """A failed attempt of a test: its error, its evidence, its lines in the summary, and the id of its kept lab."""
 
     failure: str
-    folders: list[Path]
+    directories: list[Path]
     lines: list[str]
     kept: str = ""
 
@@ -121,9 +121,9 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
     lab = item.config.stash[_LABS].lab
     runs = lab.runs if lab is not None else []
     if getattr(item, "funcargs", {}).get("lab") is lab:
-        for ran in runs:
-            if ran.unread:
-                ran.check()
+        for result in runs:
+            if result.unread:
+                result.check()
 
 
 @pytest.hookimpl(trylast=True)
@@ -131,23 +131,23 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     """Close the lab after the fixtures have ended, also when the session was interrupted."""
     labs = session.config.stash[_LABS]
     try:
-        labs.drop()
+        labs.close()
     finally:
         if (output := getattr(session.config, "workeroutput", None)) is not None:
-            output[_OF_WORKERS] = labs.said
+            output[_WORKER_OUTPUT] = labs.messages
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
     """Collect the messages of a pytest-xdist worker that has ended; one that crashed has none."""
-    said = (getattr(node, "workeroutput", None) or {}).get(_OF_WORKERS, ())
-    node.config.stash[_LABS].said.extend(said)
+    messages = (getattr(node, "workeroutput", None) or {}).get(_WORKER_OUTPUT, ())
+    node.config.stash[_LABS].messages.extend(messages)
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
-    if said := config.stash[_LABS].said:
+    if messages := config.stash[_LABS].messages:
         terminalreporter.section("labs")
-        for line in said:
+        for line in messages:
             terminalreporter.line(line)
 
 
@@ -160,46 +160,51 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
 
     config = request.config
     labs, out = config.stash[_LABS], config.invocation_params.dir / config.getoption("--lab-out")
-    what, options = _wanted(request)
+    topology, options = _lab_marker(request)
     request.node.stash[_FAILED] = ""
     try:
-        order, functions = _order(request)
-        needs = order.kinds() & (NEED_DISK | NEED_CLOCKS) if order.faults else ()
+        plan, functions = _faults_marker(request)
+        needs = plan.kinds() & (NEED_DISK | NEED_CLOCKS) if plan.faults else ()
         seed = config.getoption("--lab-seed")
-        found = labs.want(
-            (what, *sorted(options.items()), *sorted(needs)),
-            lambda: Lab.start(what, seed=seed, out=out, faults=order.faults, **functions, **options),
+        found = labs.get_or_start(
+            (topology, *sorted(options.items()), *sorted(needs)),
+            lambda: Lab.start(topology, seed=seed, out=out, faults=plan.faults, **functions, **options),
         )
     except LailaError as error:
         evidence = getattr(error, "__notes__", [])
         reports = [Path(one.removeprefix(EVIDENCE)) for one in evidence if one.startswith(EVIDENCE)]
-        _failed(request.node, str(error), [report.parent for report in reports])
-        _refuse("\n".join([f"no lab for this test: {error}", *evidence]))
-    name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.driver.run.run_id}")
-    found.begin(name, f"pytest '{request.node.nodeid}' --lab-seed {found.seed}", order)
+        _record_failure(request.node, str(error), [report.parent for report in reports])
+        _fail_setup("\n".join([f"no lab for this test: {error}", *evidence]))
+    name = re.sub(r"[^\w.-]+", "-", f"{request.node.name}-{found.core.run_id}")
+    found.begin_test(name, f"pytest '{request.node.nodeid}' --lab-seed {found.seed}", plan)
     found.roles, found.hooks = functions["roles"], functions["hooks"]
     yield found
     if labs.lab is not found:
         return  # the session has ended in the middle of the test
     if failure := request.node.stash[_FAILED]:
-        left = [folder for folder in (*(ran.folder for ran in found.runs), found.leave(failure)) if folder]
+        left = [
+            directory
+            for directory in (*(result.folder for result in found.runs), found.report_failure(failure))
+            if directory
+        ]
         keep = config.getoption("--lab-keep") == "failed"
-        _failed(request.node, f"{failure} (--lab-seed {found.seed})", left, found if keep else None)
-        labs.drop()
+        _record_failure(request.node, f"{failure} (--lab-seed {found.seed})", left, found if keep else None)
+        labs.close()
         return
     if config.getoption("verbose") >= 0:
-        labs.said += [
-            f"{request.node.nodeid}: {ran.verdict}, {ran.said or ran.trouble}" for ran in found.runs
+        labs.messages += [
+            f"{request.node.nodeid}: {result.verdict}, {result.summary or result.error}"
+            for result in found.runs
         ]
-    _clean([ran.folder for ran in found.runs], found.out)
+    _clean([result.folder for result in found.runs], out)
     try:
-        found.mend()
+        found.core.restore()
     except BaseException as error:
-        if isinstance(error, LailaError) and (folder := found.leave_for(error)):
-            _failed(request.node, str(error), [folder])
-        labs.drop()
+        if isinstance(error, LailaError) and (directory := found.report_error(error)):
+            _record_failure(request.node, str(error), [directory])
+        labs.close()
         raise
-    _remove_attempts(request.node, found.out)
+    _remove_attempts(request.node, out)
 
 
 @pytest.fixture
@@ -228,36 +233,36 @@ def history(lab: Lab) -> Callable[[], list[Op]]:
     return read
 
 
-def _wanted(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
+def _lab_marker(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
     """Read the marker `lab`: the topology, and arguments of `Lab.start`."""
     marker = request.node.get_closest_marker("lab")
     args, options = (marker.args, dict(marker.kwargs)) if marker else ((), {})
     if len(args) > 1 or not all(isinstance(one, str | Path) for one in args):
-        _refuse(f"the marker lab takes one topology, a name or a .toml file, not {args!r}")
+        _fail_setup(f"the marker lab takes one topology, a name or a .toml file, not {args!r}")
     if unknown := sorted(set(options) - {"driver", "nodes"}):
-        _refuse(f"the marker lab has no {', '.join(unknown)}; it has driver and nodes")
-    what = str(args[0]) if args else "replicated"
-    if what.endswith(".toml"):
-        what = str(request.path.parent / what)
+        _fail_setup(f"the marker lab has no {', '.join(unknown)}; it has driver and nodes")
+    topology = str(args[0]) if args else "replicated"
+    if topology.endswith(".toml"):
+        topology = str(request.path.parent / topology)
     if driver := request.config.getoption("--lab-driver"):
         options["driver"] = driver
-    return what, options
+    return topology, options
 
 
-def _order(request: pytest.FixtureRequest) -> tuple[TrialOptions, dict[str, Any]]:
+def _faults_marker(request: pytest.FixtureRequest) -> tuple[Plan, dict[str, Any]]:
     """Read the marker `faults`: the options, and `roles` and `hooks`. Raises BadConfig for a number out of range."""
-    from laila.lab.run.trial_steps import TrialOptions
+    from laila.lab.run.plan import Plan
 
     marker = request.node.get_closest_marker("faults")
     if marker is None:
-        return TrialOptions(), {"roles": {}, "hooks": {}}
+        return Plan(), {"roles": {}, "hooks": {}}
     given = marker.kwargs
     if unknown := sorted(set(given) - {"time", "duration", "settle", "clients", "roles", "hooks"}):
-        _refuse(
+        _fail_setup(
             f"the marker faults has no {', '.join(unknown)}; it has time, duration, settle, clients, roles and hooks"
         )
     if not marker.args or not all(isinstance(one, str) for one in marker.args):
-        _refuse(
+        _fail_setup(
             f"the marker faults takes faults as texts, such as 'kill,partition+latency', not {marker.args!r}"
         )
     try:
@@ -265,28 +270,32 @@ def _order(request: pytest.FixtureRequest) -> tuple[TrialOptions, dict[str, Any]
         clients = int(given.get("clients", 1))
         settle = None if given.get("settle") is None else float(given["settle"])
     except (TypeError, ValueError):
-        _refuse(f"time, duration, settle and clients of the marker faults are numbers, not {given!r}")
+        _fail_setup(f"time, duration, settle and clients of the marker faults are numbers, not {given!r}")
     functions = {name: given.get(name, {}) for name in ("roles", "hooks")}
     for name, table in functions.items():
         if not isinstance(table, dict) or not all(map(callable, table.values())):
-            _refuse(f"{name} of the marker faults is a dict of functions of a node, not {table!r}")
-    order = TrialOptions((), ",".join(marker.args), seconds, clients, duration=duration, settle=settle)
-    return order, {name: dict(table) for name, table in functions.items()}
+            _fail_setup(f"{name} of the marker faults is a dict of functions of a node, not {table!r}")
+    plan = Plan(
+        faults=",".join(marker.args), seconds=seconds, clients=clients, duration=duration, settle=settle
+    )
+    return plan, {name: dict(table) for name, table in functions.items()}
 
 
-def _refuse(text: str) -> NoReturn:
+def _fail_setup(text: str) -> NoReturn:
     raise pytest.fail.Exception(text, pytrace=False) from None  # else pytest prints the handled error too
 
 
-def _failed(item: pytest.Item, failure: str, folders: list[Path], keep: Lab | None = None) -> None:
+def _record_failure(
+    item: pytest.Item, failure: str, directories: list[Path], keep: Lab | None = None
+) -> None:
     """Record a failed attempt, and name its evidence in the summary. The nodes of `keep` go on running."""
     labs = item.config.stash[_LABS]
-    lines = [f"{item.nodeid}: {folder / 'report.html'}" for folder in folders]
+    lines = [f"{item.nodeid}: {directory / 'report.html'}" for directory in directories]
     if keep is not None:
         labs.lab = None
         lines.append(f"{item.nodeid}: its nodes go on running; {keep.keep()}")
-    labs.said += lines
-    attempt = _Attempt(failure, folders, lines, "" if keep is None else keep.driver.run.run_id)
+    labs.messages += lines
+    attempt = _Attempt(failure, directories, lines, "" if keep is None else keep.core.run_id)
     item.stash.setdefault(_ATTEMPTS, []).append(attempt)
 
 
@@ -295,21 +304,21 @@ def _remove_attempts(item: pytest.Item, out: Path) -> None:
     from laila.lab import run_registry
     from laila.lab.run import persistent_labs
 
-    said, attempts = item.config.stash[_LABS].said, item.stash.get(_ATTEMPTS, [])
+    messages, attempts = item.config.stash[_LABS].messages, item.stash.get(_ATTEMPTS, [])
     while attempts:
         attempt = attempts.pop(0)
         for run in run_registry.runs():
             if run.run_id == attempt.kept:
                 persistent_labs.down(run)
-        _clean(attempt.folders, out)
-        said[:] = [line for line in said if line not in attempt.lines]
+        _clean(attempt.directories, out)
+        messages[:] = [line for line in messages if line not in attempt.lines]
         lines = [line for line in attempt.failure.splitlines() if not line.startswith("report: ")]
-        said.append(f"{item.nodeid}: passed when it ran again, after {'; '.join(lines)}")
+        messages.append(f"{item.nodeid}: passed when it ran again, after {'; '.join(lines)}")
 
 
-def _clean(folders: list[Path], out: Path) -> None:
+def _clean(directories: list[Path], out: Path) -> None:
     """Remove folders of evidence, and `out` if it is empty then."""
-    for folder in folders:
-        shutil.rmtree(folder, ignore_errors=True)
+    for directory in directories:
+        shutil.rmtree(directory, ignore_errors=True)
     with contextlib.suppress(OSError):  # it does not exist, or has evidence of other tests
         out.rmdir()

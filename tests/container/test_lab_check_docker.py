@@ -12,7 +12,7 @@ import pytest
 
 from laila.lab import run_registry
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.run.plan import Plan
 from laila.selfcheck.steps import INSIDE, ON_MEMBERS, ON_REPLICAS, PEERING, READY
 from laila.selfcheck.topologies import replicated
 from tests.support.effort import amount
@@ -35,15 +35,14 @@ def test_the_main_job_in_containers(engine: Any, tmp_path: Path) -> None:
     shape = replicated()
     trial = trials.steps(
         shape,
-        TrialOptions(amount(("register", "set", "convergence"), ()), usual=("kill", "isolate", "reset")),
+        Plan(amount(("register", "set", "convergence"), ()), default_faults=("kill", "isolate", "reset")),
     )
     steps = (*READY, *PEERING, *ON_REPLICAS, *ON_MEMBERS, *trial, *INSIDE)
     result, folder = run_check(shape, "docker", tmp_path, steps=steps, thresholds=QUICK)
     assert not (bad := [step for step in result.steps if step.state != "ok"]), "\n".join(map(str, bad))
-    facts = result.facts
     assert result.summary.details["crash"]["lost_seen"]
-    assert {one["what"] for one in facts["bites"]} == {"kill", "isolate", "reset"}
-    assert {one["verdict"] for one in facts["judgements"]} == {"ok"}
+    assert {one["what"] for one in result.faults} == {"kill", "isolate", "reset"}
+    assert {one["verdict"] for one in result.judgements} == {"ok"}
     assert result.summary.details["replica_damage"]["served"] == 0
     assert left(engine, result.run_id) == []
     assert (folder / "report.html").stat().st_size > 10_000

@@ -46,7 +46,7 @@ def test_each_fault_works_or_says_what_is_missing(tmp_path: Path) -> None:
             except LabError as error:
                 refused[fault] = str(error)
         assert set(refused) <= {"pause@east", "pids@east"}, refused
-        assert all("cannot be done here" in why for why in refused.values()), refused
+        assert all("is not supported here" in why for why in refused.values()), refused
         with urllib.request.urlopen(f"http://{east.address(8000)}/", timeout=30) as answer:
             assert answer.status == 200
 

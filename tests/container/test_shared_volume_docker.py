@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from laila.lab.checkers.locks import OVERLAP, UNRISEN
+from laila.lab.checkers.locks import NOT_INCREASING, OVERLAP
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.run.plan import Plan
 from laila.selfcheck.steps import INSIDE, ON_THE_VOLUME, READY
 from laila.selfcheck.thresholds import NETWORKED
 from laila.selfcheck.topologies import shared_volume
@@ -60,9 +60,9 @@ def test_three_containers_on_strict_glusterfs(engine: Any, tmp_path: Path) -> No
     """
     shape = shared_volume(kind="glusterfs")
     few = "kill-holder:node=1:within=60,kill-client:workload=register:times=1"
-    struck = trials.steps(shape, TrialOptions(("register", "lock"), few))
+    struck = trials.steps(shape, Plan(("register", "lock"), few))
     # By themselves: beside other clients one registration took up to 51 s, and each phase of a trial waits for three.
-    agents = trials.steps(shape, TrialOptions(("registrations",), "none"))
+    agents = trials.steps(shape, Plan(("registrations",), "none"))
     on_it = [step for step in ON_THE_VOLUME if step.key != "full"]  # that step fills another volume
     steps = (*READY, *on_it, *amount((), agents), *struck, *INSIDE)
     result, _ = run_check(
@@ -88,7 +88,7 @@ def test_a_volume_that_does_not_lock_is_named_unsafe(engine: Any, tmp_path: Path
     assert "is UNSAFE" in result["sentence"]
     assert "sshfs" in result["sentence"]
     first = said(result, "judge-lock")  # a client may get its second token before two clients overlap
-    assert OVERLAP in first or UNRISEN in first, first
+    assert OVERLAP in first or NOT_INCREASING in first, first
     skipped = ("judge-register", "judge-registrations", "read-only", "damage")
     assert {found[key] for key in skipped} == {"skipped"}
     assert "UNSAFE" in (Path(result["folder"]) / "report.html").read_text(encoding="utf-8")

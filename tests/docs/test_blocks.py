@@ -25,7 +25,7 @@ from laila import topologies
 from laila.cli.main import make_parser
 from laila.errors import BadConfig
 from laila.lab.history import read as saved_history
-from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.run.plan import Plan
 from laila.node import config
 from tests.support import pages
 from tests.support.compose_projects import need_engine
@@ -270,7 +270,7 @@ def parse(words: list[str]) -> None:
     if words != ["--version"] and words[-1] != "--help":
         arguments = make_parser(words[0]).parse_args(words)
         if faults := getattr(arguments, "faults", None) or getattr(arguments, "fault", None):
-            TrialOptions(faults=faults).schedule()
+            Plan(faults=faults).schedule()
 
 
 def test_commands_are_found_and_wrong_ones_refused() -> None:
@@ -337,4 +337,4 @@ def test_python_that_does_not_always_run_compiles_and_imports_real_names(block: 
         if isinstance(node, ast.ImportFrom) and str(node.module).startswith("laila"):
             assert all(hasattr(importlib.import_module(node.module), name.name) for name in node.names)
         elif isinstance(node, ast.keyword) and node.arg == "faults":
-            TrialOptions(faults=ast.literal_eval(node.value)).schedule()
+            Plan(faults=ast.literal_eval(node.value)).schedule()

@@ -145,7 +145,7 @@ def test_beforewithout_storage_are_not_replaced(cluster: Cluster) -> None:
     done = lab("check", "replicated", "--driver", "kubernetes", "--faults", "evict")
     assert done.returncode == 2
     assert (
-        "evict cannot be done here: the nodes' data would be lost with their pods"
+        "evict is not supported here: the nodes' data would be lost with their pods"
         in done.stdout + done.stderr
     )
 
@@ -158,5 +158,5 @@ def test_a_check_while_pods_are_replaced(cluster: Cluster, tmp_path: Path, topol
         done = lab("check", topology, "--driver", "kubernetes", *words)
     assert done.returncode == 0, done.stdout + done.stderr
     (folder,) = tmp_path.iterdir()
-    injected_faults = json.loads((folder / "result.json").read_text())["facts"]["faults"]
+    injected_faults = json.loads((folder / "result.json").read_text())["faults"]
     assert sorted(record["what"] for record in injected_faults) == sorted(faults.split(","))

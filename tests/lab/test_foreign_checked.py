@@ -45,15 +45,15 @@ class Checked:
 
     @property
     def judged(self) -> set[tuple[str, str]]:
-        return {(one["workload"], one["verdict"]) for one in self.result["facts"]["judgements"]}
+        return {(one["workload"], one["verdict"]) for one in self.result["judgements"]}
 
     @property
     def injected_faults(self) -> set[str]:
-        return {record["spec"] for record in self.result["facts"]["faults"] if record["proof_of_healing"]}
+        return {record["spec"] for record in self.result["faults"] if record["proof_of_healing"]}
 
     @property
     def offenders(self) -> set[tuple[str, Any]]:
-        found = [one["why"]["rows"] for one in self.result["facts"]["judgements"] if one["why"]]
+        found = [one["why"]["rows"] for one in self.result["judgements"] if one["why"]]
         return {(op["op"], op.get("result")) for rows in found for op in rows if op["offender"]}
 
 
@@ -134,7 +134,7 @@ def test_a_server_that_keeps_its_promises_is_ok(checks: dict[str, Future[Checked
     found = checks[where].result()
     assert found.code == 0, f"{found.result.get('sentence')}\n{found.said}"
     assert (found.judged, found.injected_faults) == (ALL_IS_WELL, {"kill", "pause"})
-    counts = found.result["facts"]["trial_operations"]
+    counts = found.result["trial_operations"]
     assert min(counts["register"]["ok"], counts["cas"]["ok"]) > 30
 
 

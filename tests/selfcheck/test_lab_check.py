@@ -17,7 +17,6 @@ import pytest
 from laila.lab import run_registry
 from laila.lab.report.result import RunVerdict
 from laila.lab.run import persistent_labs
-from laila.lab.run.plan import CheckPlan
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import ON_THE_VOLUME
 from laila.selfcheck.system import LailaSystem
@@ -25,6 +24,7 @@ from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.labs import (
     MAIN_JOB,
     QUICK,
+    check_steps,
     collects,
     command,
     evidence,
@@ -66,15 +66,14 @@ def test_the_main_job_passes_and_leaves_its_folder_and_nothing_else(tmp_path: Pa
 
 
 def test_a_running_project_keeps_its_members_and_its_disks() -> None:
-    keys = {step.key for step in CheckPlan.of(replace(replicated(), attach="mine")).steps}
+    keys = {step.key for step in check_steps(replace(replicated(), attach="mine"))}
     assert keys & {"reads", "members", "disk"} == {"reads"}
 
 
 def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     """All of them peer; one volume for all, and replicas, are checked too; on a network volume peering is not."""
     keys = {
-        kind: [step.key for step in CheckPlan.of(shared_volume(kind=kind)).steps]
-        for kind in ("docker", "glusterfs")
+        kind: [step.key for step in check_steps(shared_volume(kind=kind))] for kind in ("docker", "glusterfs")
     }
     volume = [step.key for step in ON_THE_VOLUME]
     peering = ["memory", "stranger", "crash", "durable"]
@@ -83,7 +82,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     on_a_volume = [
         f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "lock", "registrations")
     ]
-    assert [step.key for step in CheckPlan.of(replicated()).steps] == [
+    assert [step.key for step in check_steps(replicated())] == [
         "start",
         "links",
         "lists",
@@ -91,10 +90,10 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
         *replicas,
         "trial",
         *tried,
-        "cannot",
+        "coverage",
         "inside",
     ]
-    assert [step.key for step in CheckPlan.of(replicated(2)).steps] == [
+    assert [step.key for step in check_steps(replicated(2))] == [
         "start",
         "links",
         "lists",
@@ -111,7 +110,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
         *peering,
         "trial",
         *on_a_volume,
-        "cannot",
+        "coverage",
         "inside",
     ]
     network = [f"judge-{name}" for name in ("register", "lock", "registrations")]
@@ -122,7 +121,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
         *volume,
         "trial",
         *network,
-        "cannot",
+        "coverage",
         "inside",
     ]
 
@@ -201,7 +200,7 @@ def test_a_run_that_did_too_little_says_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("number", "after"), [(signal.SIGINT, "make network"), (signal.SIGTERM, "start nodes")]
+    ("number", "after"), [(signal.SIGINT, "create network"), (signal.SIGTERM, "start nodes")]
 )
 def test_an_interrupted_run_leaves_nothing(tmp_path: Path, number: signal.Signals, after: str) -> None:
     """test_interrupted_runs.py has later moments."""
@@ -218,7 +217,7 @@ def test_an_interrupted_run_leaves_nothing(tmp_path: Path, number: signal.Signal
 
 def test_an_interrupted_up_leaves_nothing() -> None:
     code, output = interrupted(
-        ["up", "--driver", "process"], lambda line: "make network" in line, signal.SIGINT
+        ["up", "--driver", "process"], lambda line: "create network" in line, signal.SIGINT
     )
     assert (code, "interrupted" in output) == (2, True), output
     assert run_registry.runs() == []
@@ -322,7 +321,7 @@ def test_what_cannot_be_done_is_said_in_one_line_with_exit_2(words: list[str], m
 def test_auto_falls_back_to_processes_and_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{tmp_path}/no-engine.sock")
     words = ["check", "replicated", "--nodes", "2", "--out", str(tmp_path)]
-    code, output = interrupted(words, lambda line: "make network" in line, signal.SIGINT)
+    code, output = interrupted(words, lambda line: "create network" in line, signal.SIGINT)
     assert code == 2
     assert "process driver (no containers: no container engine answers" in output
     wait_until(lambda: run_registry.runs() == [], "the run to be gone")

@@ -12,13 +12,21 @@ from laila.errors import QuorumLost
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
 from laila.lab.report.result import RunVerdict
-from laila.lab.run.plan import CheckPlan
-from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.run.plan import Plan
 from laila.lab.topology import Topology
 from laila.selfcheck.clients.replicas import Replicas
 from laila.selfcheck.steps import INSIDE, ON_MEMBERS, ON_REPLICAS, READY
 from laila.selfcheck.topologies import replicated
-from tests.support.labs import QUICK, break_nodes, evidence, processes_of, run_check, states, with_node
+from tests.support.labs import (
+    QUICK,
+    break_nodes,
+    check_steps,
+    evidence,
+    processes_of,
+    run_check,
+    states,
+    with_node,
+)
 
 pytestmark = pytest.mark.real
 
@@ -48,7 +56,7 @@ def test_a_store_that_takes_one_replica_for_a_quorum_is_caught(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     break_nodes(monkeypatch, "loner")
-    steps = CheckPlan.of(swift(), TrialOptions(("register",), "isolate,isolate")).steps
+    steps = check_steps(swift(), Plan(("register",), "isolate,isolate"))
     result, folder = run_check(swift(), "process", tmp_path, thresholds=QUICK, steps=steps)
     assert result.verdict is RunVerdict.FAILED, result
     said = evidence(result, "judge-register")
@@ -58,13 +66,11 @@ def test_a_store_that_takes_one_replica_for_a_quorum_is_caught(
 
 
 def test_replicas_are_checked_where_three_nodes_serve_them() -> None:
-    keys = [step.key for step in CheckPlan.of(replicated()).steps]
+    keys = [step.key for step in check_steps(replicated())]
     assert keys[keys.index(KEYS[0]) :][: len(KEYS)] == [*KEYS]
     assert keys[-1] == "inside"
-    assert not set(KEYS) & {step.key for step in CheckPlan.of(replicated(2)).steps}
-    assert not set(KEYS) & {
-        step.key for step in CheckPlan.of(with_node(replicated(), "node2", replicas=())).steps
-    }
+    assert not set(KEYS) & {step.key for step in check_steps(replicated(2))}
+    assert not set(KEYS) & {step.key for step in check_steps(with_node(replicated(), "node2", replicas=()))}
 
 
 @pytest.mark.real

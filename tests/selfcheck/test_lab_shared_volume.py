@@ -19,14 +19,13 @@ from laila.lab.checkers import atomic, critical_section, locks, sets
 from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.plan import CheckPlan
+from laila.lab.run.plan import Plan
 from laila.lab.run.steps import Step
-from laila.lab.run.trial_steps import TrialOptions
 from laila.selfcheck.commands import TRIAL_DIRECTORY
 from laila.selfcheck.steps import ON_THE_VOLUME, READY, volume
 from laila.selfcheck.system import NETWORK_VOLUME_TRIAL, READ_ONLY, SMALL
 from laila.selfcheck.topologies import shared_volume
-from tests.support.labs import QUICK, break_nodes, evidence, lab, processes_of, run_check, states
+from tests.support.labs import QUICK, break_nodes, check_steps, evidence, lab, processes_of, run_check, states
 
 pytestmark = pytest.mark.real
 
@@ -41,7 +40,7 @@ def on_the_volume(*keys: str) -> tuple[Step, ...]:
 
 def trial(workload: str, faults: str = "none") -> tuple[Step, ...]:
     """Nodes that see each other, and this workload on their volume."""
-    return CheckPlan.of(shared_volume(2), TrialOptions((workload,), faults)).steps
+    return check_steps(shared_volume(2), Plan((workload,), faults))
 
 
 def check_volume(out: Path, steps: Sequence[Step], nodes: int = 2) -> tuple[RunResult, Path]:
@@ -74,15 +73,17 @@ def test_the_trial_of_a_network_volume_passes_on_a_plain_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With as few agents as there."""
-    made_for = trials.made_for
-    monkeypatch.setattr(trials, "made_for", lambda _, *more: made_for(shared_volume(kind="glusterfs"), *more))
+    make_workload = trials.make_workload
+    monkeypatch.setattr(
+        trials, "make_workload", lambda _, *more: make_workload(shared_volume(kind="glusterfs"), *more)
+    )
     shape = shared_volume(3)
-    order = TrialOptions(NETWORK_VOLUME_TRIAL.workloads, usual=NETWORK_VOLUME_TRIAL.faults)
+    order = Plan(NETWORK_VOLUME_TRIAL.workloads, default_faults=NETWORK_VOLUME_TRIAL.faults)
     result, _ = check_volume(tmp_path, (*READY[:2], *trials.steps(shape, order)), nodes=3)
     assert set(states(result).values()) == {"ok"}, result
-    assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}
+    assert {one["verdict"] for one in result.judgements} == {"ok"}
     holders, whole, writers = (
-        next(record for record in result.facts["faults"] if record["spec"] == spec)
+        next(record for record in result.faults if record["spec"] == spec)
         for spec in NETWORK_VOLUME_TRIAL.faults
     )
     assert (len(holders["nodes"]), len(whole["nodes"]), len(writers["nodes"])) == (3, 1, 3)
@@ -95,7 +96,7 @@ def test_the_trial_of_a_network_volume_passes_on_a_plain_one(
         ("nolock", on_the_volume("volume"), "volume", r"is UNSAFE: "),
         ("nolock", trial("lock"), "judge-lock", locks.OVERLAP),
         ("sticky", trial("lock", "kill-holder:within=2"), "trial", r"2 s for another client to hold a lock"),
-        ("clinging", trial("lock"), "judge-lock", locks.UNRISEN),
+        ("clinging", trial("lock"), "judge-lock", locks.NOT_INCREASING),
         ("forgetful", trial("registrations"), "judge-registrations", sets.LOST),
         ("stale", trial("register"), "judge-register", f"{atomic.STALE}|{atomic.BACK}|{atomic.LOST}"),
         ("torn", trial("register", "kill-client:times=12"), "judge-register", r"Artifact"),
@@ -153,7 +154,7 @@ class LocksApart(ProcessDriver):
             LocksApart,
             trial("lock"),
             "judge-lock",
-            f"(?s)(?=.*({locks.OVERLAP}|{locks.UNRISEN}))(?=.*{critical_section.LOST})",
+            f"(?s)(?=.*({locks.OVERLAP}|{locks.NOT_INCREASING}))(?=.*{critical_section.LOST})",
         ),
     ],
 )
@@ -177,7 +178,7 @@ def test_on_an_unsafe_volume_stores_refuse_and_only_locks_are_tried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("laila.lab.drivers.make", Apart)
-    order = TrialOptions(NETWORK_VOLUME_TRIAL.workloads, usual=NETWORK_VOLUME_TRIAL.faults)
+    order = Plan(NETWORK_VOLUME_TRIAL.workloads, default_faults=NETWORK_VOLUME_TRIAL.faults)
     steps = (*on_the_volume("volume", "read-only", "damage"), *trials.steps(shared_volume(2), order))
     result, _ = check_volume(tmp_path, steps)
     found = states(result)
@@ -214,7 +215,7 @@ def test_what_this_machine_cannot_do_is_skipped_and_said_and_in_ci_no_pass(
     assert result.verdict is verdict
     assert "must be superuser" in evidence(result, "full")
     assert "must be superuser" in evidence(result, "read-only")
-    assert ("Not shown here: a full volume" in result.sentence) == (verdict is RunVerdict.OK)
+    assert ("Not checked here: a full volume" in result.sentence) == (verdict is RunVerdict.OK)
 
 
 def test_the_volumes_of_the_check_are_not_part_of_the_topology() -> None:
@@ -225,7 +226,10 @@ def test_the_volumes_of_the_check_are_not_part_of_the_topology() -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["replicated", "--volume", "glusterfs", "--driver", "process"], "--volume goes with shared-volume"),
+        (
+            ["replicated", "--volume", "glusterfs", "--driver", "process"],
+            "--volume only applies to shared-volume",
+        ),
         (["shared-volume", "--volume", "nfs", "--driver", "process"], "docker, glusterfs"),
         (["shared-volume", "--volume", "glusterfs", "--driver", "process"], "use --driver docker"),
     ],

@@ -11,12 +11,11 @@ import pytest
 
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.report.result import RunResult, RunVerdict
-from laila.lab.run.plan import CheckPlan
-from laila.lab.run.steps import Unsupported
+from laila.lab.run.steps import SkipStep
 from laila.lab.topology import Topology
 from laila.selfcheck.steps import agents
 from laila.selfcheck.topologies import replicated, shared_volume
-from tests.support.labs import MUTANTS, QUICK, break_nodes, evidence, run_check, states
+from tests.support.labs import MUTANTS, QUICK, break_nodes, check_steps, evidence, run_check, states
 
 pytestmark = pytest.mark.real
 
@@ -49,7 +48,7 @@ def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -
     """Run these steps of the standard check."""
     if "alive" in keys and (why := clock_shift.missing()):
         pytest.skip(why)
-    steps = [step for step in CheckPlan.of(topology).steps if step.key in ("start", "links", *keys)]
+    steps = [step for step in check_steps(topology) if step.key in ("start", "links", *keys)]
     thresholds = replace(QUICK, load_for=0.0, **changes)
     return run_check(replace(topology, clocks="alive" in keys), "process", out, steps, thresholds=thresholds)[
         0
@@ -84,7 +83,7 @@ def test_without_clocks_that_can_be_shifted_the_step_is_skipped() -> None:
     context = SimpleNamespace(
         need_safe=lambda: None, driver=SimpleNamespace(lever=lambda lever: "no compiler")
     )
-    with pytest.raises(Unsupported, match="no compiler"):
+    with pytest.raises(SkipStep, match="no compiler"):
         agents.clocks_do_not_count(context)  # type: ignore[arg-type]  # all that it asks for
 
 

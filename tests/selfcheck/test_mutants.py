@@ -19,14 +19,20 @@ from laila.lab.faults import KINDS
 from laila.lab.faults.process_faults import PodFault
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run import trial_steps as trials
-from laila.lab.run.plan import CheckPlan
-from laila.lab.run.progress import ProgressDisplay
-from laila.lab.run.runner import CheckOptions, check
-from laila.lab.run.trial_steps import TrialOptions
-from laila.selfcheck.system import LailaSystem, offered_workloads
+from laila.lab.run.plan import Plan, RunOptions, plan_check
+from laila.lab.topology import Topology
+from laila.selfcheck.system import offered_workloads
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.selfcheck.topologies import replicated, shared_volume
-from tests.support.labs import break_nodes, evidence, states, with_thresholds
+from tests.support.labs import (
+    break_nodes,
+    check_steps,
+    evidence,
+    plan_steps,
+    run_plan,
+    states,
+    with_thresholds,
+)
 
 pytestmark = pytest.mark.real
 
@@ -42,11 +48,12 @@ BRIEF = replace(LailaThresholds(), ready_within=10.0)
 """For links that never come up; the others may need longer on a busy machine."""
 
 
-def checked(plan: CheckPlan, out: Path, thresholds: LailaThresholds | None = None) -> RunResult:
+def checked(
+    topology: Topology, plan: Plan, out: Path, thresholds: LailaThresholds | None = None
+) -> RunResult:
     """A check, by default with the thresholds that people have."""
-    plan = replace(plan, topology=with_thresholds(plan.topology, thresholds))
-    order = CheckOptions(plan, Choice("process", "a test"), 1, "a test", str(out), fail_fast=True)
-    return check(order, ProgressDisplay())[0]
+    options = RunOptions(1, out, driver=Choice("process", "a test"), fail_fast=True)
+    return run_plan(with_thresholds(topology, thresholds), plan, options)
 
 
 @pytest.mark.long
@@ -58,15 +65,13 @@ def test_a_broken_node_is_caught_by_the_standard_check(
     topology = shared_volume() if mutant == "stampede" else replicated()
     # On a busy machine few operations come while one node is isolated, so it is isolated several times.
     trial = {
-        "halved": TrialOptions(("register",), "isolate," * 4 + "kill", clients=2),
-        "stampede": TrialOptions(("registrations",), "none"),
+        "halved": Plan(("register",), "isolate," * 4 + "kill", clients=2),
+        "stampede": Plan(("registrations",), "none"),
     }.get(mutant)
     steps = tuple(
-        step for step in CheckPlan.of(topology, trial).steps if step.key in ("start", "links", *CASES[mutant])
+        step for step in check_steps(topology, trial) if step.key in ("start", "links", *CASES[mutant])
     )
-    result = checked(
-        CheckPlan(LailaSystem().for_check(topology), steps), tmp_path, BRIEF if mutant == "oneeyed" else None
-    )
+    result = checked(*plan_steps(topology, steps), tmp_path, BRIEF if mutant == "oneeyed" else None)
     assert result.verdict is RunVerdict.FAILED, result
     assert {key for key, state in states(result).items() if state == "failed"} & set(CASES[mutant])
 
@@ -78,7 +83,7 @@ def test_nodes_that_acknowledge_before_they_fsync_are_caught_by_a_power_failure(
 ) -> None:
     """Which is among the faults of the standard check."""
     break_nodes(monkeypatch, "hasty")
-    result = checked(CheckPlan.of(replicated(), TrialOptions(("register",), "power-loss")), tmp_path)
+    result = checked(*plan_check(replicated(), Plan(("register",), "power-loss")), tmp_path)
     assert result.verdict is RunVerdict.FAILED, result
     failed = {key for key, state in states(result).items() if state == "failed"}
     assert failed & {"trial", "judge-register"}
@@ -118,9 +123,13 @@ def test_whole_nodes_raise_no_alarm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topology: str, names: str, faults: str
 ) -> None:
     monkeypatch.delenv("CI", raising=False)  # what this machine cannot do is not the question here
-    made_for = trials.made_for  # with few agents, as on a network volume: each list reads all of them
-    monkeypatch.setattr(trials, "made_for", lambda _, *more: made_for(shared_volume(kind="sshfs"), *more))
+    make_workload = (
+        trials.make_workload
+    )  # with few agents, as on a network volume: each list reads all of them
+    monkeypatch.setattr(
+        trials, "make_workload", lambda _, *more: make_workload(shared_volume(kind="sshfs"), *more)
+    )
     shape = replicated() if topology == "replicated" else shared_volume()
-    result = checked(CheckPlan.of(shape, TrialOptions(tuple(names.split(",")), faults)), tmp_path)
+    result = checked(*plan_check(shape, Plan(tuple(names.split(",")), faults)), tmp_path)
     assert result.verdict is RunVerdict.OK, "\n".join(evidence(result, key) for key in states(result))
-    assert {one["verdict"] for one in result.facts["judgements"]} == {"ok"}
+    assert {one["verdict"] for one in result.judgements} == {"ok"}

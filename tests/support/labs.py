@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -22,10 +23,11 @@ from laila.errors import LabError
 from laila.lab.drivers import Choice
 from laila.lab.remote import supervisor
 from laila.lab.report.result import RunResult
+from laila.lab.run import trial_steps
 from laila.lab.run.exits import ExitWatch
-from laila.lab.run.plan import CheckPlan
+from laila.lab.run.lab import Lab
+from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.run.progress import ProgressDisplay
-from laila.lab.run.runner import CheckOptions, check
 from laila.lab.run.steps import Step
 from laila.lab.topology import PoolSpec, Topology
 from laila.selfcheck.steps import INSIDE, PEERING, READY
@@ -72,13 +74,35 @@ def run_check(
     out: Path,
     steps: Sequence[Step] = (),
     thresholds: LailaThresholds | None = QUICK,
-    **changes: object,
+    **changes: Any,
 ) -> tuple[RunResult, Path]:
     """A small check in this process; without `steps` the standard check."""
     topology = with_thresholds(topology, thresholds)
-    plan = CheckPlan(LailaSystem().for_check(topology), tuple(steps)) if steps else CheckPlan.of(topology)
-    order = CheckOptions(plan, Choice(driver, "a test"), seed=7, command="a test", out=str(out))
-    return check(replace(order, **changes), ProgressDisplay())  # type: ignore[arg-type]  # fields of CheckOptions
+    topology, plan = plan_steps(topology, steps) if steps else plan_check(topology)
+    result = run_plan(topology, plan, RunOptions(7, out, driver=Choice(driver, "a test"), **changes))
+    return result, result.directory
+
+
+def run_plan(
+    topology: Topology, plan: Plan, options: RunOptions, progress: ProgressDisplay | None = None
+) -> RunResult:
+    """Run a plan as `laila lab check` does."""
+    with Lab(topology, options, progress) as running:
+        return running.run(plan, last=True)
+
+
+def plan_steps(topology: Topology, steps: Sequence[Step]) -> tuple[Topology, Plan]:
+    """Plan a check that runs only these steps, after those that start the nodes."""
+    starting = {step.key for step in LailaSystem().start_steps(topology)}
+    others = tuple(step for step in steps if step.key not in starting)
+    return LailaSystem().for_check(topology), Plan(steps=others, trial=False)
+
+
+def check_steps(topology: Topology, trial: Plan | None = None) -> tuple[Step, ...]:
+    """Return the steps of the standard check, or of a check with only this trial."""
+    topology, plan = plan_check(topology, trial)
+    trial_and_verdicts = trial_steps.steps(topology, plan)
+    return (*LailaSystem().start_steps(topology), *plan.steps, *trial_and_verdicts, *plan.final_steps)
 
 
 def no_exits() -> ExitWatch:

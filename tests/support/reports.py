@@ -132,16 +132,17 @@ def run_folder(path: Path, ops: Sequence[Op], seconds: float, **changes: Any) ->
         state = "failed" if illegal else "ok"
         detail = f"{len(illegal)} violations" if illegal else f"{len(ops)} operations judged"
         steps = (
-            StepResult("trial", "work while faults strike", "ok", "a lot of work", 0.0, seconds),
+            StepResult("trial", "run workloads under faults", "ok", "a lot of work", 0.0, seconds),
             StepResult("judge-register", "register: reads and writes", state, detail, seconds, 0.1),
         )
-        facts = {
+        fields: dict[str, Any] = {
+            "steps": steps,
             "faults": injected_faults(seconds),
             "idle_links": idle_links.find(injected_faults(seconds)),
             "judgements": [one.to_dict() for one in judgements],
             "operations": dict(history.counts),
+            **changes,
         }
-        fields: dict[str, Any] = {"steps": steps, "facts": facts, **changes}
         command = "laila lab check replicated --seed 7"
         result = RunResult(
             path.name, "replicated", "docker", "asked for", NODES, 7, command, 1.8e9, seconds, **fields

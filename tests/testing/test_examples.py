@@ -14,7 +14,7 @@ import pytest
 
 from laila.lab import run_registry
 from laila.lab.checkers import atomic
-from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.run.plan import Plan
 from tests.support.compose_projects import ROOT, need_engine, redis_image
 from tests.support.effort import amount
 
@@ -67,10 +67,10 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
     assert f"{folder}/report.html" in done.stdout
     result = json.loads((folder / "result.json").read_text())
     assert result["verdict"] == "failed"
-    illegal = [one for one in result["facts"]["judgements"] if one["verdict"] == "illegal"]
+    illegal = [one for one in result["judgements"] if one["verdict"] == "illegal"]
     assert illegal
     assert {one["why"]["kind"] for one in illegal} <= {atomic.STALE, atomic.BACK, atomic.LOST}
-    injected_faults = [record["spec"] for record in result["facts"]["faults"]]
+    injected_faults = [record["spec"] for record in result["faults"]]
     # In turns, until the time is over: on a busy machine the first round takes all of it.
     assert (set(injected_faults[::2]), set(injected_faults[1::2])) == (
         {"partition@leader/east"},
@@ -90,7 +90,7 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
     done = pytest_in(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS=amount("2000", "30000"))
     assert "verdict: illegal" in done.stdout, done.stdout
     (result,) = tmp_path.glob("lab-runs/*/result.json")
-    (record,) = json.loads(result.read_text())["facts"]["faults"]
+    (record,) = json.loads(result.read_text())["faults"]
     assert re.search(r"; r\d had the role primary within [\d.]+ s; at its end: ", record["proof"])
     assert run_registry.runs() == []
 
@@ -125,4 +125,4 @@ def test_the_document_of_schedules_shows_valid_schedules() -> None:
         r"^\| `(.*?)` \|", text.partition("## Schedules")[2].partition("## Options")[0], re.MULTILINE
     )
     assert len(shown) > 5
-    assert all(TrialOptions(faults=one).schedule() for one in shown)
+    assert all(Plan(faults=one).schedule() for one in shown)

@@ -61,10 +61,8 @@ def test_a_run_inside_a_fault_has_it_from_beginning_to_end(lab: Lab) -> None:
         ("fault", "node1", "kill@node1"),
         ("fault", "node2", "pause"),
     ]
-    assert ran.said.endswith("kill@node1 lasted to the end")
-    assert (
-        record["proof"] in json.loads((ran.folder / "result.json").read_text())["facts"]["faults"][0].values()
-    )
+    assert ran.summary.endswith("kill@node1 lasted to the end")
+    assert record["proof"] in json.loads((ran.folder / "result.json").read_text())["faults"][0].values()
     assert "kill@node1" in (ran.folder / "report.html").read_text()
 
 
@@ -119,7 +117,7 @@ def test_a_failover_that_does_not_come_is_no_pass(lab: Lab) -> None:
     lab.roles["first"] = lambda node: node.name == "node1"
     ran = lab.run("register", faults="pause@first:until=new-first:timeout=0.5")
     assert not ran.ok
-    assert "no other node took the role first within 0.5 s (node1: paused; node2: no)" in ran.trouble
+    assert "no other node took the role first within 0.5 s (node1: paused; node2: no)" in ran.error
     assert [one["spec"] for one in ran.faults] == ["pause@first:until=new-first:timeout=0.5"]
     assert [node.state for node in lab.nodes.values()] == ["running", "running"]
 

@@ -19,6 +19,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab import run_registry
 from laila.lab.checkers.operations import UNKNOWN
 from laila.lab.checkers.verdict import Judgement, Verdict
+from laila.lab.report.result import RunResult
 from laila.lab.run.client import ObjectClient
 from laila.lab.workloads.base import Invocation
 from laila.testing import ClientResult, Lab, Node, TrialResult, ok
@@ -32,6 +33,7 @@ HEAD = f"""
 import pathlib
 import pytest
 from laila.lab.run.client import ClientProcess
+from laila.lab.report.result import RunResult
 from laila.testing import Lab
 
 pytestmark = {SHARED}
@@ -267,7 +269,7 @@ def test_what_a_failed_test_did_by_hand_is_kept(by_hand: tuple[Path, str]) -> No
     assert result["verdict"] == "failed"
     why = "partition@node1/node2: no node runs at one end of node1-node2"
     assert result["steps"][0]["detail"] == f"laila.errors.LabError: {why}"
-    (record,) = result["facts"]["faults"]
+    (record,) = result["faults"]
     assert (record["spec"], record["nodes"], bool(record["proof_of_healing"])) == (
         "pause@node2",
         ["node2"],
@@ -311,7 +313,7 @@ def test_a_lab_without_the_fixture_leaves_the_same(tmp_path: Path) -> None:
     (left,) = tmp_path.iterdir()
     assert caught.value.__notes__ == [f"evidence: {left / 'report.html'}"]
     result = json.loads((left / "result.json").read_text())
-    assert [record["spec"] for record in result["facts"]["faults"]] == ["pause@node1"]
+    assert [record["spec"] for record in result["faults"]] == ["pause@node1"]
     assert result["steps"][0]["detail"] == "AssertionError: mine"
     assert run_registry.runs() == []
 
@@ -323,7 +325,8 @@ def test_a_lab_can_be_kept_after_a_failure(tmp_path: Path, workers: tuple[str, .
     run_id = notes(tmp_path)["kept"]
     assert done.returncode == 1
     assert (
-        f"look at it with `laila lab status {run_id}`, end it with `laila lab down {run_id}`" in done.stdout
+        f"inspect them with `laila lab status {run_id}`, remove them with `laila lab down {run_id}`"
+        in done.stdout
     )
     assert (tmp_path / "paused").read_text().split()[1] == "17"
     status = laila_lab("status", run_id)
@@ -378,7 +381,7 @@ def test_clients_that_never_work_name_their_port(tmp_path: Path) -> None:
 
     with Lab.start("shared-volume", nodes=2, driver="process", out=tmp_path) as lab:
         assert re.search(
-            r"the clients asked for port 7400 of node\d", lab.run("register", client=Mistaken).trouble
+            r"the clients asked for port 7400 of node\d", lab.run("register", client=Mistaken).error
         )
 
 
@@ -397,13 +400,13 @@ def pytest_runtest_protocol(item, nextitem):
 """A conftest.py that runs a failed test again, as pytest-rerunfailures does."""
 FLAKY = f"""{HEAD}
 from laila.errors import LabError
-from laila.testing import lab as module
-steps, attempts = module.starting_steps, []
+from laila.lab.run.lab import Lab
+start, attempts = Lab.start, []
 
-def fails_once(shape):
-    module.starting_steps = steps
+def fails_once(lab):
+    Lab.start = start
     raise LabError("no start")
-module.starting_steps = fails_once
+Lab.start = fails_once
 
 def test_it(lab):
     attempts.append(lab)
@@ -459,9 +462,9 @@ def test_a_seed_repeats_its_choices(tmp_path: Path) -> None:
             return found
 
         first = chosen()
-        lab.begin(lab.name, lab.command, lab.order)
+        lab.begin_test()
         assert chosen() == first
-        with pytest.raises(LabError, match="power-loss cannot be done here: "):
+        with pytest.raises(LabError, match="power-loss is not supported here: "):
             lab.run("register", faults="power-loss")
         with pytest.raises(BadConfig, match="unknown workload 'nothing'"):
             lab.run("nothing", client=Hangs)
@@ -523,11 +526,14 @@ def test_a_client_that_does_not_come_back_holds_up_nobody(monkeypatch: pytest.Mo
     assert client.closed
 
 
-def test_a_run_without_judgements_is_never_ok(tmp_path: Path) -> None:
-    assert TrialResult("", (), (), tmp_path).verdict == "unknown"
+NO_STEPS = RunResult("run", "app", "process", "a test", ("a",), 1, "pytest", 0.0, 0.0, ())
 
 
-def test_a_dead_system_with_a_right_history_is_not_ok(tmp_path: Path) -> None:
+def test_a_run_without_judgements_is_never_ok() -> None:
+    assert TrialResult(NO_STEPS).verdict == "unknown"
+
+
+def test_a_dead_system_with_a_right_history_is_not_ok() -> None:
     right = (Judgement("linearizable register", "k", Verdict.OK, 5),)
     with pytest.raises(AssertionError, match="does not recover"):
-        TrialResult("", right, (), tmp_path, trouble="the system does not recover").check()
+        TrialResult(NO_STEPS, right, error="the system does not recover").check()

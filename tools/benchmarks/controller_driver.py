@@ -16,7 +16,7 @@ from laila.lab.faults.base import FaultContext
 from laila.lab.history.record import History
 from laila.lab.run.client import ClientResult, ObjectClient, ok
 from laila.lab.run.exits import ExitWatch
-from laila.lab.run.trial import Plan, Trial
+from laila.lab.run.trial import Trial
 from laila.lab.workloads.base import Invocation
 
 from .driver import say
@@ -48,13 +48,20 @@ def asked(work: str, clients: int, seconds: float) -> Numbers:
     """Play a trial with so many clients beside each node. Returns its rate, and the computing for one operation."""
     system = Dictionary()
     driver: Any = SimpleNamespace(topology=SimpleNamespace(names=()))
-    plan = Plan(
-        (workloads.make("register", pause=0),), (), seed=1, seconds=seconds, clients=clients, calm=0, settle=0
-    )
     context = FaultContext(driver, NODES, random.Random(1))  # noqa: S311  repeatable on purpose
     with tempfile.TemporaryDirectory() as folder, History(Path(folder) / "history.jsonl") as history:
         trial = Trial(
-            plan, context, history, lambda workload, client_id: ObjectClient(system), ExitWatch(driver)
+            (workloads.make("register", pause=0),),
+            (),
+            context,
+            history,
+            lambda workload, client_id: ObjectClient(system),
+            ExitWatch(driver),
+            seed=1,
+            seconds=seconds,
+            clients=clients,
+            warmup=0,
+            settle=0,
         )
         trial.run()
     check(worst(trial.judgements) is Verdict.OK, "a right system did not pass")

@@ -20,8 +20,8 @@ from laila.selfcheck import clients
 from laila.selfcheck.clients.base import run as run_client
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
-    "check": ("commands.check", "start a topology, inject faults under load, and check the results"),
-    "up": ("commands.up", "start a persistent lab"),
+    "check": ("check.check", "start a topology, inject faults under load, and check the results"),
+    "up": ("check.up", "start a persistent lab"),
     "status": ("persistent.status", "show the nodes of a persistent lab and their peers"),
     "down": ("persistent.down", "stop and remove a persistent lab"),
     "logs": ("persistent.logs", "print the log of a node"),

@@ -171,7 +171,7 @@ def _inject_persistent(
     context = _context(driver, seed, time.time() + lasts)
     fault = faults.make(context, spec)
     if why := fault.hindrance(context.driver, spec):
-        raise LabError(f"{spec.kind} cannot be done here: {why}")
+        raise LabError(f"{spec.kind} is not supported here: {why}")
     entry = fault_journal.inject(fault, context.until)
     try:
         proof = fault.prove()

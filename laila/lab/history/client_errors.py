@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -75,7 +75,7 @@ def line(error: Mapping[str, Any]) -> str:
     return f"{times} ({', '.join(error['ops'])} at {', '.join(error['nodes'])}): {error['text']}"
 
 
-def told(facts: Mapping[str, Any]) -> str:
-    """The most common errors in the facts of a run, as lines for the end of a verdict; empty when there were none."""
-    lines = "".join(f"\n  {line(one)}" for one in facts.get("client_errors", ())[:MAX_IN_VERDICT])
+def summarize(errors: Sequence[Mapping[str, Any]]) -> str:
+    """The most common errors of a run, as lines for the end of a verdict; empty when there were none."""
+    lines = "".join(f"\n  {line(one)}" for one in errors[:MAX_IN_VERDICT])
     return lines and f"\nmost common client errors:{lines}"

@@ -1,7 +1,7 @@
 """The data of a run's page: results, skipped parts, faults, explanations of illegal histories, the nodes over time, and
 all operations as columns of small numbers: some twenty bytes for each.
 
-All data comes from the facts that the steps stored and from the events of the history. The page only draws it, so the
+All data comes from the run's result and from the events of the history. The page only draws it, so the
 data can be tested without a browser.
 """
 
@@ -38,16 +38,16 @@ MAX_EVENTS = 2000
 """The maximum number of events listed; the latest are kept."""
 _ENDINGS: Mapping[str, str] = {"kill": "killed", "exit": "exited by itself", "down": "stopped"}
 """Events that end a node, with the page's words for them."""
+_DRAWN_SEPARATELY = ("judgements", "causes", "faults", "operations", "trial_operations", "client_errors")
+"""The large fields of a result, which the page gets in another form."""
 _LIFE = ("up", *_ENDINGS)
-
-Facts = Mapping[str, Any]
 
 
 def page_data(run: SavedRun) -> dict[str, Any]:
     """All data that the page draws. Times are seconds since the run began."""
     result, events, environment = run.result, run.history.events, run.environment
     end = max([result.seconds, *(event["t"] for event in events)])
-    injected = faults(result.facts, events, end)
+    injected = faults(result.faults, events, end)
     ops = operations(run.history)
     stranger = str((environment.get("topology") or {}).get("stranger", {}).get("name", "stranger"))
     named = [*result.nodes, *(event["node"] for event in events if event.get("node") == stranger)]
@@ -58,7 +58,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         for name in names
     ]
     logs = [f"logs/{one['name']}.log" for one in lanes if one["life"] or not one["stranger"]]
-    fields = {key: value for key, value in result.to_dict().items() if key != "facts"}
+    fields = {key: value for key, value in result.to_dict().items() if key not in _DRAWN_SEPARATELY}
     return {
         "result": fields,
         "when": time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(result.started)),
@@ -69,7 +69,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
         "notChecked": not_checked(result, environment),
         "causes": [_cause_data(one) for one in causes_of(run)[:MAX_CAUSES]],
         "faults": injected,
-        "clientErrors": list(map(client_errors.line, result.facts["client_errors"])) if result.errors else [],
+        "clientErrors": list(map(client_errors.line, result.client_errors)) if result.errors else [],
         "lanes": lanes,
         "ops": ops,
         "volume": result.summary.details.get("volume"),
@@ -88,7 +88,7 @@ def page_data(run: SavedRun) -> dict[str, Any]:
 def checked(result: RunResult) -> list[dict[str, Any]]:
     """One line for each check and verdict, the worst first. Without judgements: the steps that were ok."""
     groups: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
-    for one in result.facts.get("judgements", ()):
+    for one in result.judgements:
         groups.setdefault((one["check"], one["verdict"]), []).append(one)
     if not groups:
         return [{"verdict": OK, "check": s.title, "detail": s.detail} for s in result.steps if s.state == OK]
@@ -113,15 +113,15 @@ def _group(check: str, verdict: str, judged: Sequence[Mapping[str, Any]]) -> dic
 
 def not_checked(result: RunResult, environment: Mapping[str, Any]) -> list[dict[str, str]]:
     """The skipped parts with reasons: impossible faults, idle links, skipped steps, limits of the driver."""
-    faults = result.facts.get("skipped_faults", {})
+    faults = result.skipped_faults
     found = [{"what": f"the fault {spec}", "why": str(why)} for spec, why in faults.items()]
-    found += [{"what": str(text), "why": ""} for text in result.facts.get("spared", ())]
+    found += [{"what": str(text), "why": ""} for text in result.unaffected_volumes]
     found += [
         {
             "what": idle_links.describe(kind, links),
             "why": "not covered: the system sent no traffic over it during the fault",
         }
-        for kind, links in result.facts.get(idle_links.FACT, {}).items()
+        for kind, links in result.idle_links.items()
     ]
     describe_operation = "; ".join(f"{spec}: {why}" for spec, why in faults.items())
     skipped = [
@@ -138,9 +138,11 @@ def not_checked(result: RunResult, environment: Mapping[str, Any]) -> list[dict[
 # -- faults -------------------------------------------------------------------------------------------------
 
 
-def faults(facts: Facts, events: Iterable[Mapping[str, Any]], end: float) -> list[dict[str, Any]]:
+def faults(
+    recorded: Iterable[Mapping[str, Any]], events: Iterable[Mapping[str, Any]], end: float
+) -> list[dict[str, Any]]:
     """The faults in chronological order. A fault that was still open at the end of the run has no proof."""
-    found = list(facts.get("faults", ()))
+    found = list(recorded)
     open_ones: dict[tuple[str, str], dict[str, Any]] = {}
     for event in events:
         node, spec, at = str(event.get("node", "")), str(event["text"]), event["t"]
@@ -172,8 +174,8 @@ def _same(record: Mapping[str, Any], node: str, at: float) -> bool:
 def causes_of(run: SavedRun) -> list[dict[str, Any]]:
     """The causes of a run's illegal histories, as `causes.find` gives them."""
     result = run.result
-    injected = faults(result.facts, run.history.events, result.seconds)
-    return causes.find(result.facts.get("judgements", ()), injected, result.started, run.path / "logs")
+    injected = faults(result.faults, run.history.events, result.seconds)
+    return causes.find(result.judgements, injected, result.started, run.path / "logs")
 
 
 def _cause_data(cause: Mapping[str, Any]) -> dict[str, Any]:
@@ -214,9 +216,8 @@ def describe_operation(row: Mapping[str, Any]) -> str:
 
 def tiles(result: RunResult) -> list[dict[str, Any]]:
     """The numbers that readers need first."""
-    facts = result.facts
     found: list[dict[str, Any]] = []
-    if judged := facts.get("judgements", ()):
+    if judged := result.judgements:
         counts = Counter(one["verdict"] for one in judged)
         number, text = f"{counts[OK]} / {len(judged)}", "histories ok"
         if counts["illegal"]:
@@ -224,7 +225,7 @@ def tiles(result: RunResult) -> list[dict[str, Any]]:
         elif counts[UNKNOWN]:
             text = f"histories ok, {counts[UNKNOWN]} undecided"
         found.append(tile(number, text, bool(counts["illegal"])))
-    operations = sum(facts.get("operations", {}).values())
+    operations = sum(result.operations.values())
     found.append(tile(f"{operations:,}", "client operations"))
     found += [tile(one.number, one.text, one.bad) for one in result.summary.tiles]
     return found

@@ -87,8 +87,7 @@ def _with_judgements(run: run_folder.SavedRun, found: Sequence[Judgement]) -> Ru
         state = STATES[worst(left)]
         detail = str(worst_first(left)[0]) if state != "ok" else f"{len(left)} histories are correct"
         steps.append(StepResult("recheck", "judge the history again", state, detail))
-    facts = {**run.result.facts, "judgements": [one.to_dict() for one in found]}
-    return replace(run.result, steps=tuple(steps), facts=facts)
+    return replace(run.result, steps=tuple(steps), judgements=tuple(one.to_dict() for one in found))
 
 
 def _step_of(one: Judgement, result: RunResult) -> str:
@@ -107,7 +106,7 @@ def _updated_step(step: StepResult, judged: Sequence[Judgement]) -> StepResult:
 
 def _differences(result: RunResult, found: Sequence[Judgement]) -> list[str]:
     """The judgements that differ from the run's, as text."""
-    before = {_key(one): str(one["verdict"]) for one in result.facts.get("judgements", ())}
+    before = {_key(one): str(one["verdict"]) for one in result.judgements}
     now = {_key(one.to_dict()): one for one in found}
     differing = []
     for key, one in now.items():
@@ -143,7 +142,7 @@ def _text(
         lines[0] += ", with the same verdicts as the run"
     if not run.interrupted and result.verdict is not RunVerdict.OK:
         lines.append(result.sentence + result.errors)
-    if result.verdict is RunVerdict.OK and (idle := idle_links.caveat(result.facts)):
+    if result.verdict is RunVerdict.OK and (idle := idle_links.caveat(result.idle_links)):
         lines.append(f"{idle}.")
     lines += [why] if why else []
     shown = worst_first(found)

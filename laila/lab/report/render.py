@@ -139,7 +139,7 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
     prefix = f"laila.lab.{result.topology}"
     for step in result.steps:
         yield _case(f"{prefix}.steps", step.title, step.state, step.detail, step.evidence, step.seconds)
-    for one in result.facts.get("judgements", ()):
+    for one in result.judgements:
         why, judged = one.get("why"), f"{one['operations']} operations judged"
         text = (
             f"{why.get('title', why['kind'])}: {why['text']}"

@@ -1,20 +1,24 @@
-"""The result of a check, as data that can be saved and read again."""
+"""The result of a run, as data that can be saved and loaded again."""
 
 from __future__ import annotations
 
 import dataclasses
 import enum
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from laila.lab import idle_links
 from laila.lab.history import client_errors
 
+Record = Mapping[str, Any]
+"""A JSON object."""
+
 
 class RunVerdict(enum.Enum):
-    """The verdict of a run. `unknown` is not a pass: nothing was shown."""
+    """The verdict of a run. `unknown` is not a pass: it means that nothing was proven."""
 
     OK = "ok"
     FAILED = "failed"
@@ -37,7 +41,7 @@ class StepResult:
     seconds: float = 0.0
     evidence: tuple[str, ...] = ()
     excused: bool = False
-    """Skipped because this machine or driver cannot do it, outside CI. In CI such a step makes the verdict unknown."""
+    """Whether it was skipped as unsupported, outside CI. In CI a skipped step makes the verdict unknown."""
     explanation: str = ""
     """What the step demands and why: see `Step.explanation`."""
 
@@ -68,7 +72,10 @@ class Summary:
 
 @dataclass(frozen=True, slots=True)
 class RunResult:
-    """The result of one run. `command` repeats its schedule (by the seed), but not the order of its operations."""
+    """The result of one run, as saved in `result.json`.
+
+    `command` reproduces its operations and faults through the seed, but not their timing.
+    """
 
     run_id: str
     topology: str
@@ -81,9 +88,31 @@ class RunResult:
     """Seconds since the epoch."""
     seconds: float
     steps: tuple[StepResult, ...]
-    facts: Mapping[str, Any] = field(default_factory=dict)
-    left_behind: tuple[str, ...] = ()
+    judgements: tuple[Record, ...] = ()
+    """The checkers' results, each as `Judgement.to_dict` returns it."""
+    causes: tuple[Record, ...] = ()
+    """The causes of the illegal judgements, as `causes.find` returns them."""
+    faults: tuple[Record, ...] = ()
+    """The injected faults with their proofs, each as `FaultRecord.to_dict` returns it."""
+    skipped_faults: Mapping[str, str] = field(default_factory=dict)
+    """The faults that were not supported, each with the reason."""
+    idle_links: Mapping[str, Sequence[Sequence[str]]] = field(default_factory=dict)
+    """For each kind of network fault, the links on which it hit none of the system's traffic."""
+    unaffected_volumes: tuple[str, ...] = ()
+    """One sentence for each volume that a power loss could not affect."""
+    exits: str = ""
+    """Describes the nodes that exited by themselves."""
+    operations: Mapping[str, int] = field(default_factory=dict)
+    """The number of operations of all steps and workloads, by `PHASE OPERATION OUTCOME`."""
+    trial_operations: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """The number of operations of the trial, by workload and outcome."""
+    client_errors: tuple[Record, ...] = ()
+    """The most common errors that clients reported."""
     summary: Summary = field(default_factory=Summary)
+    left_behind: tuple[str, ...] = ()
+    """What the lab could not remove."""
+    directory: Path = field(default=Path(), compare=False)
+    """The directory with the run's report, history and logs. It is not saved in `result.json`."""
 
     @property
     def verdict(self) -> RunVerdict:
@@ -97,52 +126,47 @@ class RunResult:
         """The verdict as a sentence."""
         bad = [step for state in ("failed", "error") for step in self.steps if step.state == state]
         if self.verdict is RunVerdict.OK:
-            return self._good + self._caveats
+            return (self.summary.sentence or self._trial_sentence) + self._caveats
         if bad:
-            if bad[0].key.startswith("judge-") and (causes := self.facts.get("causes")):  # the first in time
-                bad.sort(key=lambda step: not step.detail.startswith(causes[0]["headline"]))
+            if bad[0].key.startswith("judge-") and self.causes:  # report the earliest
+                bad.sort(key=lambda step: not step.detail.startswith(self.causes[0]["headline"]))
             return f"{bad[0].title}: {bad[0].detail}"
-        return "It ended too early for a verdict."
+        return "The run ended too early for a verdict."
 
     @property
     def errors(self) -> str:
         """The most common client errors, as lines that follow the sentence; empty when the verdict is ok."""
-        return "" if self.verdict is RunVerdict.OK else client_errors.told(self.facts)
+        return "" if self.verdict is RunVerdict.OK else client_errors.summarize(self.client_errors)
 
     @property
-    def _good(self) -> str:
-        return self.summary.sentence or (
-            self._tried if self.facts.get("judgements") else "Every step succeeded."
-        )
-
-    @property
-    def _tried(self) -> str:
-        """The sentence for a trial alone."""
-        judged = self.facts["judgements"]
-        checks = ", ".join(dict.fromkeys(str(one["check"]) for one in judged))
-        broken = counted(str(one["what"]) for one in self.facts.get("faults", ()))
-        operations = sum(int(one["operations"]) for one in judged)
-        during = f"while it was broken ({broken})" if broken else "with nothing broken"
-        return f"{operations:,} operations through {len(self.nodes)} nodes {during} were answered correctly: {checks}."
+    def _trial_sentence(self) -> str:
+        """The sentence for a successful run, if the system supplies none."""
+        if not self.judgements:
+            return "Every step succeeded."
+        checks = ", ".join(dict.fromkeys(str(one["check"]) for one in self.judgements))
+        kinds = counted(str(one["what"]) for one in self.faults)
+        operations = sum(int(one["operations"]) for one in self.judgements)
+        during = f"under faults ({kinds})" if kinds else "without faults"
+        return f"{operations:,} operations through {len(self.nodes)} nodes were answered correctly {during}: {checks}."
 
     @property
     def _caveats(self) -> str:
-        """Nodes that exited, volumes that kept their power, idle links, excuses, and steps that cannot be done."""
-        text = f" {exits}." if (exits := self.facts.get("exits")) else ""
-        text += "".join(f" {spared}." for spared in self.facts.get("spared", ()))
-        text += f" {idle}." if (idle := idle_links.caveat(self.facts)) else ""
-        judged = self.facts.get("judgements", ())
-        text += "".join(f" {one['name']}: {one['excuses']}." for one in judged if one.get("excuses"))
-        excused = [step.title for step in self.steps if step.excused]
-        return text + (f" Not shown here: {', '.join(excused)}." if excused else "")
+        """The sentences that qualify an ok verdict."""
+        caveats = [self.exits, *self.unaffected_volumes, idle_links.caveat(self.idle_links)]
+        caveats += [f"{one['name']}: {one['excuses']}" for one in self.judgements if one.get("excuses")]
+        if excused := [step.title for step in self.steps if step.excused]:
+            caveats.append(f"Not checked here: {', '.join(excused)}")
+        return "".join(f" {caveat}." for caveat in caveats if caveat)
 
     def to_dict(self) -> dict[str, Any]:
+        """Return the contents of `result.json`."""
         fields = dataclasses.asdict(self)
+        del fields["directory"]
         return {"verdict": self.verdict.value, "sentence": self.sentence, **fields}
 
 
 def counted(kinds: Iterable[str]) -> str:
-    """The kinds of faults, for people: `kill 2 times, pause`."""
+    """List kinds of fault with their counts: `kill 2 times, pause`."""
     return ", ".join(
         kind if times == 1 else f"{kind} {times} times" for kind, times in Counter(kinds).items()
     )

@@ -13,7 +13,7 @@ import os
 import platform
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -42,8 +42,8 @@ def make(out: str | Path, run_id: str) -> Path:
     return path
 
 
-def write_json(path: Path, facts: dict[str, Any]) -> None:
-    path.write_text(json.dumps(facts, indent=1, default=str) + "\n", encoding="utf-8")
+def write_json(path: Path, data: dict[str, Any]) -> None:
+    path.write_text(json.dumps(data, indent=1, default=str) + "\n", encoding="utf-8")
 
 
 def save_logs(folder: Path, driver: Driver) -> None:
@@ -116,7 +116,7 @@ def read(folder: str | Path, *, history: bool = True) -> SavedRun:
         result = _interrupted(path, told, environment)
     else:
         result = build(RunResult, found, str(path / RESULT), others=True)
-    return SavedRun(path, result, told, environment, found is None)
+    return SavedRun(path, replace(result, directory=path), told, environment, found is None)
 
 
 @contextlib.contextmanager
@@ -174,5 +174,6 @@ def _interrupted(path: Path, told: HistorySummary, environment: Mapping[str, Any
         started=(path / HISTORY).stat().st_mtime - ended,
         seconds=ended,
         steps=(StepResult("interrupted", "reach the end", "error", detail, 0.0, ended),),
-        facts={"operations": dict(told.counts), "client_errors": told.errors.commonest()},
+        operations=dict(told.counts),
+        client_errors=tuple(told.errors.commonest()),
     )

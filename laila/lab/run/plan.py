@@ -1,49 +1,174 @@
-"""The plan of a check: its topology, its steps in order, and its trial."""
+"""The two objects that configure a lab: a `Plan` says what to run, and `RunOptions` say how and where."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import math
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 
-from laila.lab.run import trial_steps as trials
+from laila.errors import BadConfig
+from laila.lab import faults
+from laila.lab.drivers import Choice
+from laila.lab.faults.schedule import LONGEST, FaultSpec, Schedule, schedule
+from laila.lab.run.client import Client
 from laila.lab.run.steps import Step
-from laila.lab.run.system import system_of
-from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.run.system import DEFAULT_FAULTS, system_of
+from laila.lab.run.trial import SETTLE
 from laila.lab.topology import Topology
+from laila.lab.workloads.base import Workload
 
+ALL, NONE = "all", "none"
+"""The values of `Plan.faults` that are not schedules."""
+SETTLE_VARIABLE = "LAILA_LAB_SETTLE"
+"""The environment variable that overrides the default settling time."""
 STATE_MIB = 512
-"""The size in MiB of a node's own disk, where faults need one."""
+"""The size of a node's own disk in MiB, if a fault needs one."""
 NEED_DISK = frozenset({"disk-full", "power-loss", "slow-fsync"})
 NEED_CLOCKS = frozenset({"clock"})
 
 
 @dataclass(frozen=True, slots=True)
-class CheckPlan:
-    """The nodes of a check, with all that its steps and faults need, and these steps. Making it starts nothing."""
+class RunOptions:
+    """How a `Lab` runs its plans, and where it writes their reports.
 
-    topology: Topology
-    steps: tuple[Step, ...]
-    trial: TrialOptions | None = None
-    """The trial among the steps. Its faults are examined before any node runs."""
+    Example:
+        RunOptions(seed=7, directory="build/lab", driver="process")
 
-    @classmethod
-    def of(cls, topology: Topology, trial: TrialOptions | None = None) -> CheckPlan:
-        """Plan the system's standard check; with `trial`, only that trial. Raises BadConfig."""
-        system, standard = system_of(topology), trial is None
-        if standard and (defaults := system.defaults(topology)) is not None:
-            trial = TrialOptions(defaults.workloads, usual=defaults.faults)
-        if topology.faults and (trial is None or trial.faults is None):
-            trial = replace(trial or TrialOptions(), faults=topology.faults)
-        topology = for_faults(system.for_check(topology), trial)
-        tried = () if trial is None else trials.steps(topology, trial)
-        before = (*system.start_steps(topology), *(system.steps(topology) if standard else ()))
-        return cls(topology, (*before, *tried, *system.final_steps(topology)), trial)
+    Args:
+        seed: Determines the operations, the faults, their nodes and their order, but not their timing. Random by
+            default.
+        directory: The parent of the runs' output directories.
+        keep: Leave the nodes running as a persistent lab when the lab is closed.
+        driver: The name of a driver, `auto`, or a choice that `drivers.choose` has already made.
+        fail_fast: After the first failed step, run only the steps marked `always`.
+        name: The prefix of the output directories' names. Defaults to the lab's id.
+        command: The command that reproduces the run, for the report.
+    """
+
+    seed: int | None = None
+    directory: str | Path = "lab-runs"
+    keep: bool = False
+    driver: str | Choice = "auto"
+    fail_fast: bool = False
+    name: str = ""
+    command: str = ""
 
 
-def for_faults(topology: Topology, trial: TrialOptions | None) -> Topology:
-    """Return the topology with the disks and clocks that the faults of this trial need."""
-    kinds = frozenset[str]() if trial is None else trial.kinds()
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What a `Lab` runs: `steps`, then a trial of workloads under faults, then `final_steps`.
+
+    Example:
+        Plan(workloads=("register", "set"), faults="kill,partition+latency", seconds=30)
+
+    Args:
+        workloads: Workloads, or their names as `NAME[:OPTION=VALUE]`. Defaults to all that the system offers.
+        faults: A schedule, `all` for every supported fault, or `none`. Defaults to the topology's schedule, or else
+            to `default_faults`.
+        default_faults: Faults to inject in random order, skipping those that the driver does not support.
+        seconds: The minimum duration of the trial. The faults repeat until it has passed.
+        clients: The number of clients per workload and node.
+        duration: The duration in seconds of each fault without `for`. If 0, the topology decides.
+        settle: Seconds for which the clients keep working after the last fault. Defaults to $LAILA_LAB_SETTLE or 5.
+        roles: Functions that tell whether the named node has a role. They override the topology's roles.
+        hooks: Functions that perform an operator's action on the named node. They override the topology's hooks.
+        during: Called once while the clients work, before the first scheduled fault.
+        client: Creates a client for the named node, in place of the system's own clients.
+        trial: Whether to run the trial. If false, only the steps run.
+        steps: Steps to run before the trial.
+        final_steps: Steps to run after the trial.
+
+    Raises:
+        BadConfig: A number is out of range.
+    """
+
+    workloads: tuple[str | Workload, ...] = ()
+    faults: str | None = None
+    default_faults: tuple[str, ...] = DEFAULT_FAULTS
+    seconds: float = 0.0
+    clients: int = 1
+    duration: float = 0.0
+    settle: float | None = None
+    roles: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
+    hooks: Mapping[str, Callable[[str], object]] = field(default_factory=dict)
+    during: Callable[[], object] | None = None
+    client: Callable[[str], Client] | None = None
+    trial: bool = True
+    steps: tuple[Step, ...] = ()
+    final_steps: tuple[Step, ...] = ()
+
+    def __post_init__(self) -> None:
+        for name, seconds in (("settling time", self.settling_time), ("fault duration", self.duration)):
+            if not 0 <= seconds <= LONGEST:
+                raise BadConfig(f"the {name} must be between 0 and {LONGEST:g} seconds, not {seconds:g}")
+        if self.clients < 1:
+            raise BadConfig(f"a trial needs at least 1 client per workload and node, not {self.clients}")
+        if not 0 <= self.seconds < math.inf:
+            raise BadConfig(f"the duration of a trial must be 0 or more seconds, not {self.seconds:g}")
+
+    @property
+    def settling_time(self) -> float:
+        """`settle` or its default. Raises BadConfig if the environment variable is not a number."""
+        if self.settle is not None:
+            return self.settle
+        text = os.environ.get(SETTLE_VARIABLE)
+        try:
+            return float(text) if text else SETTLE
+        except ValueError:
+            raise BadConfig(f"{SETTLE_VARIABLE} must be a number of seconds, not {text!r}") from None
+
+    @property
+    def workload_names(self) -> list[str]:
+        """The requested workloads as `NAME[:OPTION=VALUE]`."""
+        return [one if isinstance(one, str) else one.name for one in self.workloads]
+
+    def schedule(self) -> Schedule | None:
+        """Return the requested schedule, or None if the lab chooses the faults. Raises BadConfig if it is invalid."""
+        if self.faults is None or self.faults == ALL:
+            return None
+        turns = () if self.faults == NONE else schedule(self.faults)
+        for spec in (spec for turn in turns for spec in turn):
+            faults.fault_class(spec)
+        return turns
+
+    def candidates(self) -> Schedule:
+        """Return the requested schedule, or else one turn for each fault that the lab may choose."""
+        if (requested := self.schedule()) is not None:
+            return requested
+        specs = faults.KINDS if self.faults == ALL else self.default_faults
+        return tuple((FaultSpec.parse(spec),) for spec in specs)
+
+    def kinds(self) -> frozenset[str]:
+        """Return the kinds of fault that the trial may inject."""
+        return frozenset(spec.kind for turn in self.candidates() for spec in turn if self.trial)
+
+    def with_faults_of(self, topology: Topology) -> Plan:
+        """Return the plan with the topology's schedule, unless it names faults itself."""
+        return replace(self, faults=topology.faults) if self.faults is None and topology.faults else self
+
+
+def equip(topology: Topology, plan: Plan) -> Topology:
+    """Return the topology with the separate disks and shiftable clocks that a plan's faults need."""
+    kinds = plan.kinds()
     if not topology.state_mib and NEED_DISK & kinds:
         topology = replace(topology, state_mib=STATE_MIB)
     if NEED_CLOCKS & kinds:
         topology = replace(topology, clocks=True)
     return topology
+
+
+def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology, Plan]:
+    """Plan `laila lab check`: the system's standard check, or only the given trial. Raises BadConfig.
+
+    Returns the topology with everything that the steps and faults need, and the plan.
+    """
+    system, plan = system_of(topology), trial
+    if plan is None and (defaults := system.defaults(topology)) is not None:
+        plan = Plan(defaults.workloads, default_faults=defaults.faults)
+    plan = (plan or Plan(trial=bool(topology.faults))).with_faults_of(topology)
+    topology = equip(system.for_check(topology), plan)
+    if trial is None:
+        plan = replace(plan, steps=tuple(system.steps(topology)))
+    return topology, replace(plan, final_steps=(*plan.final_steps, *system.final_steps(topology)))

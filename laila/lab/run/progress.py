@@ -43,7 +43,7 @@ class ProgressDisplay:
         self._running = self.rows[key]
         self._running.state, self._running.began = "working", time.monotonic()
 
-    def tell(self, detail: str) -> None:
+    def set_status(self, detail: str) -> None:
         """Set the status of the running step. Only a live display shows it."""
         self._running.detail = detail
 
@@ -52,7 +52,7 @@ class ProgressDisplay:
         row.state, row.detail = state, detail
         row.seconds = time.monotonic() - row.began if row.began else 0.0
 
-    def say(self, text: str) -> None:
+    def print(self, text: str) -> None:
         """Print a line outside the table."""
 
     def close(self) -> None:
@@ -66,13 +66,13 @@ class LineProgress(ProgressDisplay):
         super().__init__()
         self._stream = stream
 
-    def say(self, text: str) -> None:
+    def print(self, text: str) -> None:
         print(text, file=self._stream, flush=True)
 
     def end(self, key: str, state: str, detail: str) -> None:
         super().end(key, state, detail)
         row = self.rows[key]
-        self.say(f"{state:7}  {row.seconds:6.1f} s  {row.title}{': ' if detail else ''}{detail}")
+        self.print(f"{state:7}  {row.seconds:6.1f} s  {row.title}{': ' if detail else ''}{detail}")
 
 
 class Live(ProgressDisplay):
@@ -87,7 +87,7 @@ class Live(ProgressDisplay):
         self._live = live.Live(get_renderable=self._table, console=self._console, refresh_per_second=8)
         self._live.start()
 
-    def say(self, text: str) -> None:
+    def print(self, text: str) -> None:
         self._console.print(text, markup=False)
 
     def close(self) -> None:
@@ -118,5 +118,5 @@ def for_stream(stream: IO[str], title: str) -> ProgressDisplay:
         except ImportError:
             pass  # rich is not installed: use lines
     lines = LineProgress(stream)
-    lines.say(title)
+    lines.print(title)
     return lines

@@ -7,13 +7,11 @@ error means that nothing could be judged.
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from concurrent.futures import wait as wait_for_futures
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeVar
 
+from laila.common.concurrency import in_parallel
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.history.record import History
@@ -25,40 +23,69 @@ T = TypeVar("T")
 
 
 class CheckFailed(Exception):
-    """The nodes did something that they must never do. `evidence` is one line for each finding."""
+    """The nodes did something that they must never do. `evidence` has one line for each finding."""
 
     def __init__(self, message: str, evidence: Sequence[str] = ()) -> None:
         super().__init__(message)
         self.evidence = tuple(evidence)
 
 
+class SkipStep(Exception):
+    """Raised by a step that this machine or driver does not support. The message says why."""
+
+
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One step, a line of the table. After a vital one fails, only the steps with `always` still run."""
+    """One check of a run, and one line of its report.
+
+    Example:
+        def logs_version(context):
+            missing = [node for node in context.names if b"version" not in context.driver.logs(node)]
+            context.fail_on(missing, "some nodes did not log their version")
+            return "every node logged its version"
+
+        Step("version", "nodes log their version", logs_version)
+
+    Args:
+        key: Identifies the step in `result.json`. Must be unique within a run.
+        title: The line that the progress display and the report show.
+        run: Performs the step and returns a sentence about its result.
+        vital: If the step does not succeed, skip the later ones.
+        always: Run the step even after a vital one has failed.
+        explanation: What the step demands and why. The report shows it if the step does not succeed.
+    """
 
     key: str
     title: str
-    run: Callable[[CheckContext], str]
+    run: Callable[[StepContext], str]
     vital: bool = False
     always: bool = False
     explanation: str = ""
-    """What the step demands and why. The report shows it if the step does not succeed."""
 
 
-class Unsupported(Exception):
-    """The machine or driver lacks something that this step needs: the step is skipped with this reason."""
+@dataclass(slots=True)
+class TrialRecord:
+    """What a run's trial has found so far. `RunResult` describes the fields."""
+
+    judgements: list[Judgement] = field(default_factory=list)
+    faults: list[dict[str, Any]] = field(default_factory=list)
+    skipped_faults: dict[str, str] = field(default_factory=dict)
+    unaffected_volumes: list[str] = field(default_factory=list)
+    exits: str = ""
+    operations: dict[str, dict[str, int]] = field(default_factory=dict)
 
 
-def remaining(find: Callable[[], T], within: float, every: float = 0.02) -> T:
-    """Call `find` until it finds nothing, for at most `within` seconds. Return its last result."""
-    deadline = time.monotonic() + within
-    while (found := find()) and time.monotonic() <= deadline:
-        time.sleep(every)
-    return found
+class StepContext:
+    """What the steps of one run are given.
 
-
-class CheckContext:
-    """The state of one check, shared by its steps."""
+    Attributes:
+        driver: Controls the nodes: runs commands on them, reads their logs, kills and starts them.
+        topology: The nodes.
+        session: The system's connection to the nodes.
+        history: Records events for the report.
+        thresholds: The timeouts of the run.
+        rng: A random generator that the run's seed determines.
+    """
 
     def __init__(
         self,
@@ -68,28 +95,28 @@ class CheckContext:
         *,
         seed: int,
         thresholds: Thresholds,
-        open_session: Callable[[CheckContext], Session],
+        open_session: Callable[[StepContext], Session],
     ) -> None:
         self.driver = driver
         self.topology: Topology = driver.topology
         self.history = history
-        self.progress, self.tell = progress, progress.tell
+        self.progress, self.set_status = progress, progress.set_status
         self.thresholds = thresholds
-        self.random = random.Random(seed)  # noqa: S311  repeatable on purpose
+        self.rng = random.Random(seed)  # noqa: S311  repeatable on purpose
         self.step = ""
-        self.facts: dict[str, Any] = {}
-        """Results of steps, for later steps and for the report."""
-        self.judged: list[Judgement] = []
-        """The judgements of the last trial."""
-        self.away: set[str] = set()
-        """Nodes that a fault is about to end, or that are not back yet."""
+        """The key of the running step."""
+        self.trial = TrialRecord()
+        self.down: set[str] = set()
+        """The nodes that a fault is about to stop, or that are not back yet."""
         self.session = open_session(self)
 
     @property
     def names(self) -> tuple[str, ...]:
+        """The names of the nodes."""
         return self.topology.names
 
     def fail(self, message: str, evidence: Sequence[str] = ()) -> NoReturn:
+        """Fail the step. `evidence` has one line for each finding."""
         raise CheckFailed(message, evidence)
 
     def fail_on(self, findings: Sequence[str], message: str) -> None:
@@ -97,20 +124,14 @@ class CheckContext:
         if findings:
             self.fail(message, findings)
 
-    def runs(self, name: str) -> bool:
+    def is_running(self, name: str) -> bool:
         return self.driver.state(name) is NodeState.RUNNING
 
     def each(self, work: Callable[[str], T], names: Sequence[str] = ()) -> dict[str, T]:
-        """Run `work` for these nodes, by default all, in parallel; the first error is raised after all have ended."""
+        """Run `work` for these nodes (default: all) in parallel. Raises the first error once all have finished."""
         names = names or self.names
-        pool = ThreadPoolExecutor(max_workers=len(names))
-        try:
-            futures = {name: pool.submit(work, name) for name in names}
-            wait_for_futures(futures.values())
-        finally:
-            pool.shutdown(wait=False, cancel_futures=True)  # an interrupt must not wait for slow nodes
-        return {name: future.result() for name, future in futures.items()}
+        return in_parallel(work, names, max_threads=len(names), wait_on_interrupt=False)
 
     def close(self) -> None:
-        """End all programs; the nodes keep running."""
+        """Stop all client programs; the nodes keep running."""
         self.session.close()

@@ -12,7 +12,7 @@ from laila.lab.drivers.base import Driver
 from laila.lab.history.record import History
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.session import Session, Thresholds
-from laila.lab.run.steps import CheckContext, Step
+from laila.lab.run.steps import Step, StepContext
 from laila.lab.topology import Topology
 
 DEFAULT_FAULTS = ("pause", "kill", "isolate", "one-way", "latency", "reset", "power-loss")
@@ -109,7 +109,7 @@ class System:
         """Return the default options of a workload on this system."""
         return {}
 
-    def session(self, context: CheckContext) -> Session:
+    def session(self, context: StepContext) -> Session:
         """Return the object that holds the system's state during one run."""
         return Session(context.driver, context.thresholds)
 
@@ -124,21 +124,21 @@ def system_of(topology: Topology) -> System:
     return cast("System", topology.system or System())
 
 
-def open_context(driver: Driver, history: History, progress: ProgressDisplay, seed: int) -> CheckContext:
+def open_context(driver: Driver, history: History, progress: ProgressDisplay, seed: int) -> StepContext:
     """Return a context for steps on these nodes, with a new session of their system."""
     system = system_of(driver.topology)
     thresholds = system.thresholds(driver.topology)
-    return CheckContext(
+    return StepContext(
         driver, history, progress, seed=seed, thresholds=thresholds, open_session=system.session
     )
 
 
-def start_nodes(context: CheckContext) -> str:
+def start_nodes(context: StepContext) -> str:
     """Start all nodes before waiting for any, because a node may need the others to become ready."""
     for name in context.names:
         context.driver.start(name)
         context.history.event("up", f"{name} started", node=name)
-    context.tell("waiting for nodes to be ready")
+    context.set_status("waiting for nodes to be ready")
     context.each(context.session.wait_started)
     return f"{len(context.names)} nodes are ready"
 

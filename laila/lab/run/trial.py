@@ -12,10 +12,10 @@ import math
 import random
 import threading
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import Any
 
 from laila.common.concurrency import wait_until
@@ -37,6 +37,9 @@ from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Workload
 
 PROGRESS_TIMEOUT = 60.0
+"""Seconds to wait for clients to make progress: enough to give up on one that does not start, and start another."""
+_MIN_OPERATIONS_IN_FAULT = 3
+"""Lower than `Trial.min_operations`, because a client that waits for a paused node starts no other operation."""
 _REFUSAL_TIMEOUT = 20.0
 """Seconds for which a system may still refuse operations after a turn of faults. Counted from a client's first
 refusal, because on a busy machine a client has taken 20 s to restart.
@@ -55,49 +58,38 @@ _SETTLE_ATTEMPTS = 3
 """How many times the settling period may start, if nodes exit during it and their policies restart them."""
 
 
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """The settings of a trial. Times are seconds."""
+@dataclass(slots=True)
+class Trial:
+    """Runs workloads while it injects the faults of `turns`, and judges the operations. Times are in seconds."""
 
     workloads: tuple[Workload, ...]
     turns: Schedule
-    seed: int
-    seconds: float = 0.0
-    """Minimum duration: the schedule is repeated until then. Every turn runs at least once, however long that takes."""
-    clients: int = 2
-    """Number of clients of each workload beside each node."""
-    timeout: float = 5.0
-    """Time limit of one operation."""
-    calm: float = 1.0
-    """Time without faults before the first one."""
-    settle: float = SETTLE
-    """Time for which the clients go on working at the end. Every node must run after it."""
-    hold: tuple[float, float] = (1.0, 3.0)
-    """Range of the duration of faults without `for`; the seed chooses from it."""
-    during: Callable[[], object] | None = None
-    """Called once while the clients work, before the first turn. It may break things by hand: see
-    `Trial.fault_injected`.
-    """
-    least: int = 10
-    """Operations of each workload that must be begun before, between and after faults."""
-    least_broken: int = 3
-    """The same during a fault. It is lower, because a client that waits for a paused node begins no other operation."""
-    patience: float = PROGRESS_TIMEOUT
-    """Time limit for these operations, and for openings and closings. It is longer than it takes to give up a client
-    that does not start, and to start another one.
-    """
-
-
-@dataclass(slots=True)
-class Trial:
-    """Runs a Plan. `start` creates a client of a workload; `settled` waits until the whole system works."""
-
-    plan: Plan
     context: FaultContext
     history: History
     start: Callable[[Workload, ClientId], Client]
+    """Creates a client."""
     exits: ExitWatch
+    _: KW_ONLY
+    seed: int
+    seconds: float = 0.0
+    """The minimum duration, until which the turns repeat. Every turn runs at least once, however long that takes."""
+    clients: int = 2
+    """The number of clients per workload and node."""
+    op_timeout: float = 5.0
+    warmup: float = 1.0
+    """How long the clients work before the first fault."""
+    settle: float = SETTLE
+    """How long the clients keep working after the last fault. Every node must be running afterwards."""
+    durations: tuple[float, float] = (1.0, 3.0)
+    """The range from which the seed picks the duration of each fault without `for`."""
+    during: Callable[[], object] | None = None
+    """Called once while the clients work, before the first turn. It may inject faults: see `fault_injected`."""
+    min_operations: int = 10
+    """The operations of each workload that must start before, between and after faults."""
+    progress_timeout: float = PROGRESS_TIMEOUT
+    """The timeout for these operations, the setup and the final reads."""
     settled: Callable[[], None] = lambda: None
+    """Waits until the whole system has recovered."""
     alive: Callable[[str], bool] = lambda node: True
     ops: dict[str, list[Op]] = field(default_factory=lambda: defaultdict(list))
     records: list[FaultRecord] = field(default_factory=list)
@@ -120,7 +112,7 @@ class Trial:
     def run(self) -> None:
         """Run the trial and judge its operations. Afterwards, raises an error if the trial proves nothing."""
         self._clients = list(self._make_clients())
-        for workload in self.plan.workloads:
+        for workload in self.workloads:
             self.history.workload(workload.name, workload.settings())
         try:
             with self.exits.watching():
@@ -143,17 +135,9 @@ class Trial:
         self._check_clients()
         self._check_traffic()
 
-    def facts(self) -> dict[str, Any]:
-        """The faults and the judgements, for the report."""
-        faults = [one.to_dict(self.history.began) for one in self.records if one.proof]
-        return {
-            "faults": faults,
-            idle_links.FACT: idle_links.find(faults),
-            "judgements": [one.to_dict() for one in self.judgements],
-            "trial_operations": {
-                name: dict(Counter(op.outcome for op in ops)) for name, ops in self.ops.items()
-            },
-        }
+    def proven_faults(self) -> list[dict[str, Any]]:
+        """Return the faults whose effect was proven, as JSON for the report."""
+        return [one.to_dict(self.history.began) for one in self.records if one.proof]
 
     def fault_injected(self, record: FaultRecord) -> None:
         """Record a fault, scheduled or manual. Clients need not be served until its `healed` is set."""
@@ -191,17 +175,17 @@ class Trial:
 
     def set_full_speed(self, on: bool) -> None:
         """Make all clients skip their pauses, or observe them again."""
-        for workload in self.plan.workloads:
+        for workload in self.workloads:
             workload.full_speed = on
 
     # -- clients
 
     def _make_clients(self) -> Iterator[ClientProcess]:
-        nodes, plan = self.context.names, self.plan
-        common = (self._defects, self.alive, plan.seed, self.history.began, plan.timeout, self._over)
-        for workload, node, number in itertools.product(plan.workloads, nodes, range(plan.clients)):
+        nodes = self.context.names
+        common = (self._defects, self.alive, self.seed, self.history.began, self.op_timeout, self._over)
+        for workload, node, number in itertools.product(self.workloads, nodes, range(self.clients)):
             client_id = ClientId(
-                f"{node}/{workload.name}/{number}", node, number, len(nodes) * plan.clients, nodes
+                f"{node}/{workload.name}/{number}", node, number, len(nodes) * self.clients, nodes
             )
             yield ClientProcess(
                 workload,
@@ -231,7 +215,7 @@ class Trial:
         first = {client.workload.name: client for client in reversed(clients)}
         for name, client in first.items():
             self.context.progress(f"{name}: setting up")
-            if not client.once(client.workload.setup, "opening", self.plan.patience):
+            if not client.once(client.workload.setup, "opening", self.progress_timeout):
                 why = f": {client.refusal}" if client.refusal else ""
                 raise LabError(
                     f"the workload {name} could not begin on {client.client_id.node}{why}{self._last_failure()}"
@@ -246,7 +230,7 @@ class Trial:
             return
         self.context.progress("final reads")
         clients, hopeless = self._reachable_clients(), bool(self._aborted or self.lasting)
-        within = _SHORT_FINAL_READS if hopeless else self.plan.patience
+        within = _SHORT_FINAL_READS if hopeless else self.progress_timeout
         pool = ThreadPoolExecutor(len(clients) or 1)
         try:
             read = pool.map(lambda one: one.once(one.workload.finish, "closing", within), clients)
@@ -260,32 +244,31 @@ class Trial:
                 f"{', '.join(sorted(one.client_id.name for one in failed)[:4])}{self._last_failure()}"
             )
         if not hopeless and not self.lasting:
-            self.exits.settle(self.plan.patience)
+            self.exits.settle(self.progress_timeout)
             self._require_running(self.context.names)
 
     # -- faults
 
     def _inject_faults(self) -> None:
-        plan = self.plan
-        rng = random.Random(f"{plan.seed} turns")  # noqa: S311  repeatable on purpose
+        rng = random.Random(f"{self.seed} turns")  # noqa: S311  repeatable on purpose
         began = time.monotonic()
         self.context.progress("running without faults")
         self._wait_for_progress("before any fault", began)
-        time.sleep(plan.calm)
+        time.sleep(self.warmup)
         done = 0
         try:
-            if plan.during is not None:
-                plan.during()
+            if self.during is not None:
+                self.during()
                 self._recover("the manual actions", ())
-            while plan.turns and (done < len(plan.turns) or time.monotonic() - began < plan.seconds):
-                self.exits.settle(plan.patience)
-                self._turn(plan.turns[done % len(plan.turns)], rng.uniform(*plan.hold))
+            while self.turns and (done < len(self.turns) or time.monotonic() - began < self.seconds):
+                self.exits.settle(self.progress_timeout)
+                self._turn(self.turns[done % len(self.turns)], rng.uniform(*self.durations))
                 done += 1
-            time.sleep(max(0.0, began + plan.seconds - time.monotonic() - plan.settle))
+            time.sleep(max(0.0, began + self.seconds - time.monotonic() - self.settle))
             self._settle()
             wait_until(
-                lambda: not any(one.needs_more(self.ops[one.name][:]) for one in plan.workloads),
-                plan.patience,
+                lambda: not any(one.needs_more(self.ops[one.name][:]) for one in self.workloads),
+                self.progress_timeout,
                 interval=0.25,
             )
         except NotServed as error:
@@ -299,21 +282,21 @@ class Trial:
         self.context.progress("letting the system settle")
         for _ in range(_SETTLE_ATTEMPTS):
             since = time.monotonic()
-            time.sleep(self.plan.settle)
-            self.exits.settle(self.plan.patience)
+            time.sleep(self.settle)
+            self.exits.settle(self.progress_timeout)
             self._wait_for_progress("at the end", time.monotonic())
             if self.lasting or not self.exits.since(since):
                 return
         raise Unrecovered(
-            f"the nodes do not keep running for {self.plan.settle:g} s with no fault active: {self.exits.summary()}"
+            f"the nodes do not keep running for {self.settle:g} s with no fault active: {self.exits.summary()}"
         )
 
-    def _turn(self, specs: Sequence[FaultSpec], hold: float) -> None:
+    def _turn(self, specs: Sequence[FaultSpec], duration: float) -> None:
         """Run one turn, waiting for operations during each fault and after the last one.
 
-        `hold` is the duration in seconds of a fault without `for`.
+        `duration` is the duration in seconds of a fault without `for`.
         """
-        with run_turn(self.context, specs, self.fault_injected, hold, self._worked) as records:
+        with run_turn(self.context, specs, self.fault_injected, duration, self._worked) as records:
             pass
         last = max(record.healed for record in records)
         self._recover(_kinds(records), [record for record in records if record.healed == last])
@@ -356,21 +339,21 @@ class Trial:
         """Wait until enough operations of every workload have started since `since` and, if no fault is active,
         every client has completed one. Raises LabError on timeout.
         """
-        deadline = time.monotonic() + self.plan.patience
+        deadline = time.monotonic() + self.progress_timeout
         if not self.lasting:
             self._all_served(phase, since)
             self._every_kind_served(since)
             self._require_running(self.context.names)
-        for workload in self.plan.workloads:
+        for workload in self.workloads:
             while True:
                 count = self._begun(workload.name, since - self.history.began)
-                least = self.plan.least_broken if self.lasting else self.plan.least
-                if count >= least or (self.lasting and (self.exits.exits or not self._any_node_works())):
+                needed = _MIN_OPERATIONS_IN_FAULT if self.lasting else self.min_operations
+                if count >= needed or (self.lasting and (self.exits.exits or not self._any_node_works())):
                     break  # after an exit, perhaps no client can work until the fault is healed
                 if time.monotonic() > deadline:
                     raise LabError(
                         f"{phase}: only {count} operations of the workload {workload.name} in "
-                        f"{self.plan.patience:g} s, and {least} are needed for a verdict"
+                        f"{self.progress_timeout:g} s, and {needed} are needed for a verdict"
                         f"{self._last_failure()}"
                     )
                 time.sleep(0.05)
@@ -385,15 +368,15 @@ class Trial:
             first_refusal = math.inf
             while client.served < since and not self.lasting:
                 self._defects.check()
-                now, patience = time.monotonic(), self.plan.patience
-                late = now > began + patience
+                now, timeout = time.monotonic(), self.progress_timeout
+                late = now > began + timeout
                 if self.records and client.refusal and not client.waits_for_lock:
-                    first_refusal, patience = min(first_refusal, now), min(patience, _REFUSAL_TIMEOUT)
-                    late = late or now > first_refusal + patience
+                    first_refusal, timeout = min(first_refusal, now), min(timeout, _REFUSAL_TIMEOUT)
+                    late = late or now > first_refusal + timeout
                 if late or self.exits.down(client.client_id.node):
-                    self._raise_if_refused([client], patience)
+                    self._raise_if_refused([client], timeout)
                     raise NotServed(
-                        f"{phase}: {client.client_id.name} completed no operation in {patience:g} s "
+                        f"{phase}: {client.client_id.name} completed no operation in {timeout:g} s "
                         f"with no fault active{self._last_failure()}"
                     )
                 time.sleep(0.05)
@@ -408,7 +391,9 @@ class Trial:
             waits_for_lock = all(
                 op.op == "acquire" and op.outcome == FAIL for op in refused
             )  # somebody has the lock
-            seconds = self.plan.patience if waits_for_lock else min(self.plan.patience, _REFUSAL_TIMEOUT)
+            seconds = (
+                self.progress_timeout if waits_for_lock else min(self.progress_timeout, _REFUSAL_TIMEOUT)
+            )
             if time.monotonic() > began + seconds:
                 op = max(refused, key=lambda op: op.start)
                 if op.start < since - self.history.began:
@@ -436,7 +421,7 @@ class Trial:
         with self._lock:
             count = 0
             for op in reversed(self.ops[name]):
-                if op.start < since - self.plan.timeout - MARGIN:
+                if op.start < since - self.op_timeout - MARGIN:
                     break
                 count += op.start >= since
             return count
@@ -463,7 +448,7 @@ class Trial:
     # -- verdicts
 
     def _judge(self) -> None:
-        for workload in self.plan.workloads:
+        for workload in self.workloads:
             found = workload.judge(self.ops[workload.name])
             self.judgements += [replace(one, workload=workload.name) for one in found]
         for one in self.judgements:

@@ -6,13 +6,15 @@ shorter than the jump. Agents that must expire have the shortest expiry, and the
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Collection
 
+from laila.common.concurrency import wait_until
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.clock_faults import ClockSkew
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turns import run_turn
-from laila.lab.run.steps import Unsupported, remaining
+from laila.lab.run.steps import SkipStep
 from laila.selfcheck.session import LailaSession
 
 JUMP = 86_400
@@ -30,14 +32,14 @@ def clocks_do_not_count(session: LailaSession) -> str:
     """
     session.require_safe_volume()
     if why := ClockSkew.hindrance(session.driver):
-        raise Unsupported(why)
-    ahead, behind = session.random.sample(session.names, 2)
+        raise SkipStep(why)
+    ahead, behind = session.rng.sample(session.names, 2)
     jumps = [FaultSpec.parse(f"clock:seconds={by}@{node}") for by, node in ((JUMP, ahead), (-JUMP, behind))]
     fault_context = FaultContext(
         session.driver,
         session.names,
-        session.random,
-        progress=session.tell,
+        session.rng,
+        progress=session.set_status,
         proof_timeout=session.thresholds.heal_within,
     )
     before = _register(session, "before", LONG)
@@ -88,5 +90,6 @@ def _judge(session: LailaSession, live: Collection[str], silent: Collection[str]
 
     within = session.thresholds.heal_within
     session.fail_on(
-        remaining(look, within, SHORT), f"agents were active {within:g} s beyond their expiry, {when}"
+        wait_until(look, within, interval=SHORT, done=operator.not_),
+        f"agents were active {within:g} s beyond their expiry, {when}",
     )

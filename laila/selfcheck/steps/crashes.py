@@ -12,6 +12,7 @@ down or was made again, and every operation between them succeeded while the str
 
 from __future__ import annotations
 
+import operator
 import random
 import threading
 import time
@@ -21,13 +22,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from laila.common.concurrency import wait_until
 from laila.common.ids import nickname_id
 from laila.errors import DeadlineExceeded, LabError
 from laila.lab.checkers.operations import FAIL, OK, Op
 from laila.lab.client_connection import Outcome
 from laila.lab.drivers.base import FaultCapability
-from laila.lab.polling import in_threads, wait_until
-from laila.lab.run.steps import remaining
+from laila.lab.polling import in_threads
 from laila.selfcheck.link_monitor import EVERY, Observation
 from laila.selfcheck.session import LailaSession
 
@@ -81,7 +82,7 @@ class Load:
     def wait_for(self, enough: Callable[[], bool]) -> None:
         """Wait for `load_for` seconds, and on a slow machine for up to `heal_within` more, until there is `enough`."""
         time.sleep(self.session.thresholds.load_for)
-        remaining(lambda: not enough(), self.session.thresholds.heal_within, 0.05)
+        wait_until(enough, self.session.thresholds.heal_within, interval=0.05)
 
     def _work(self, number: int, client: str, owners: Sequence[str]) -> None:
         """One write, then one read of something that was acknowledged before, again and again."""
@@ -128,7 +129,7 @@ def kill_and_heal(session: LailaSession) -> str:
     """Workers beside the surviving nodes work on the victim's durable pool through their own node. An entry is written
     once, so a read of its id returns either the written value or a wrong one.
     """
-    victim = session.random.choice(session.names)
+    victim = session.rng.choice(session.names)
     if session.topology.node(victim).pool("durable") is None:
         raise LabError(f"{victim} has no pool named durable, so its death cannot be judged")
     survivors = [name for name in session.names if name != victim]
@@ -144,7 +145,7 @@ def kill_and_heal(session: LailaSession) -> str:
         stack.enter_context(load.work(workers))
         moments, lost, calls = _die_and_return(session, victim, survivors, load)
         load.phase = "after"
-        session.tell(f"{victim} is back; working on")
+        session.set_status(f"{victim} is back; working on")
         load.wait_for(lambda: load.succeeded_since(victim, moments.healed) >= session.thresholds.least_after)
     slowest, healed = max(lost.values()), moments.healed - moments.starting
     cut = sum(op.error.startswith("PeerLost") for op in load.done)
@@ -165,7 +166,7 @@ def _die_and_return(
     The victim is paused just before the kill, if the driver can, so that one call is sent and certainly not answered.
     """
     thresholds, caller = session.thresholds, survivors[0]
-    session.tell(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
+    session.set_status(f"{len(survivors) * thresholds.workers} workers write to and read from {victim}")
     load.wait_for(lambda: len(load.acknowledged(victim)) >= thresholds.least_writes)
     if (count := len(load.acknowledged(victim))) < thresholds.least_writes:
         raise LabError(
@@ -188,7 +189,7 @@ def _die_and_return(
     calls = {"maybe": session.op(caller, "wait")} if in_flight else {}
     calls["no"] = session.op(caller, "exists", at=victim, pool="durable", ids=[nickname_id("after-the-loss")])
     time.sleep(0.5)  # some calls after all peers have seen the loss
-    session.tell(f"{victim} is dead and its peers know; starting it again")
+    session.set_status(f"{victim} is dead and its peers know; starting it again")
     starting = time.monotonic()
     session.driver.start(victim)
     session.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
@@ -207,7 +208,7 @@ def _loss_seen(
     def unaware() -> list[str]:
         return [f"{name} still lists {victim}" for name in survivors if session.links.up(name, victim)]
 
-    late = remaining(unaware, killing + allowed - time.monotonic())
+    late = wait_until(unaware, killing + allowed - time.monotonic(), interval=0.02, done=operator.not_)
     session.fail_on(late, f"{allowed:.1f} s after {victim} died, not all peers saw it")
     seen = session.links.matrix()
     return {name: max(0.0, seen[name, victim].seen - killing) for name in survivors if (name, victim) in seen}
@@ -300,7 +301,7 @@ def nothing_is_lost(session: LailaSession) -> str:
         lost += [
             f"{one} {'changed' if one in now else 'is gone'}" for one in part if now.get(one) != known[one]
         ]
-        session.tell(f"{begin + len(part)} of {len(ids)} entries compared")
+        session.set_status(f"{begin + len(part)} of {len(ids)} entries compared")
     session.findings |= {"acknowledged": len(ids), "lost": len(lost)}
     if lost:
         more = [f"and {len(lost) - _SHOWN} more"] if len(lost) > _SHOWN else []
@@ -353,7 +354,7 @@ def _settled(session: LailaSession) -> dict[tuple[str, str], Observation]:
     def calm() -> bool:
         return all(time.monotonic() - sight.seen > _CALM for sight in links().values())
 
-    wait_until(calm, session.thresholds.ready_within, "links that stay as they are", every=0.02)
+    wait_until(calm, session.thresholds.ready_within, interval=0.02, what="links that stay as they are")
     return links()
 
 
@@ -375,10 +376,10 @@ def _wait_until_counted(session: LailaSession, name: str, before: dict[str, floa
             if new and not counted[node]:
                 session.history.event("refused", f"{node} refused {name}", node=node)
             counted[node] = new
-        session.tell(f"refused by {sum(map(bool, counted.values()))} of {len(counted)} nodes")
+        session.set_status(f"refused by {sum(map(bool, counted.values()))} of {len(counted)} nodes")
         return [f"{node} counted no refusal" for node, count in counted.items() if not count]
 
-    late = remaining(silent, _COUNTED_WITHIN, 0.2)
+    late = wait_until(silent, _COUNTED_WITHIN, interval=0.2, done=operator.not_)
     session.fail_on(late, f"within {_COUNTED_WITHIN:g} s, not every node refused the stranger")
     return sum(counted.values())
 

@@ -85,7 +85,7 @@ def work_in_every_direction(session: LailaSession) -> str:
     entries = nbytes = 0
     for number, (worker, owner) in enumerate(pairs, 1):
         for what, pool, described in _loads(session, owner):
-            session.tell(f"pair {number} of {len(pairs)}: {worker} works on {owner}: {what} in {pool}")
+            session.set_status(f"pair {number} of {len(pairs)}: {worker} works on {owner}: {what} in {pool}")
             _one_direction(session, worker, owner, what, pool, described)
             entries += len(described)
             nbytes += sum(value.get("nbytes", 0) for value in described)
@@ -164,4 +164,4 @@ def array_size(topology: Topology, thresholds: LailaThresholds) -> int:
 
 
 def _seed(session: LailaSession) -> int:
-    return session.random.randrange(1 << 40)
+    return session.rng.randrange(1 << 40)

@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import itertools
 import math
+import operator
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
+from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.checkers import atomic
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.polling import in_threads
-from laila.lab.run.steps import remaining
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 
@@ -38,7 +39,7 @@ class _Load:
     """A client beside each node writes and reads one name of the store. These are the programs of the trial."""
 
     def __init__(self, session: LailaSession) -> None:
-        self.session, self.key = session, f"{session.context.step}-load-{session.random.getrandbits(32):08x}"
+        self.session, self.key = session, f"{session.context.step}-load-{session.rng.getrandbits(32):08x}"
         self.done: list[Op] = []
         self.over = threading.Event()
 
@@ -70,7 +71,10 @@ class _Load:
                 if (node, op) not in good
             ]
 
-        self.session.fail_on(remaining(waiting, within), f"the store did not work for {within:g} s {when}")
+        self.session.fail_on(
+            wait_until(waiting, within, interval=0.02, done=operator.not_),
+            f"the store did not work for {within:g} s {when}",
+        )
 
     def judge(self) -> None:
         judged = atomic.judge_all(self.done)
@@ -103,13 +107,13 @@ def change_under_load(session: LailaSession) -> str:
     quorum of the old members alone. Before the change ends, it must copy a save that one of the next members missed.
     Further members leave first: of four members, a quorum is always a quorum of the next three too.
     """
-    behind, other, leaving, *further = session.random.sample(session.names, len(session.names))
+    behind, other, leaving, *further = session.rng.sample(session.names, len(session.names))
     change, wrong, changes = partial(_change, session, behind), [], 2 * len(further)
     with _under_load(session) as load:
         for node in further:
             change("remove", node)
         for attempt in range(_ATTEMPTS):
-            session.tell(f"{leaving} leaves the store, and joins again")
+            session.set_status(f"{leaving} leaves the store, and joins again")
             with replicas.reaching(session, leaving, (other, leaving)) as writer:
                 name = replicas.missed(session, writer, behind)
                 if not attempt:  # later attempts do not stop, so that nodes have less time to repair
@@ -165,7 +169,7 @@ def exchange_under_load(session: LailaSession) -> str:
     Some saves were acknowledged by a quorum with that replica. A reader asks that replica and the ones that missed the
     saves: it must find the names, or report that it has no quorum. The replica must have all names when it counts.
     """
-    nodes = session.random.sample(session.names, len(session.names))
+    nodes = session.rng.sample(session.names, len(session.names))
     behind, victim = nodes[0], nodes[len(nodes) // 2]
     beside, wrong, asked, over = replicas.store_at(session, victim), set(), [], threading.Event()
     everywhere = set.intersection(*map(set, replicas.digests_of_all(session).values()))

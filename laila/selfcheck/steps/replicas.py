@@ -8,15 +8,17 @@ program. The files of the replicas are read directly beside the nodes, without t
 from __future__ import annotations
 
 import itertools
+import operator
 import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 
+from laila.common.concurrency import wait_until
 from laila.errors import LabError
 from laila.lab.checkers.operations import short
 from laila.lab.run.client import ProgramClient
-from laila.lab.run.steps import remaining
 from laila.lab.topology import STORE
 from laila.selfcheck.session import LailaSession
 
@@ -74,13 +76,15 @@ def _settle(
             if name not in there or there[name] != wanted(found).get(name)
         ]
 
-    if not (late := remaining(missing, within, _BETWEEN_LOOKS)):
+    if not (late := wait_until(missing, within, interval=_BETWEEN_LOOKS, done=operator.not_)):
         return time.monotonic() - began, _BY_THEMSELVES
-    session.tell(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
+    session.set_status(f"{what}: {len(late)} are missing after {within:g} s; requesting a scrub and a repair")
     for line in late[:_NOTED]:
         session.history.event("note", f"{what}: not within {within:g} s by themselves: {line}")
     session.must(store_at(session, session.names[0]), "repair", timeout=2 * session.thresholds.file_timeout)
-    still = remaining(missing, session.thresholds.converge_within, _BETWEEN_LOOKS)
+    still = wait_until(
+        missing, session.thresholds.converge_within, interval=_BETWEEN_LOOKS, done=operator.not_
+    )
     session.fail_on(
         still[:_NOTED], f"{what}: not within {within:g} s, and not by an explicit scrub and repair either"
     )
@@ -133,11 +137,11 @@ def missed(session: LailaSession, writer: ProgramClient, node: str, *, forget: b
     within = session.thresholds.heal_within
     deadline = time.monotonic() + within
     while time.monotonic() < deadline:
-        name = f"{'forgotten' if forget else 'saved'}-without-{node}-{session.random.getrandbits(32):08x}"
+        name = f"{'forgotten' if forget else 'saved'}-without-{node}-{session.rng.getrandbits(32):08x}"
         first = store_at(session, node) if forget else writer
         session.must(first, "write", key=name, value=name, timeout=op_limit(session))
         if forget:
-            if remaining(lambda: not has(session, node, name), within):  # noqa: B023  it is called at once
+            if not wait_until(partial(has, session, node, name), within, interval=0.02):
                 session.fail(
                     f"{node} did not get {name} within {within:g} s, though its writer has a link to it"
                 )
@@ -168,7 +172,7 @@ def what_was_read_stays(session: LailaSession) -> str:
     wrong: list[str] = []
     session.each(lambda node: store_at(session, node))
     for node in session.names:
-        session.tell(f"a writer dies beside {node}; later reads must not go back")
+        session.set_status(f"a writer dies beside {node}; later reads must not go back")
         others = [other for other in session.names if other != node]
         with reaching(session, others[0], others) as later:
             wrong += _left_by_a_writer(session, node, later)
@@ -184,7 +188,7 @@ def what_was_read_stays(session: LailaSession) -> str:
 def _left_by_a_writer(session: LailaSession, node: str, later: ProgramClient) -> list[str]:
     """Leave versions on this node alone, read each, and read it with the `later` program; return the faults."""
     names, reader = {how: f"{how}-once-{node}" for how in HOW}, store_at(session, node)
-    old, new = (_new_value(session.random, which) for which in ("old", "new"))
+    old, new = (_new_value(session.rng, which) for which in ("old", "new"))
     session.must(reader, "write", key=names["load"], value=old, timeout=op_limit(session))
     writer = store_at(session, node, 1)
     end = session.op(writer, "write_and_die", keys=[*names.values()], value=new, at=replica_at(node))
@@ -193,7 +197,7 @@ def _left_by_a_writer(session: LailaSession, node: str, later: ProgramClient) ->
         raise LabError(f"the writer beside {node} should have died during its save, but answered: {end}")
     wrong, within = [], session.thresholds.heal_within
     for how, name in names.items():
-        if remaining(lambda: not _finds(session, reader, how, name, value=new), within):  # noqa: B023  as above
+        if not wait_until(partial(_finds, session, reader, how, name, value=new), within, interval=0.02):
             raise LabError(f"the dead writer's version of {name} was not read within {within:g} s")
         if not _finds(session, later, how, name, value=new):
             wrong.append(
@@ -215,7 +219,7 @@ def missed_changes_count(session: LailaSession) -> str:
     for turn in range(_TURNS):
         nodes = session.names[turn:] + session.names[:turn]
         behind = nodes[0]
-        session.tell(f"{behind} misses saves and forgets")
+        session.set_status(f"{behind} misses saves and forgets")
         with two_quorums(session, nodes) as (writer, reader):
             for how, forget in itertools.product(HOW, (False, True)):
                 name = missed(session, writer, behind, forget=forget)
@@ -256,13 +260,13 @@ def damage_is_repaired(session: LailaSession) -> str:
     Then every node loads every name at once. The replica must get its good files back, by itself or after one explicit
     scrub and repair. Damaged files must be in quarantine.
     """
-    victim = session.random.choice(session.names)
+    victim = session.rng.choice(session.names)
     surgeon, spec = session.programs.at(victim, "files"), session.topology.node(victim).replica(STORE)
     place = "" if spec is None else spec.path.removeprefix("{state}/")
     good = _save_everywhere(session, victim, surgeon, place)
     digests = digests_of_all(session)[victim]
     for name, what in _CASES.items():
-        session.tell(f"{victim}: {what}")
+        session.set_status(f"{victim}: {what}")
         _hurt(session, surgeon, name, f"{place}/{name}.maif")
         if session.must(surgeon, "look", path=f"{place}/{name}.maif")["digest"].startswith(digests[name]):
             raise LabError(f"{what}, but {victim} still has the good bytes: the damage had no effect")
@@ -305,7 +309,7 @@ def _save_everywhere(
 
     for turn in ("older", "newer"):
         for name in _CASES:
-            values[name] = _new_value(session.random, turn)
+            values[name] = _new_value(session.rng, turn)
             session.must(store_at(session, victim), "write", key=name, value=values[name])
         _settle(session, newest, f"the {turn} versions are on all nodes")
         if turn == "older":
@@ -317,7 +321,7 @@ def _save_everywhere(
 
 def _hurt(session: LailaSession, surgeon: ProgramClient, name: str, file: str) -> None:
     """Damage a file as `_CASES` says."""
-    rng = session.random
+    rng = session.rng
     if name in (_FLIPPED, _CUT):
         told = session.must(surgeon, "sections", path=file)
         begin, end = next(marks for what, *marks in told["sections"] if what == "the content")

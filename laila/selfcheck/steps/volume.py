@@ -21,7 +21,7 @@ from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turns import run_turn
 from laila.lab.run.client import ProgramClient
-from laila.lab.run.steps import Unsupported
+from laila.lab.run.steps import SkipStep
 from laila.lab.topology import VolumeSpec
 from laila.selfcheck.session import LailaSession
 from laila.volumecheck import check
@@ -80,7 +80,7 @@ def locks_exclude(session: LailaSession) -> str:
         session.driver.volume_path(session.names[0], spec.name),
         list(nodes.values()),
         seconds=session.thresholds.volume_for,
-        progress=lambda line: session.tell(line.strip()),
+        progress=lambda line: session.set_status(line.strip()),
     )
     session.findings["volume"] = {"name": spec.name, "kind": spec.kind, **verdict.to_dict()}
     if verdict.answer == SAFE:
@@ -121,14 +121,14 @@ class _Artifact:
 
     def create(self, program: ProgramClient) -> str:
         """Create a new version and return its fingerprint."""
-        seed = self.session.random.randrange(1 << 40)
+        seed = self.session.rng.randrange(1 << 40)
         return str(self.session.must(program, "create", store=self.store, name=self.name, seed=seed)["print"])
 
     def refused(self, right: Callable[[Outcome], bool]) -> tuple[str, list[str]]:
         """Try to create with every reader. Returns the errors, and the outcomes that are not `right`."""
         told, wrong = set(), []
         for program in self.readers():
-            outcome = self._op(program, "create", seed=self.session.random.randrange(1 << 40))
+            outcome = self._op(program, "create", seed=self.session.rng.randrange(1 << 40))
             told.add(f"{outcome.error} {outcome.reason}".strip())
             if not right(outcome):
                 wrong.append(f"create by {program.name} gave {outcome}")
@@ -165,9 +165,9 @@ def full_loses_nothing(session: LailaSession) -> str:
     names = session.names
     spec = next((one for one in _mounted_by_all(session) if one.size_mib), None)
     if spec is None:
-        raise Unsupported("the topology has no volume with a size limit")
+        raise SkipStep("the topology has no volume with a size limit")
     if hindrance := session.driver.hindrance(spec.name):
-        raise Unsupported(f"no volume of {spec.size_mib} MiB can be made here: {hindrance}")
+        raise SkipStep(f"no volume of {spec.size_mib} MiB can be made here: {hindrance}")
     kept = _Artifact(session, "kept", "store", spec.name)
     programs, missed = kept.readers(), "not every node loads the last acknowledged version"
     first = kept.create(programs[0])
@@ -175,8 +175,8 @@ def full_loses_nothing(session: LailaSession) -> str:
     fault_context = FaultContext(
         session.driver,
         names,
-        session.random,
-        progress=session.tell,
+        session.rng,
+        progress=session.set_status,
         proof_timeout=session.thresholds.heal_within,
     )
     with run_turn(fault_context, [FaultSpec("disk-full", {"volume": spec.name})]) as turns:
@@ -205,7 +205,7 @@ def readers_read_and_change_nothing(session: LailaSession) -> str:
     shared = session.volume.name
     spec = next((one for one in _mounted_by_all(session) if one.read_only_of == shared), None)
     if spec is None:
-        raise Unsupported("the topology has no second, read-only mount of its volume")
+        raise SkipStep("the topology has no second, read-only mount of its volume")
     artifact = _Artifact(session, "read-only")
     read_only = replace(artifact, volume=spec.name)
     readers = read_only.readers()
@@ -217,7 +217,7 @@ def readers_read_and_change_nothing(session: LailaSession) -> str:
         if written(driver, node, driver.volume_path(node, spec.name), 4) != "EROFS"
     ]:
         why = driver.hindrance(spec.name)
-        raise Unsupported(f"{', '.join(writable)} can write: no read-only mount can be made here: {why}")
+        raise SkipStep(f"{', '.join(writable)} can write: no read-only mount can be made here: {why}")
     loads, wrong, expected = _VERSIONS * len(HOW) * len(session.names), [], ""
     for turn in range(_VERSIONS):
         expected = artifact.create(_files(session, session.names[turn % len(session.names)]))
@@ -282,7 +282,7 @@ def damage_is_refused(session: LailaSession) -> str:
     copy. After each case the good file is put back, and every node loads it.
     """
     session.require_safe_volume()
-    node = session.random.choice(session.names)
+    node = session.rng.choice(session.names)
     surgeon, artifact = _files(session, node), _Artifact(session, _NAME)
     for _ in range(_VERSIONS - 1):
         artifact.create(surgeon)
@@ -294,7 +294,7 @@ def damage_is_refused(session: LailaSession) -> str:
     done: list[dict[str, Any]] = []
     cases = _cases(session, surgeon)
     for number, case in enumerate(cases, 1):
-        session.tell(f"{number} of {len(cases)}: {case.what}")
+        session.set_status(f"{number} of {len(cases)}: {case.what}")
         session.must(surgeon, case.op, **case.words)
         done.append(_one_case(session, case, good, newest, findings))
         session.must(surgeon, "copy", path=f"{_ASIDE}/good", to=_FILE)
@@ -314,8 +314,8 @@ def _cases(session: LailaSession, surgeon: ProgramClient) -> list[_Case]:
     for section, begin, end in told["sections"]:
         words = {
             "path": _FILE,
-            "at": session.random.randrange(begin, end),
-            "bit": session.random.randrange(8),
+            "at": session.rng.randrange(begin, end),
+            "bit": session.rng.randrange(8),
         }
         # In a file's head a damaged lineage looks like a missing one, as in files that are older than lineages.
         cached = ("RolledBack",) if section == "the lineage" else ()

@@ -14,12 +14,12 @@ from laila.lab.report import evidence_page
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--clients", "0"), "--clients takes a number of 1 or more, not 0"),
-        (("--time", "-5"), "--time takes seconds of 0 or more, not -5"),
-        (("--time", "nan"), "--time takes seconds of 0 or more, not nan"),
-        (("--time", "inf"), "--time takes seconds of 0 or more, not inf"),
-        (("--faults", ""), "--faults names none; to break nothing write --faults none"),
-        (("--faults", ","), "--faults names none; to break nothing write --faults none"),
+        (("--clients", "0"), "--clients must be at least 1, not 0"),
+        (("--time", "-5"), "--time must be 0 or more seconds, not -5"),
+        (("--time", "nan"), "--time must be 0 or more seconds, not nan"),
+        (("--time", "inf"), "--time must be 0 or more seconds, not inf"),
+        (("--faults", ""), "--faults is empty; use --faults none"),
+        (("--faults", ","), "--faults is empty; use --faults none"),
     ],
 )
 def test_a_trial_of_nothing_is_refused(

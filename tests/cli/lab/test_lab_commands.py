@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from laila.cli import lab as cli
-from laila.cli.lab import commands, doctor
+from laila.cli.lab import check, doctor
 from laila.cli.main import Parser
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, faults, run_registry
@@ -29,16 +29,23 @@ from laila.lab.drivers import Choice
 from laila.lab.drivers.base import Driver
 from laila.lab.process_id import ProcessId
 from laila.lab.report.result import RunResult, RunVerdict
-from laila.lab.run import trial_steps as trials
-from laila.lab.run.plan import CheckPlan
+from laila.lab.run import fault_selection
+from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.run.progress import LineProgress
-from laila.lab.run.runner import CheckOptions, check
-from laila.lab.run.trial_steps import TrialOptions
 from laila.lab.topology import HostSpec, NodeSpec, Topology
 from laila.selfcheck.topologies import replicated, shared_volume
 from laila.testing.lab import Lab
 from tests.support.effort import slow_clients
-from tests.support.labs import QUICK, evidence, lab, processes_of, states, typed, with_thresholds
+from tests.support.labs import (
+    QUICK,
+    evidence,
+    lab,
+    processes_of,
+    run_plan,
+    states,
+    typed,
+    with_thresholds,
+)
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -64,7 +71,7 @@ NO_PACKETS = "no packet can be lost"
         ("disk-full:volume=nowhere", "mounts no volume 'nowhere'"),
         ("partition:shape=star", "there is no shape 'star'; there are pair"),
         ("pause+one-way:new=1", "use --driver docker for new=1"),
-        (",", "names none; to break nothing write --faults none"),
+        (",", "is empty; use --faults none"),
     ],
 )
 def test_a_fault_that_is_badly_written_starts_nothing(schedule: str, message: str, tmp_path: Path) -> None:
@@ -72,7 +79,7 @@ def test_a_fault_that_is_badly_written_starts_nothing(schedule: str, message: st
     assert done.returncode == 2
     assert message in done.stderr
     assert len(done.stderr.splitlines()) == 1
-    assert "make network" not in done.stdout
+    assert "create network" not in done.stdout
     assert not (tmp_path / "out").exists()
     assert run_registry.runs() == []
 
@@ -102,7 +109,7 @@ def test_a_named_fault_that_cannot_be_done_is_an_error_before_nodes_start(
     assert told["verdict"] == "unknown"
     assert told["sentence"].endswith(state["prepare"][1])
     assert state["prepare"][0] == "error"
-    assert state["prepare"][1].startswith("loss cannot be done here: ")
+    assert state["prepare"][1].startswith("loss is not supported here: ")
     assert NO_PACKETS in state["prepare"][1]
     assert (state["start"][0], state["trial"][0]) == ("skipped", "skipped")
     assert not any(log.stat().st_size for log in (Path(told["folder"]) / "logs").iterdir()), (
@@ -115,20 +122,20 @@ def test_a_named_fault_that_cannot_be_done_is_an_error_before_nodes_start(
 @pytest.mark.parametrize(
     ("schedule", "message"),
     [
-        ("pause,kill-holder", "kill-holder cannot be done here: none of the workloads has locks"),
-        ("flip", "flip cannot be done here: .*flip:files=PATTERN"),
+        ("pause,kill-holder", "kill-holder is not supported here: none of the workloads has locks"),
+        ("flip", "flip is not supported here: .*flip:files=PATTERN"),
     ],
 )
 def test_a_named_fault_that_would_find_nothing_to_strike_is_an_error(schedule: str, message: str) -> None:
     with pytest.raises(LabError, match=message):
-        trials.ahead(unprepared(shared_volume()), TrialOptions(faults=schedule), ("register",))
+        fault_selection.select(unprepared(shared_volume()), Plan(faults=schedule), ("register",))
 
 
 @pytest.mark.parametrize("command", ["check", "up"])
 def test_an_image_that_no_node_would_be_made_of_is_refused(command: str, tmp_path: Path) -> None:
     done = lab(command, *PROCESS, "--image", "mine:1")
     assert done.returncode == 2
-    assert "the process driver (asked for) makes none: leave it out, or take --driver docker" in done.stderr
+    assert "the process driver (asked for) creates none: omit it, or use --driver docker" in done.stderr
     assert run_registry.runs() == []
 
 
@@ -143,14 +150,14 @@ def test_an_image_that_no_node_would_be_made_of_is_refused(command: str, tmp_pat
 )
 def test_nor_is_it_for_compose_files_and_network_volumes(topology: Topology, message: str) -> None:
     with pytest.raises(BadConfig, match=message):
-        commands.driver(argparse.Namespace(driver="auto", image="mine:1"), topology)
+        check.choose_driver(argparse.Namespace(driver="auto", image="mine:1"), topology)
 
 
 def test_nor_is_it_for_machines() -> None:
     with pytest.raises(
-        BadConfig, match=r"the ssh driver \(the topology .* names the machines of its nodes\) makes none"
+        BadConfig, match=r"the ssh driver \(the topology .* names the machines of its nodes\) creates none"
     ):
-        commands.driver(argparse.Namespace(driver="auto", image="mine:1"), on_hosts("10.0.0.1"))
+        check.choose_driver(argparse.Namespace(driver="auto", image="mine:1"), on_hosts("10.0.0.1"))
 
 
 KUBECONFIG = """
@@ -166,7 +173,7 @@ def test_it_is_for_pods_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     (tmp_path / "config").write_text(KUBECONFIG)
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "config"))
     with pytest.raises(LabError, match=r"127\.0\.0\.1"):
-        commands.driver(argparse.Namespace(driver="kubernetes", image="mine:1"), replicated())
+        check.choose_driver(argparse.Namespace(driver="kubernetes", image="mine:1"), replicated())
 
 
 def on_hosts(address: str) -> Topology:
@@ -189,20 +196,14 @@ def unprepared(topology: Topology) -> Driver:
     return drivers.make(run, topology)
 
 
-def tried(order: TrialOptions, out: Path) -> tuple[RunResult, Path, list[str]]:
+def tried(order: Plan, out: Path) -> tuple[RunResult, Path, list[str]]:
     """A check in this process, and what its progress said."""
     said = io.StringIO()
-    done, folder = check(
-        CheckOptions(
-            CheckPlan.of(with_thresholds(replicated(), QUICK), order),
-            Choice("process", "a test"),
-            7,
-            "a test",
-            str(out),
-        ),
-        LineProgress(said),
+    topology, plan = plan_check(with_thresholds(replicated(), QUICK), order)
+    done = run_plan(
+        topology, plan, RunOptions(7, out, driver=Choice("process", "a test")), LineProgress(said)
     )
-    return done, folder, said.getvalue().splitlines()
+    return done, done.directory, said.getvalue().splitlines()
 
 
 @pytest.mark.parametrize(
@@ -220,50 +221,57 @@ def test_what_falls_away_is_said_before_the_run_and_counted(
     monkeypatch.setattr(
         faults, "KINDS", {kind: faults.KINDS[kind] for kind in ("reset", "loss", "kill-holder")}
     )
-    done, _, said = tried(TrialOptions(("register",), asked, usual=("reset", "loss")), tmp_path)
-    skipped = [line for line in said if line.startswith("cannot be done here, skipped: loss: ")]
+    done, _, said = tried(Plan(("register",), asked, default_faults=("reset", "loss")), tmp_path)
+    skipped = [line for line in said if line.startswith("skipped, not supported here: loss: ")]
     assert len(skipped) == 1
     assert NO_PACKETS in skipped[0]
-    prepared = next(n for n, line in enumerate(said) if "make network" in line)
+    prepared = next(n for n, line in enumerate(said) if "create network" in line)
     assert said.index(skipped[0]) < prepared, said
     idle = [line for line in said if line.startswith("left out: kill-holder: ")]
     assert len(idle) == (asked == "all")
-    assert [record["what"] for record in done.facts["faults"]] == ["reset"]
-    assert states(done)["cannot"] == "skipped"
-    assert evidence(done, "cannot").startswith("loss: ")
-    assert {key for key, state in states(done).items() if state != "ok"} == {"cannot"}, done
+    assert [record["what"] for record in done.faults] == ["reset"]
+    assert states(done)["coverage"] == "skipped"
+    assert evidence(done, "coverage").startswith("loss: ")
+    assert {key for key, state in states(done).items() if state != "ok"} == {"coverage"}, done
     assert done.verdict is verdict
 
 
 def test_all_where_nothing_can_be_done_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(faults, "KINDS", {"loss": faults.KINDS["loss"]})
-    done, _, _ = tried(TrialOptions(("register",), "all"), tmp_path)
+    done, _, _ = tried(Plan(("register",), "all"), tmp_path)
     assert done.verdict is RunVerdict.UNKNOWN
     assert states(done)["prepare"] == "error"
-    assert evidence(done, "prepare") == "none of the faults can be done here: see `laila lab doctor`"
+    assert evidence(done, "prepare") == "none of the faults is supported here; see `laila lab doctor`"
 
 
 def test_all_are_those_that_can_be_done_and_each_other_one_is_named() -> None:
     driver = unprepared(replace(replicated(), state_mib=64, clocks=True))
-    found = trials.ahead(driver, TrialOptions(faults="all"), ("register", "set"))
+    found = fault_selection.select(driver, Plan(faults="all"), ("register", "set"))
     done = {spec.kind for turn in found.turns for spec in turn}
-    assert done | set(found.skipped) | set(found.idle) == set(faults.KINDS)
+    assert done | set(found.skipped) | set(found.inapplicable) == set(faults.KINDS)
     assert {"kill", "pause", "partition", "flip"} <= done
     assert NO_PACKETS in found.skipped["loss"]
-    assert list(found.idle) == ["rollout", "evict", "delete-pod", "drain", "kill-client", "kill-holder"]
-    assert found.idle["evict"] == "nodes of the process driver are not pods"
-    assert "kill-holder" not in trials.ahead(driver, TrialOptions(faults="all"), ("lock",)).idle
+    assert list(found.inapplicable) == [
+        "rollout",
+        "evict",
+        "delete-pod",
+        "drain",
+        "kill-client",
+        "kill-holder",
+    ]
+    assert found.inapplicable["evict"] == "nodes of the process driver are not pods"
+    assert "kill-holder" not in fault_selection.select(driver, Plan(faults="all"), ("lock",)).inapplicable
 
 
 def test_a_schedule_without_a_fault_is_an_error() -> None:
-    with pytest.raises(BadConfig, match="no fault is named"):
-        trials.validate_spec(unprepared(replicated()), TrialOptions(faults=""))
+    with pytest.raises(BadConfig, match="the schedule is empty"):
+        fault_selection.validate(unprepared(replicated()), Plan(faults=""))
 
 
 def test_what_is_badly_written_is_refused_before_it_is_played_too() -> None:
     """A lab in a test is given faults long after its nodes were started."""
     with pytest.raises(BadConfig, match="there is no node node9"):
-        trials.ahead(unprepared(replicated()), TrialOptions(faults="pause,kill@node9"), ("register",))
+        fault_selection.select(unprepared(replicated()), Plan(faults="pause,kill@node9"), ("register",))
 
 
 # -- laila lab doctor
@@ -454,7 +462,7 @@ def test_a_fault_for_some_seconds_ends_by_itself() -> None:
         (["earthquake"], "unknown fault 'earthquake'; there are partition, "),
         (["kill@node9"], "there is no node node9; there are node1, node2, node3"),
         (["latency:ms=1e9"], "ms must be 2 to 10000"),
-        (["loss"], "loss cannot be done here: "),
+        (["loss"], "loss is not supported here: "),
         (["pause@node1", "--for", "0"], "--for must be greater than 0, not 0"),
         (["Kill!"], "is no fault; write KIND, KIND@NODE"),
     ],
@@ -507,13 +515,13 @@ def test_workloads_and_clients_are_as_they_were_asked_for(ran: dict[str, Any]) -
         "judge-set",
     ]
     assert "--workloads register,set --clients 2 --seed 7" in ran["command"]
-    assert [record["what"] for record in ran["facts"]["faults"]] == ["reset"]
+    assert [record["what"] for record in ran["faults"]] == ["reset"]
 
 
 def test_a_check_says_what_its_driver_does_not_show(ran: dict[str, Any]) -> None:
     """Faults may limit what the topology does not."""
     line = next(
-        line for line in ran["said"].splitlines() if line.startswith("not shown by the process driver")
+        line for line in ran["said"].splitlines() if line.startswith("not checked by the process driver")
     )
     assert "the topology's limits of memory, CPU and processes are not applied" in line
 
@@ -522,9 +530,9 @@ def test_a_check_says_what_its_driver_does_not_show(ran: dict[str, Any]) -> None
     ("words", "message"),
     [
         (["--workloads", "register,chess"], "offers no workload 'chess'; it offers "),
-        (["--clients", "0"], "--clients takes a number of 1 or more, not 0"),
-        (["--time", "-1"], "--time takes seconds of 0 or more, not -1"),
-        (["--time", "nan"], "--time takes seconds of 0 or more, not nan"),
+        (["--clients", "0"], "--clients must be at least 1, not 0"),
+        (["--time", "-1"], "--time must be 0 or more seconds, not -1"),
+        (["--time", "nan"], "--time must be 0 or more seconds, not nan"),
     ],
 )
 def test_what_a_check_cannot_play_is_refused(words: list[str], message: str, tmp_path: Path) -> None:
@@ -633,7 +641,7 @@ def every_command() -> dict[str, argparse.ArgumentParser]:
 
 def test_a_number_of_clients_alone_asks_for_a_trial() -> None:
     options = every_command()["lab check"].parse_args(["replicated", "--clients", "8"])
-    assert commands._trial(options) == TrialOptions(clients=8)
+    assert check._trial(options) == Plan(clients=8)
 
 
 def test_these_are_all_commands() -> None:

@@ -179,11 +179,9 @@ def test_a_refused_enqueue_or_addition_may_be_repeated() -> None:
 
 def test_the_summaries_of_a_run_have_the_excuses() -> None:
     found = replace(queue_run(1, list, takes=3), workload="queue")
-    context: Any = SimpleNamespace(judged=[found])
-    steps = (StepResult("judge-queue", "queue", "ok", trials.verdict_of("queue", context)),)
-    result = RunResult(
-        "r", "t", "process", "", ("n",), 1, "", 0.0, 1.0, steps, {"judgements": [found.to_dict()]}
-    )
+    context: Any = SimpleNamespace(trial=SimpleNamespace(judgements=[found]))
+    steps = (StepResult("judge-queue", "queue", "ok", trials.verdict_of("queue", "", context)),)
+    result = RunResult("r", "t", "process", "", ("n",), 1, "", 0.0, 1.0, steps, (found.to_dict(),))
     assert steps[0].detail.endswith("may have taken: 3")
     assert result.sentence.endswith("may have taken: 3.")
 

@@ -16,8 +16,8 @@ import pytest
 from laila.errors import BadConfig, LabError
 from laila.lab import run_registry
 from laila.lab.drivers.docker import engine
-from laila.lab.run import persistent_labs
-from laila.lab.run import trial_steps as trials
+from laila.lab.run import fault_selection, persistent_labs
+from laila.lab.run.plan import Plan
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
 from tests.support.compose_projects import ROOT, need_engine
 
@@ -258,6 +258,6 @@ def test_a_single_node_has_no_network_faults(pair: dict[str, Any], tmp_path: Pat
                 lab.fault(fault),
             ):
                 raise AssertionError("not here")
-        usual = trials.ahead(lab.driver, trials.TrialOptions(), ["register"])
+        usual = fault_selection.select(lab.driver, Plan(), ["register"])
         assert [str(spec) for (spec,) in usual.turns] == ["pause", "kill"]
         assert set(usual.idle) == {"isolate", "one-way", "latency", "reset"}

@@ -203,7 +203,7 @@ def test_it_is_as_large_as_was_said_and_then_full(made: Disks) -> None:
     assert full.value.errno == errno.ENOSPC
 
 
-def test_it_belongs_to_whom_it_is_made_for_and_is_empty(run: Path) -> None:
+def test_it_belongs_to_whom_it_is_make_workload_and_is_empty(run: Path) -> None:
     them = Disks(run / "disks", 16)
     assert them.make(("c",), 10001, 0, 0o770) == ""
     with them.opened("c") as place:

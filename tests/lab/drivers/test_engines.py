@@ -24,7 +24,8 @@ from laila.lab.drivers.compose import lifecycle as compose_lifecycle
 from laila.lab.drivers.compose import project as compose_project
 from laila.lab.drivers.docker import containers, endpoint, engine, podman
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
-from laila.lab.run import persistent_labs, runner
+from laila.lab.run import persistent_labs
+from laila.lab.run.lab import register
 from laila.selfcheck.topologies import replicated
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.fake_engine import FakeEngine
@@ -68,7 +69,7 @@ def add_context(config: Path, name: str, host: str, *, current: bool = False, sk
 
 
 def new_driver() -> closing[Driver]:
-    return closing(runner.begin(replicated(), drivers.Choice("docker", ""), "up"))
+    return closing(register(replicated(), "docker", "up"))
 
 
 # -- contexts

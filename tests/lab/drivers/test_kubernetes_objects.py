@@ -26,9 +26,8 @@ from laila.lab.drivers.kubernetes.cluster import Cluster, exit_code, short
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.process_id import ProcessId
 from laila.lab.remote import supervisor
-from laila.lab.run import persistent_labs
-from laila.lab.run import trial_steps as trials
-from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.run import fault_selection, persistent_labs
+from laila.lab.run.plan import Plan
 from laila.lab.topology import ClusterSpec
 from laila.selfcheck.topologies import replicated, shared_volume
 from tests.support.waiting import wait_until
@@ -322,7 +321,7 @@ def test_pods_are_not_replaced_where_their_state_would_go(
             driver
         )
         monkeypatch.setattr(Cluster, "may", lambda self, verb, group, what, namespace="": True)
-        found = trials.ahead(driver, TrialOptions(faults="all"), ("register",))
+        found = fault_selection.select(driver, Plan(faults="all"), ("register",))
         assert "evict" in {spec.kind for turn in found.turns for spec in turn}
         assert found.idle["drain"].startswith("it drains machines that all users of the cluster share")
 

@@ -122,7 +122,7 @@ def test_a_broken_store_behind_published_ports_does_not_pass(lab: Lab) -> None:
     with lab.fault("partition@leader"):
         ran = lab.run("register", client=Client)
     assert ran.verdict == "illegal"
-    assert ran.facts["idle_links"] == {"partition": [["leader", "spare"]]}
+    assert ran.result.idle_links == {"partition": [["leader", "spare"]]}
 
 
 def test_a_partition_that_a_proxy_bypasses_shows_nothing(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,7 +130,7 @@ def test_a_partition_that_a_proxy_bypasses_shows_nothing(lab: Lab, monkeypatch: 
     request(lab.nodes["leader"], "PUT", "follower", [f"proxy:{PORT}/via/follower:{PORT}", 30])
     ran = lab.run("register", client=Client, faults="partition@leader/follower", duration=0.1)
     assert ran.verdict == "unknown"
-    assert "no network fault met the system's own traffic (partition on follower-leader)" in ran.trouble
+    assert "no network fault met the system's own traffic (partition on follower-leader)" in ran.error
     again = recheck(ran.folder)
     assert again.verdict.value == "unknown"
     assert "through a proxy or a load balancer, make it a node" in again.text

@@ -21,8 +21,7 @@ from laila.lab.faults import roles, turns
 from laila.lab.faults.base import FaultContext, NodeFault, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Timing, schedule
 from laila.lab.remote import supervisor
-from laila.lab.run.plan import CheckPlan
-from laila.lab.run.trial_steps import TrialOptions
+from laila.lab.run.plan import Plan, plan_check
 from laila.lab.topology import Topology
 from laila.selfcheck.topologies import replicated
 from tests.support.clock import ManualClock
@@ -386,9 +385,13 @@ def test_a_topology_has_a_schedule_roles_and_hooks() -> None:
     )
     shape = topologies.from_toml(text)
     assert topology_file.from_dict(shape.to_dict()) == shape
-    assert CheckPlan.of(shape).trial == TrialOptions(faults=shape.faults)
-    assert CheckPlan.of(shape, TrialOptions(seconds=5)).trial == TrialOptions(faults=shape.faults, seconds=5)
-    assert CheckPlan.of(shape, TrialOptions(faults="pause")).trial == TrialOptions(faults="pause")
+
+    def trial_of(*arguments: Any) -> Plan:
+        return replace(plan_check(*arguments)[1], steps=(), final_steps=())
+
+    assert trial_of(shape) == Plan(faults=shape.faults)
+    assert trial_of(shape, Plan(seconds=5)) == Plan(faults=shape.faults, seconds=5)
+    assert trial_of(shape, Plan(faults="pause")) == Plan(faults="pause")
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from laila.lab.report.result import StepResult
 from laila.lab.run import defects
 from laila.lab.run.client import Client, ObjectClient, ok
 from laila.lab.run.client_programs import Programs
-from laila.lab.run.trial import Plan, Trial
+from laila.lab.run.trial import Trial
 from laila.lab.workloads.base import ClientId, Invocation, Workload
 from laila.testing import TrialResult
 from tests.support.labs import no_exits
@@ -77,19 +77,19 @@ def test_verdict_and_reports_have_the_errors_unless_they_are_ok(tmp_path: Path, 
     for text in (run.result.errors, report.render(run), report.junit(run.result).decode()):
         assert ("once (read at east): no leader" in text) == (state != "ok")
     with pytest.raises(AssertionError, match=r"client errors:\n  once \(read at east\): no leader\nreport"):
-        TrialResult("", (), (), tmp_path, facts=run.result.facts).check()
+        TrialResult(run.result).check()
 
 
 def test_an_ok_verdict_names_the_volumes_that_kept_their_power(tmp_path: Path) -> None:
     spared = "Not struck by the power loss: /data of db is a path of this machine"
     History(tmp_path / "history.jsonl").close()
     run = run_folder.read(tmp_path)
-    result = replace(run.result, steps=(StepResult("trial", "work", "ok", ""),), facts={"spared": [spared]})
+    result = replace(run.result, steps=(StepResult("trial", "work", "ok", ""),), unaffected_volumes=(spared,))
     assert result.sentence.endswith(f" {spared}.")
     assert f"not checked: {spared}" in report.render(replace(run, result=result))
     right = (Judgement("linearizable register", "k", Verdict.OK, 5),)
     with pytest.warns(UserWarning, match=spared):
-        TrialResult("", right, (), tmp_path, facts=result.facts).check()
+        TrialResult(result, right).check()
 
 
 # -- clients that cannot work
@@ -112,10 +112,21 @@ class Mistaken:
 
 
 def play(tmp_path: Path, start: Callable[[Workload, ClientId], Client], patience: float = 600.0) -> Trial:
-    plan = Plan((workloads.make("register"),), (), seed=3, clients=1, calm=0.1, settle=0.1, patience=patience)
     context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
-        trial = Trial(plan, context, history, start, no_exits())
+        trial = Trial(
+            (workloads.make("register"),),
+            (),
+            context,
+            history,
+            start,
+            no_exits(),
+            seed=3,
+            clients=1,
+            warmup=0.1,
+            settle=0.1,
+            progress_timeout=patience,
+        )
         trial.run()
     return trial
 

@@ -311,7 +311,5 @@ def test_a_fault_in_which_the_run_ended_is_named_by_its_event(
 
 def test_the_sentence_of_a_run_names_the_workload_that_failed_first() -> None:
     steps = tuple(StepResult(f"judge-{name}", name, "failed", f"{name} at …") for name in ("set", "cas"))
-    result = RunResult(
-        "r", "t", "process", "", (), 1, "", 0.0, 1.0, steps, {"causes": [{"headline": "cas at"}]}
-    )
+    result = RunResult("r", "t", "process", "", (), 1, "", 0.0, 1.0, steps, causes=({"headline": "cas at"},))
     assert result.sentence == "cas: cas at …"

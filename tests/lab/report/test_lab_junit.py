@@ -71,9 +71,7 @@ def test_each_judgement_is_a_case(verdict: str, tag: str) -> None:
         "reason": "capped" if verdict == "unknown" else "",
     }
     one["why"] = WHY if verdict == "illegal" else None
-    case = cases(result(StepResult("k", "step", "ok", ""), facts={"judgements": [one]}))[
-        "linearizable register a"
-    ]
+    case = cases(result(StepResult("k", "step", "ok", ""), judgements=(one,)))["linearizable register a"]
     assert (ended(case), case.get("classname")) == (tag, "laila.lab.replicated.judgements.register")
     assert {
         "ok": "7 operations judged",

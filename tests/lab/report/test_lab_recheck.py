@@ -77,7 +77,7 @@ def test_a_run_that_lied_is_found_out(bad: Made) -> None:
     def whitewash(saved: dict[str, Any]) -> None:
         for step in saved["steps"]:
             step["state"] = "ok"
-        for one in saved["facts"]["judgements"]:
+        for one in saved["judgements"]:
             one |= {"verdict": "ok", "why": None, "violations": 0}
 
     change(bad.path / "result.json", whitewash)
@@ -88,7 +88,7 @@ def test_a_run_that_lied_is_found_out(bad: Made) -> None:
 
 def test_a_run_that_was_accused_wrongly_is_cleared(good: Made) -> None:
     def accuse(saved: dict[str, Any]) -> None:
-        saved["facts"]["judgements"][0]["verdict"] = "illegal"
+        saved["judgements"][0]["verdict"] = "illegal"
         for step in saved["steps"]:
             step["state"] = "failed" if step["key"] == "judge-register" else "ok"
 
@@ -102,7 +102,7 @@ def test_each_judgement_may_have_a_step_of_its_own(bad: Made) -> None:
     """As runs from a test have it."""
 
     def split(saved: dict[str, Any]) -> None:
-        keys = [f"judge-register-{one['check']}-{one['name']}" for one in saved["facts"]["judgements"]]
+        keys = [f"judge-register-{one['check']}-{one['name']}" for one in saved["judgements"]]
         saved["steps"] = [{"key": key, "title": key, "state": "ok", "detail": ""} for key in keys]
 
     change(bad.path / "result.json", split)
@@ -124,7 +124,7 @@ def test_what_no_history_tells_stays_as_the_run_saw_it(good: Made) -> None:
 
 def test_judgements_that_the_run_never_made_and_those_that_are_gone_are_told(good: Made) -> None:
     def other(saved: dict[str, Any]) -> None:
-        judged = saved["facts"]["judgements"]
+        judged = saved["judgements"]
         judged[0]["name"] = "another"
 
     change(good.path / "result.json", other)

@@ -48,7 +48,7 @@ def result(
         StepResult(key, f"step {key}", state, detail, n * 2.0, 2.0, evidence)
         for n, (key, state) in enumerate(zip(keys, states, strict=False))
     )
-    fields: dict[str, Any] = {"facts": {}, "left_behind": (), **more}
+    fields: dict[str, Any] = {"left_behind": (), **more}
     return RunResult(
         "run", "replicated", "process", "a test", ("a", "b"), 7, "repeat", 0.0, 10.0, steps, **fields
     )
@@ -197,14 +197,14 @@ FAULT = {
 
 
 def test_faults_are_told_whoever_did_them() -> None:
-    facts = {"faults": [{**FAULT, "proof": "it stands", "proof_of_healing": "it goes"}]}
+    recorded = [{**FAULT, "proof": "it stands", "proof_of_healing": "it goes"}]
     events = [
         {"t": 2.0, "what": "fault", "text": "pause:for=2@b", "node": "b"},
         {"t": 5.0, "what": "fault", "text": "isolate@a", "node": "a"},
         {"t": 6.5, "what": "heal", "text": "isolate@a", "node": "a"},
         {"t": 8.0, "what": "fault", "text": "latency:ms=20", "node": "b"},
     ]
-    first, second, third = evidence_page.faults(facts, events, 10.0)
+    first, second, third = evidence_page.faults(recorded, events, 10.0)
     assert (first["label"], first["nodes"], first["proof"], first["healing"]) == (
         "pause for=2",
         ["b"],
@@ -244,7 +244,7 @@ def test_what_was_shown_is_told_by_check_the_worst_first() -> None:
         judgement("c", "illegal", violations=3),
         judgement("d", "unknown", reason="capped"),
     ]
-    found = evidence_page.checked(result("ok", facts={"judgements": judged}))
+    found = evidence_page.checked(result("ok", judgements=judged))
     assert [(one["verdict"], one["names"], one["operations"]) for one in found] == [
         ("illegal", ["c"], 10),
         ("unknown", ["d"], 10),
@@ -259,11 +259,11 @@ def test_what_was_shown_is_told_by_check_the_worst_first() -> None:
 def test_what_was_not_shown_has_its_reason_once() -> None:
     faults = {"oom": "no memory controller", "disk-full": "no loop device"}
     skipped = StepResult(
-        "cannot", "all faults", "skipped", "; ".join(f"{k}: {v}" for k, v in faults.items()), excused=True
+        "coverage", "all faults", "skipped", "; ".join(f"{k}: {v}" for k, v in faults.items()), excused=True
     )
     other = StepResult("full", "a full volume", "skipped", "no root", excused=True)
     made = RunResult(
-        "r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (skipped, other), {"skipped_faults": faults}
+        "r", "t", "process", "", ("a",), 1, "", 0.0, 1.0, (skipped, other), skipped_faults=faults
     )
     assert evidence_page.not_checked(made, {"not shown by this driver": ["no limits"]}) == [
         {"what": "the fault oom", "why": "no memory controller"},

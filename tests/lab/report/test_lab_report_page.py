@@ -112,8 +112,18 @@ def test_the_verdict_stands_first_with_what_was_shown(window: Window, good: Made
 
 
 def test_what_was_not_shown_is_told_with_its_reason(window: Window, tmp_path: Path) -> None:
-    facts = {"skipped_faults": {"oom": "no memory controller"}}
-    window.open(run_folder(tmp_path / "run", clients_at_work(200, 4.0), 4.0, facts=facts).page)
+    skipped = {"oom": "no memory controller"}
+    window.open(
+        run_folder(
+            tmp_path / "run",
+            clients_at_work(200, 4.0),
+            4.0,
+            skipped_faults=skipped,
+            judgements=(),
+            faults=(),
+            idle_links={},
+        ).page
+    )
     assert window.text("#not-checked").split("\n") == ["–", "the fault oom", "no memory controller"]  # noqa: RUF001
 
 

@@ -80,7 +80,18 @@ def result(**facts: Any) -> RunResult:
     )
     summary = summarize(facts, ("a", "b"), (), "judgements" in facts)
     return RunResult(
-        "r", "shared-volume", "process", "t", ("a", "b"), 7, "repeat", 0.0, 3.0, steps, facts, summary=summary
+        "r",
+        "shared-volume",
+        "process",
+        "t",
+        ("a", "b"),
+        7,
+        "repeat",
+        0.0,
+        3.0,
+        steps,
+        facts.get("judgements", ()),
+        summary=summary,
     )
 
 
@@ -89,7 +100,7 @@ def test_a_step_that_cannot_be_done_here_is_named_in_the_verdict() -> None:
     made = result(volume=VERDICT, judgements=[judged])
     assert made.verdict is RunVerdict.OK
     assert made.sentence.startswith("2 nodes peer with each other and share one volume")
-    assert made.sentence.endswith("Not shown here: a full volume loses nothing.")
+    assert made.sentence.endswith("Not checked here: a full volume loses nothing.")
 
 
 @pytest.mark.real

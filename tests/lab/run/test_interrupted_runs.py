@@ -187,15 +187,16 @@ def groups(ids: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("how", "action", "before"), [(signal.SIGTERM, "check", "drivers.make"), (signal.SIGINT, "up", "_Work")]
+    ("how", "action", "before"),
+    [(signal.SIGTERM, "check", "drivers.make"), (signal.SIGINT, "up", "StepRunner")],
 )
 def test_a_signal_before_the_first_step_leaves_no_record(
     tmp_path: Path, how: signal.Signals, action: str, before: str
 ) -> None:
     words = ["lab", action, "replicated", "--driver", "process"]
     program = (
-        "import signal; from laila.cli.main import main; from laila.lab import runner\n"
-        f"runner.{before} = lambda *_: signal.raise_signal({how.value})\n"
+        "import signal; from laila.cli.main import main; from laila.lab.run import lab\n"
+        f"lab.{before} = lambda *_, **__: signal.raise_signal({how.value})\n"
         f"raise SystemExit(main({words}))"
     )
     environment = {**os.environ, "LAILA_LAB_HOME": str(tmp_path / "home")}

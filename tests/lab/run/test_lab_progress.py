@@ -17,11 +17,11 @@ class Terminal(io.StringIO):
 def drive(shown: ProgressDisplay) -> None:
     shown.plan({"one": "first step", "two": "second step"})
     shown.begin("one")
-    shown.tell("half way")
+    shown.set_status("half way")
     shown.end("one", "ok", "6 of 6")
     shown.begin("two")
     shown.end("two", "failed", "it broke")
-    shown.say("a line that stays")
+    shown.print("a line that stays")
     shown.close()
 
 

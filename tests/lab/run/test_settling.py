@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from laila.cli import lab as cli
-from laila.cli.lab import commands
+from laila.cli.lab import check
 from laila.cli.main import Parser
 from laila.errors import BadConfig
 from laila.lab import workloads
@@ -22,8 +22,8 @@ from laila.lab.history.record import History
 from laila.lab.run import exits, trial
 from laila.lab.run.client import ObjectClient, ok
 from laila.lab.run.exits import ExitWatch
-from laila.lab.run.trial import Plan, Trial
-from laila.lab.run.trial_steps import SETTLE_VARIABLE, TrialOptions
+from laila.lab.run.plan import SETTLE_VARIABLE, Plan
+from laila.lab.run.trial import Trial
 from laila.lab.workloads.base import Invocation
 
 SETTLE = 3600.0
@@ -82,11 +82,19 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., int]:
                 nodes.dead.add("west")
 
         monkeypatch.setattr(trial, "time", SimpleNamespace(monotonic=clock.monotonic, sleep=sleep))
-        plan = Plan((workloads.make("register"),), (), seed=3, clients=1, calm=0.0, settle=SETTLE)
         context = FaultContext(nodes, nodes.topology.names, random.Random(3))  # noqa: S311  repeatable on purpose
         with History(tmp_path / "history.jsonl") as history:
             Trial(
-                plan, context, history, lambda workload, client_id: ObjectClient(nodes), ExitWatch(nodes)
+                (workloads.make("register"),),
+                (),
+                context,
+                history,
+                lambda workload, client_id: ObjectClient(nodes),
+                ExitWatch(nodes),
+                seed=3,
+                clients=1,
+                warmup=0.0,
+                settle=SETTLE,
             ).run()
         return len(settled)
 
@@ -109,21 +117,21 @@ def test_a_node_that_keeps_dying_fails_the_trial(play: Callable[..., int]) -> No
 
 def test_the_option_overrides_the_environment_and_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(SETTLE_VARIABLE)
-    assert TrialOptions().settling_time == 5
+    assert Plan().settling_time == 5
     monkeypatch.setenv(SETTLE_VARIABLE, "12")
-    assert TrialOptions().settling_time == 12
+    assert Plan().settling_time == 12
     parser = Parser(prog="laila")
     cli.GROUP(parser.add_subparsers())
     options = parser.parse_args(["lab", "check", "--settle", "0"])
-    assert commands._trial(options) == TrialOptions(settle=0)
-    assert TrialOptions(settle=0).settling_time == 0
-    assert "--settle 0" in commands._command(options, "process", 1)
+    assert check._trial(options) == Plan(settle=0)
+    assert Plan(settle=0).settling_time == 0
+    assert "--settle 0" in check._command(options, "process", 1)
 
 
 def test_an_invalid_settling_time_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     for seconds in (-1, float("nan"), float("inf")):
-        with pytest.raises(BadConfig, match="the settling time is 0 to"):
-            TrialOptions(settle=seconds)
+        with pytest.raises(BadConfig, match="the settling time must be between 0 and"):
+            Plan(settle=seconds)
     monkeypatch.setenv(SETTLE_VARIABLE, "soon")
     with pytest.raises(BadConfig, match="LAILA_LAB_SETTLE must be a number of seconds, not 'soon'"):
-        TrialOptions()
+        Plan()

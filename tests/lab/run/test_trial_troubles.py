@@ -21,7 +21,7 @@ from laila.lab.faults.schedule import schedule
 from laila.lab.history.record import History
 from laila.lab.run import trial
 from laila.lab.run.client import Client, ClientResult, ok, unknown
-from laila.lab.run.trial import Plan, Trial, Unrecovered
+from laila.lab.run.trial import Trial, Unrecovered
 from laila.lab.workloads.base import Invocation
 from tests.support.labs import no_exits
 
@@ -91,19 +91,11 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
     ) -> Trial:
         data: dict[str, Any] = {}
         lock = threading.Lock()
-        plan = Plan(
-            (workloads.make("register"),),
-            schedule("pause,pause,pause"),
-            seed=3,
-            clients=1,
-            calm=0.2,
-            settle=0.2,
-            patience=patience,
-        )
         context = FaultContext(None, ("east", "west"), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
         with History(tmp_path / "history.jsonl") as history:
             made = Trial(
-                plan,
+                (workloads.make("register"),),
+                schedule("pause,pause,pause"),
                 context,
                 history,
                 lambda workload, client_id: (
@@ -112,6 +104,11 @@ def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Trial
                     else Program(data, lock, lambda _: False, refused if everywhere else lambda op: False)
                 ),
                 no_exits(),
+                seed=3,
+                clients=1,
+                warmup=0.2,
+                settle=0.2,
+                progress_timeout=patience,
             )
             made.run()
         return made
@@ -176,7 +173,7 @@ def test_a_store_whose_transactions_can_only_read_has_not_recovered(
     workload = workloads.make("transactions")
     context = FaultContext(None, ("east",), random.Random(3))  # type: ignore[arg-type]  # noqa: S311  repeatable
     with History(tmp_path / "history.jsonl") as history:
-        made = Trial(Plan((workload,), (), seed=3), context, history, None, no_exits())  # type: ignore[arg-type]  # no clients
+        made = Trial((workload,), (), context, history, None, no_exits(), seed=3)  # type: ignore[arg-type]  # no clients
         for at, (what, outcome) in enumerate([("append", "ok"), ("append", "fail"), ("r", "ok")]):
             made._sink(workload, Op("east/0", "east", "txn", "", [[what, "x", None]], None, at, at, outcome))
         with pytest.raises(Unrecovered, match="no client could append, which worked before"):

@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,7 +19,7 @@ from typing import Any
 import pytest
 
 from laila.errors import LabError
-from laila.lab import workloads
+from laila.lab import idle_links, workloads
 from laila.lab.checkers.operations import OK, UNKNOWN
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.client_connection import RemoteClient
@@ -31,7 +30,7 @@ from laila.lab.history.record import History
 from laila.lab.run import trial as trials
 from laila.lab.run.client import Client, ClientResult, ObjectClient, ProgramClient, fail, ok, unknown
 from laila.lab.run.exits import Exit, ExitWatch
-from laila.lab.run.trial import Plan, Trial, Unrecovered
+from laila.lab.run.trial import Trial, Unrecovered
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
 from laila.lab.workloads.builtin import Register
 from tests.support.clock import ManualClock
@@ -132,12 +131,22 @@ def trial(
 ) -> Iterator[Trial]:
     """One without faults, which no driver is needed for."""
     made = tuple(workloads.make(name) for name in names or ("register",))
-    plan = Plan(
-        made, (), seed=3, seconds=seconds, calm=0.1, settle=0.1, patience=more.pop("patience", 5.0), **more
-    )
     context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     with History(tmp_path / "history.jsonl") as history:
-        yield Trial(plan, context, history, start, no_exits())
+        yield Trial(
+            made,
+            (),
+            context,
+            history,
+            start,
+            no_exits(),
+            seed=3,
+            seconds=seconds,
+            warmup=0.1,
+            settle=0.1,
+            progress_timeout=more.pop("patience", 5.0),
+            **more,
+        )
 
 
 def play(tmp_path: Path, system: Any, *names: str, **more: Any) -> Trial:
@@ -150,7 +159,7 @@ def test_a_system_that_is_right_is_ok(tmp_path: Path) -> None:
     done = play(tmp_path, Store())
     assert {one.verdict for one in done.judgements} == {Verdict.OK}
     assert {one.workload for one in done.judgements} == {"register"}
-    assert len(done.ops["register"]) >= 2 * done.plan.least, "before and after the faults"
+    assert len(done.ops["register"]) >= 2 * done.min_operations, "before and after the faults"
     assert {op.node for op in done.ops["register"]} == set(NODES)
     lines = (tmp_path / "history.jsonl").read_text().splitlines()
     assert sum(json.loads(line)["what"] == "invoke" for line in lines) == len(done.ops["register"])
@@ -166,7 +175,7 @@ def test_turns_are_repeated_until_the_time_is_over(
     monkeypatch.setattr(Trial, "_wait_for_progress", lambda *_: None)
     monkeypatch.setattr(Trial, "_turn", lambda _, turn, hold: (turns.append(turn), clock.advance(10)))
     for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), seconds=seconds):
-        made.plan = replace(made.plan, turns=("a", "b"))
+        made.turns = ("a", "b")
         made._inject_faults()
     assert "".join(turns) == expected
 
@@ -219,7 +228,7 @@ def test_without_pauses_or_in_a_hurry_a_client_waits_only_after_refusals(
         "laila.lab.run.client.time", SimpleNamespace(monotonic=time.monotonic, sleep=waits.append)
     )
     for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system)):
-        made.plan = replace(made.plan, workloads=(Register(pause=pause),))
+        made.workloads = (Register(pause=pause),)
         made.set_full_speed(hurry)
         client = next(made._make_clients())
         client.over = SimpleNamespace(is_set=lambda: len(system.data) == 4, wait=waits.append)  # type: ignore[assignment]
@@ -318,7 +327,7 @@ def test_links_that_were_idle_in_every_fault_of_a_kind_are_listed(tmp_path: Path
         made.records += [network_fault("isolate", 0, 0), network_fault("isolate", 3, 0)]
         made.records.append(network_fault("refuse", 0, 0))
         made.run()
-    assert made.facts()["idle_links"] == {
+    assert idle_links.find(made.proven_faults()) == {
         "isolate": [["north", "west"]],
         "refuse": [["east", "west"], ["north", "west"]],
     }
@@ -332,7 +341,8 @@ def test_a_short_network_fault_waits_for_a_heartbeat(tmp_path: Path, monkeypatch
             self.traffic = {("east", "west"): next(counts)}
 
     monkeypatch.setattr(trials, "_TRAFFIC_WAIT", 60.0)
-    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store()), least_broken=0):
+    monkeypatch.setattr(trials, "_MIN_OPERATIONS_IN_FAULT", 0)
+    for made in trial(tmp_path, lambda workload, client_id: ObjectClient(Store())):
         made.records.append(record := Quiet("isolate", "isolate", ("west",)))
         made._worked([record])
     assert record.traffic == {("east", "west"): 1}
@@ -376,9 +386,7 @@ def test_a_trial_goes_on_until_clients_have_waited_for_a_lock_often_enough(tmp_p
 
     system = SimpleNamespace(invoke=invoke)
     for made in trial(tmp_path, lambda workload, client_id: ObjectClient(system), seconds=0, patience=60.0):
-        made.plan = replace(
-            made.plan, workloads=(workloads.make("lock", waits=60, counter=False, pause=0.0),)
-        )
+        made.workloads = (workloads.make("lock", waits=60, counter=False, pause=0.0),)
         made.run()
     assert [one.verdict for one in made.judgements] == [Verdict.OK]
 
@@ -521,14 +529,25 @@ def test_a_workload_that_cannot_go_on_has_shown_nothing(tmp_path: Path, part: st
             if part == "closing":
                 raise ZeroDivisionError("of its own")
 
-    plan = Plan((Falls(),), (), seed=3, seconds=0.3, calm=0.1, settle=0.1, patience=1.0)
     context = FaultContext(None, NODES, random.Random(3))  # type: ignore[arg-type]  # noqa: S311
     system = Store()
     with (
         History(tmp_path / "history.jsonl") as history,
         pytest.raises(LabError, match="could not continue: ZeroDivisionError: of its own"),
     ):
-        Trial(plan, context, history, lambda workload, client_id: ObjectClient(system), no_exits()).run()
+        Trial(
+            (Falls(),),
+            (),
+            context,
+            history,
+            lambda workload, client_id: ObjectClient(system),
+            no_exits(),
+            seed=3,
+            seconds=0.3,
+            warmup=0.1,
+            settle=0.1,
+            progress_timeout=1.0,
+        ).run()
 
 
 def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
@@ -536,11 +555,15 @@ def test_a_trial_without_workloads_ends(tmp_path: Path) -> None:
     context: Any = SimpleNamespace(names=NODES, progress=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(
-            Plan((), (), seed=1, calm=0.0, settle=0.0),
+            (),
+            (),
             context,
             history,
             lambda workload, client_id: ObjectClient(Store()),
             no_exits(),
+            seed=1,
+            warmup=0.0,
+            settle=0.0,
         )
         trial.run()
     assert trial.judgements == []
@@ -554,11 +577,7 @@ def test_an_interrupt_does_not_wait_for_final_reads(tmp_path: Path) -> None:
     context: Any = SimpleNamespace(names=NODES, progress=lambda text: None)
     with History(tmp_path / "history.jsonl") as history:
         trial = Trial(
-            Plan((), (), seed=1),
-            context,
-            history,
-            lambda workload, client_id: ObjectClient(Store()),
-            no_exits(),
+            (), (), context, history, lambda workload, client_id: ObjectClient(Store()), no_exits(), seed=1
         )
         trial._clients = [reader]
         threading.Timer(0.3, os.kill, [os.getpid(), signal.SIGINT]).start()

@@ -7,7 +7,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -56,7 +55,7 @@ def trials(folder: Path, start: Start, name: str, **options: Any) -> Iterator[li
     while time.monotonic() < deadline:
         workload = workloads.make(name, prefix=f"{time.monotonic_ns()}-", **options)
         for made in trial(folder, start, patience=60.0, timeout=60.0, seconds=0.3):
-            made.plan = replace(made.plan, workloads=(workload,))
+            made.workloads = (workload,)
             made.run()
         with (folder / "history.jsonl").open() as lines:
             assert list(map(str, judge_history(lines))) == list(map(str, made.judgements))

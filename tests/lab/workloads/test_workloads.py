@@ -39,6 +39,7 @@ from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import Verdict
 from laila.lab.history.read import judge_history
 from laila.lab.run import trial_steps as trials
+from laila.lab.run.plan import Plan
 from laila.lab.run.system import System
 from laila.lab.topology import ClientSpec
 from laila.lab.workloads import protocol
@@ -621,13 +622,22 @@ def test_options_of_the_command_replace_those_of_the_topology() -> None:
     client = ClientSpec(("true",), workloads=("transactions:isolation=read-committed:keys=2", "bank"))
     shape = replace(replicated(), client=client)
     assert list(System().workloads(shape, ())) == ["transactions", "bank"]
-    settings = trials.made_for(shape, "transactions", ["transactions:keys=9", "bank:total=5"]).settings()
+    settings = trials.make_workload(
+        shape,
+        Plan(
+            (
+                "transactions:keys=9",
+                "bank:total=5",
+            )
+        ),
+        "transactions",
+    ).settings()
     assert (settings["isolation"], settings["keys"]) == ("read-committed", 9)
     assert LailaSystem().workloads(replicated(), ["register=memory:keys=2", "set:most=3"]) == {
         "register": "memory",
         "set": "replicas",
     }
-    assert trials.made_for(replicated(), "peering", ["peering:grace=3"]).settings()["grace"] == 3
+    assert trials.make_workload(replicated(), Plan(("peering:grace=3",)), "peering").settings()["grace"] == 3
 
 
 @pytest.mark.parametrize(
@@ -641,7 +651,7 @@ def test_options_of_the_command_replace_those_of_the_topology() -> None:
 )
 def test_a_wrong_option_is_refused_before_a_node_starts(words: str, said: str) -> None:
     with pytest.raises(BadConfig, match=said):
-        trials.steps(replicated(), trials.TrialOptions(tuple(words.split(","))))
+        trials.steps(replicated(), Plan(tuple(words.split(","))))
 
 
 def test_a_workload_that_did_nothing_is_unknown() -> None:

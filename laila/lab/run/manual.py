@@ -87,7 +87,7 @@ class ManualActions:
         for spec in specs:
             validate_spec(self.context, spec)
             if why := fault_class(spec).hindrance(self.driver, spec):
-                raise LabError(f"{spec} cannot be done here: {why}")
+                raise LabError(f"{spec} is not supported here: {why}")
 
     @contextmanager
     def fault(self, text: str) -> Iterator[list[str]]:

@@ -1,0 +1,155 @@
+"""The commands that start nodes: `laila lab check` runs a check, and `laila lab up` starts a persistent lab."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import secrets
+import shlex
+import sys
+from contextlib import closing
+from dataclasses import replace
+
+from laila import topologies
+from laila.cli.output import tell
+from laila.errors import BadConfig
+from laila.lab import drivers
+from laila.lab.drivers import Choice
+from laila.lab.faults.schedule import LONGEST
+from laila.lab.report import causes, run_folder
+from laila.lab.run import progress
+from laila.lab.run.lab import Lab
+from laila.lab.run.plan import Plan, RunOptions, plan_check
+from laila.lab.signals import interruptible
+from laila.lab.topology import Topology
+from laila.selfcheck.topologies import shared_volume
+
+REPEATED = (
+    "volume", "context", "storage_class", "shared_class", "nodes", "image", "faults", "duration", "settle", "time",
+    "workloads", "clients", "fail_fast",
+)  # fmt: skip
+"""The options that the command to reproduce a check must repeat, besides topology, driver and seed."""
+
+
+def check(options: argparse.Namespace) -> int:
+    topology, trial = load_topology(options), _trial(options)
+    choice = choose_driver(options, topology)
+    topology, plan = plan_check(topology, trial)
+    seed = secrets.randbelow(1 << 31) if options.seed is None else options.seed
+    run_options = RunOptions(
+        seed,
+        options.out,
+        options.keep,
+        choice,
+        options.fail_fast,
+        command=_command(options, choice.name, seed),
+    )
+    with closing(_display(options, "check", topology, choice, f", seed {seed}")) as display:
+        if missing := drivers.capabilities(choice.name).lines():
+            display.print(f"not checked by the {choice.name} driver: {'; '.join(missing)}")
+        with interruptible(), Lab(topology, run_options, display) as lab:
+            result = lab.run(plan, last=True)
+    text = f"\n{result.verdict.value.upper()}: {result.sentence}{result.errors}"
+    if result.causes:
+        text += f"\n{causes.as_text(result.causes)}"
+    text += f"\nreport: {result.directory / run_folder.REPORT}"
+    if result.verdict.exit_code:
+        text += f"\nrepeat: {result.command}"
+    tell(options, {**result.to_dict(), "folder": str(result.directory)}, text)
+    return result.verdict.exit_code
+
+
+def up(options: argparse.Namespace) -> None:
+    topology = load_topology(options)
+    choice = choose_driver(options, topology)
+    with (
+        closing(_display(options, "up", topology, choice)) as display,
+        interruptible(),
+        Lab(topology, RunOptions(keep=True, driver=choice), display, mode="up") as lab,
+    ):
+        lab.start()
+    text = f"\nup: {lab.run_id}\ninspect it with `laila lab status`, remove it with `laila lab down`"
+    tell(options, {"run_id": lab.run_id, "driver": choice.name, "nodes": list(topology.names)}, text)
+
+
+def load_topology(options: argparse.Namespace) -> Topology:
+    """Load the requested topology. Raises BadConfig."""
+    found = topologies.load(options.topology, options.nodes)
+    if options.volume:
+        if options.topology != "shared-volume":
+            raise BadConfig("--volume only applies to shared-volume; a .toml file describes its own volumes")
+        found = shared_volume(len(found.nodes), options.volume)
+    cluster = {name: getattr(options, name) for name in ("context", "storage_class", "shared_class")}
+    if given := {name: value for name, value in cluster.items() if value}:
+        if options.driver != "kubernetes":
+            raise BadConfig(f"--{next(iter(given)).replace('_', '-')} requires --driver kubernetes")
+        found = replace(found, cluster=replace(found.cluster, **given))
+    return replace(found, image=options.image) if options.image else found
+
+
+def choose_driver(options: argparse.Namespace, topology: Topology) -> Choice:
+    """Choose the driver for these nodes. Raises BadConfig for an --image that no node would use."""
+    if options.image and (topology.compose or topology.attach):
+        raise BadConfig("--image does not apply to a compose file: each of its services names its own image")
+    if options.image and all(topology.network_volume_of(name) for name in topology.names):
+        raise BadConfig(
+            f"--image does not apply to nodes on a network volume: they use {topology.volumes_image}"
+        )
+    choice = drivers.choose(options.driver, topology)
+    if options.image and choice.name not in ("docker", "compose", "kubernetes"):
+        raise BadConfig(
+            f"--image applies to containers, and the {choice.name} driver ({choice.reason}) creates none: "
+            "omit it, or use --driver docker"
+        )
+    return choice
+
+
+def _display(
+    options: argparse.Namespace, command: str, topology: Topology, choice: Choice, more: str = ""
+) -> progress.ProgressDisplay:
+    """Create the progress display. With --json it goes to stderr."""
+    driver = f"{choice.name} driver ({choice.reason})"
+    title = f"laila lab {command} {options.topology}: {len(topology.nodes)} nodes, {driver}"
+    return progress.for_stream(sys.stderr if options.json else sys.stdout, title + more)
+
+
+def _trial(options: argparse.Namespace) -> Plan | None:
+    """Return the trial that the options ask for, or None for the standard check. Raises BadConfig."""
+    clients = 1 if options.clients is None else options.clients
+    if clients < 1:
+        raise BadConfig(f"--clients must be at least 1, not {clients}")
+    if options.time is not None and not 0 <= options.time < math.inf:
+        raise BadConfig(f"--time must be 0 or more seconds, not {options.time:g}")
+    if options.duration is not None and not 0 < options.duration <= LONGEST:
+        raise BadConfig(
+            f"--duration must be greater than 0 and at most {LONGEST:g}, not {options.duration:g}"
+        )
+    if options.settle is not None and not 0 <= options.settle <= LONGEST:
+        raise BadConfig(f"--settle must be between 0 and {LONGEST:g} seconds, not {options.settle:g}")
+    trial_options = ("faults", "duration", "settle", "time", "workloads", "clients")
+    if all(getattr(options, name) is None for name in trial_options):
+        return None
+    names = tuple(name.strip() for name in (options.workloads or "").split(",") if name.strip())
+    plan = Plan(
+        names,
+        options.faults,
+        seconds=options.time or 0.0,
+        clients=clients,
+        duration=options.duration or 0.0,
+        settle=options.settle,
+    )
+    if plan.schedule() == () and options.faults != "none":
+        raise BadConfig("--faults is empty; use --faults none to run without faults")
+    return plan
+
+
+def _command(options: argparse.Namespace, driver: str, seed: int) -> str:
+    """Return the command that reproduces the check."""
+    argv = ["laila", "lab", "check", options.topology, "--driver", driver]
+    for name in REPEATED:
+        value, flag = getattr(options, name), f"--{name.replace('_', '-')}"
+        if value is True:
+            argv.append(flag)
+        elif value is not None and value is not False and value != "":
+            argv += [flag, f"{value:g}" if isinstance(value, float) else str(value)]
+    return shlex.join([*argv, "--seed", str(seed)])

@@ -1,0 +1,373 @@
+"""The lab: start nodes, run plans on them, and remove them. `laila lab` and the pytest plugin both use it.
+
+A lab is registered on disk before anything is created, so that `laila lab gc` can clean up after a killed controller.
+An interrupt ends the steps of a run, but never the cleanup.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import tempfile
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from laila.errors import LabError
+from laila.lab import drivers, idle_links, run_registry
+from laila.lab.checkers.verdict import Judgement
+from laila.lab.drivers.base import ALIVE, Driver, NodeState
+from laila.lab.faults import healing
+from laila.lab.history.record import History
+from laila.lab.process_id import ProcessId
+from laila.lab.report import render, run_folder
+from laila.lab.report.evidence_page import causes_of
+from laila.lab.report.result import RunResult, StepResult
+from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun
+from laila.lab.run import fault_selection, trial_steps
+from laila.lab.run.manual import ManualActions
+from laila.lab.run.plan import Plan, RunOptions
+from laila.lab.run.progress import ProgressDisplay
+from laila.lab.run.step_runner import StepRunner
+from laila.lab.run.steps import Step, StepContext
+from laila.lab.run.system import open_context, system_of
+from laila.lab.signals import uninterruptible
+from laila.lab.topology import Topology
+
+ALREADY_RUNNING = "was already running"
+"""The text of the first event of each node in a history that begins after the node's start."""
+
+
+class Lab:
+    """The nodes of one topology, on which any number of plans can run. A context manager.
+
+    Creating a lab starts nothing. The nodes start with `start` or with the first `run`.
+
+    Example:
+        with Lab(topology, RunOptions(seed=7)) as lab:
+            for faults in ("kill", "partition"):
+                result = lab.run(Plan(workloads=("register",), faults=faults))
+                print(result.verdict, result.directory)
+
+    Args:
+        topology: The nodes. Pass it through `equip` first if the plans inject disk or clock faults.
+        options: The seed, the output directory and the driver.
+        progress: Displays the steps as they run. By default nothing is displayed.
+        mode: `up` marks the nodes so that `laila lab gc` spares them even if their record is lost.
+
+    Raises:
+        BadConfig: The driver is unknown or cannot run this topology.
+        LabError: The driver does not work on this machine.
+    """
+
+    def __init__(
+        self,
+        topology: Topology,
+        options: RunOptions | None = None,
+        progress: ProgressDisplay | None = None,
+        *,
+        mode: str = "check",
+    ) -> None:
+        self.options = options or RunOptions()
+        self.progress = progress or ProgressDisplay()
+        self.seed = secrets.randbelow(1 << 31) if self.options.seed is None else self.options.seed
+        self.judgements: tuple[Judgement, ...] = ()
+        """The checkers' results of the latest run, as objects. Its `RunResult` has them as JSON."""
+        driver = self.options.driver
+        self._choice = drivers.choose(driver, topology) if isinstance(driver, str) else driver
+        self._prepared = self._started = self._closed = False
+        self._run_count = 0
+        self._environment: dict[str, Any] = {}
+        self._left_behind: Sequence[str] = ()
+        self.driver = register(topology, self._choice.name, mode)
+        try:
+            self.manual = ManualActions(self.driver, self.seed, self.wait_ready)
+            """Injects faults and controls nodes outside of a plan. Its actions appear in the reports of runs."""
+        except BaseException:
+            with closing(self.driver):
+                self.driver.run.forget()
+            raise
+
+    @property
+    def topology(self) -> Topology:
+        return self.driver.topology
+
+    @property
+    def run_id(self) -> str:
+        """The id by which other `laila lab` commands find this lab."""
+        return self.driver.run.run_id
+
+    def start(self) -> None:
+        """Start the nodes and wait until they are ready. Raises LabError or BadConfig if they do not start."""
+        if self._started:
+            return
+        self._require_usable()
+        with closing(open_context(self.driver, self.manual.history, self.progress, self.seed)) as context:
+            runner = StepRunner(context, fail_fast=True)
+            runner.run(self._start_steps(Plan(trial=False), None))
+        runner.raise_on_failure()
+        self._started = True
+
+    def adopt(self) -> None:
+        """Take over nodes that are already running, instead of starting them."""
+        self._prepared = True
+        self.driver.prepare()
+        self._started = True
+
+    def run(self, plan: Plan, *, last: bool = False) -> RunResult:
+        """Run a plan, starting the nodes first if necessary, and write its report to a new directory.
+
+        A misbehaving system does not raise an error; it shows in the result's verdict.
+
+        Args:
+            plan: What to run.
+            last: Close the lab as the run's final step, so that the verdict covers the cleanup. An interrupted last
+                run returns its result instead of raising KeyboardInterrupt.
+
+        Raises:
+            BadConfig: The plan names an unknown workload, fault or node.
+            LabError: The nodes are running and do not support a fault that the plan names.
+        """
+        plan = plan.with_faults_of(self.topology)
+        self._run_count += 1
+        number = "" if last and self._run_count == 1 else f"-{self._run_count}"
+        trial = trial_steps.steps(self.topology, plan, self.manual.during, key_suffix=number)
+        self.validate(plan)
+        directory = run_folder.make(self.options.directory, f"{self.options.name or self.run_id}{number}")
+
+        opening = self._attach_steps(directory) if self._started else self._start_steps(plan, directory)
+        cleanup = self._remove_step(directory) if last else self._detach_step(directory)
+        with History(directory / HISTORY) as history:
+            context = open_context(self.driver, history, self.progress, self.seed)
+            runner = StepRunner(context, fail_fast=self.options.fail_fast)
+            runner.run([*opening, *plan.steps, *trial, *plan.final_steps], cleanup)
+            result = self._write_report(directory, context, runner.results)
+        if runner.interrupt is not None and not last:
+            raise runner.interrupt
+        return result
+
+    def close(self) -> None:
+        """Heal all faults and remove the nodes, or keep them if the options say so. Safe to call twice.
+
+        Raises LabError, listing what could not be removed.
+        """
+        if self._closed:
+            return
+        if self.options.keep and self._started:
+            self.keep()
+            return
+        self._closed = True
+        with uninterruptible(), closing(self.driver):
+            self.manual.close()
+            if self._prepared:
+                self._left_behind = healing.end(self.driver)
+            else:
+                self.driver.run.forget()
+        if self._left_behind:
+            raise LabError(f"left behind: {', '.join(self._left_behind)}; try laila lab gc")
+
+    def keep(self) -> None:
+        """Close the lab, but leave its nodes running as a persistent lab."""
+        self.manual.close()
+        self.driver.run = run_registry.make_persistent(self.driver.run)
+        self._closed = True
+        self.driver.close()
+
+    def __enter__(self) -> Lab:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    # -- between runs
+
+    def validate(self, plan: Plan) -> None:
+        """Check a plan's faults without injecting any. Raises as `run` does."""
+        self._require_usable()
+        if plan.trial and self._started:
+            fault_selection.select(self.driver, plan, trial_steps.client_kinds(self.topology, plan))
+        elif plan.trial:
+            fault_selection.validate(self.driver, plan)
+
+    def wait_ready(self, node: str) -> None:
+        """Wait until a node that was started is ready. Raises LabError with its last output if it is not."""
+        with (
+            tempfile.TemporaryDirectory() as scratch,  # what the session records here is not a manual action
+            History(Path(scratch) / HISTORY) as history,
+            closing(open_context(self.driver, history, ProgressDisplay(), self.seed)) as context,
+        ):
+            context.session.wait_ready(node)
+
+    def restore(self) -> None:
+        """Heal all faults, and resume or start every node that is not running. Raises LabError on failure."""
+        if left := healing.heal_all(self.driver):
+            raise LabError(f"could not undo {'; '.join(left)}")
+        for name in self.topology.names:
+            state = self.driver.state(name)
+            if state is NodeState.PAUSED:
+                self.driver.resume(name)
+            elif state is not NodeState.RUNNING:
+                self.driver.start(name)
+            else:
+                continue
+            self.wait_ready(name)
+
+    def reset(self, name: str, command: str) -> None:
+        """Prepare for another test: set these two options, forget the manual actions, and restart from the seed."""
+        self.options = replace(self.options, name=name, command=command)
+        self.manual.close()
+        self.manual = ManualActions(self.driver, self.seed, self.wait_ready)
+        for node in self.topology.names:
+            self.manual.note("up", ALREADY_RUNNING, node)
+
+    def report_failure(self, message: str) -> Path:
+        """Write a report of the manual actions, for a failure outside of a run. Returns its directory."""
+        history = self.manual.history
+        step = StepResult("test", "the test", "failed", message, seconds=history.now())
+        name = self.options.name or f"{self.topology.name}-{self.run_id}"
+        directory = run_folder.make(self.options.directory, name)
+        with closing(open_context(self.driver, history, ProgressDisplay(), self.seed)) as context:
+            context.trial.faults = [record.to_dict(history.began) for record in self.manual.injected]
+        history.close()
+        shutil.copyfile(self.driver.run.path / HISTORY, directory / HISTORY)
+        self._save_environment(directory)
+        run_folder.save_logs(directory, self.driver)
+        self._write_report(directory, context, [step])
+        return directory
+
+    def _require_usable(self) -> None:
+        if self._closed:
+            raise LabError("the lab is closed")
+        if self._prepared and not self._started:
+            raise LabError("the lab's nodes did not start; close it and create another")
+
+    # -- the lab's own steps
+
+    def _start_steps(self, plan: Plan, directory: Path | None) -> list[Step]:
+        def prepare(context: StepContext) -> str:
+            if directory is not None:
+                self._save_environment(directory)
+            self._prepared = True
+            self.driver.prepare()
+            if plan.trial:
+                trial_steps.announce_faults(context, plan)
+            return f"{self.driver.name} driver ({self._choice.reason}), run {self.run_id}"
+
+        def start(step: Step, context: StepContext) -> str:
+            detail = step.run(context)
+            self._started = True
+            return detail
+
+        first, *others = system_of(self.topology).start_steps(self.topology)
+        return [
+            Step("prepare", "create network, volumes, secrets", prepare, explanation=_PREPARE_EXPLANATION),
+            replace(first, run=partial(start, first)),
+            *others,
+        ]
+
+    def _attach_steps(self, directory: Path) -> list[Step]:
+        def attach(context: StepContext) -> str:
+            self._save_environment(directory)
+            self.manual.refresh()
+            idle = self.manual.idle()
+            for name in context.names:
+                state = self.driver.state(name)
+                if state in ALIVE:
+                    context.history.event("up", ALREADY_RUNNING, node=name)
+                elif state is NodeState.EXITED and name in idle:
+                    context.down.add(name)
+            if reachable := [name for name in context.names if name not in idle]:
+                context.session.attach(reachable, healthy=not self.manual.lasting)
+            return f"{len(reachable)} of {len(context.names)} nodes"
+
+        return [Step("attach", "connect to the running nodes", attach)]
+
+    def _detach_step(self, directory: Path) -> Step:
+        def detach(context: StepContext) -> str:
+            context.close()
+            run_folder.save_logs(directory, self.driver)
+            return "the nodes keep running"
+
+        return Step("detach", "stop the clients and save the logs", detach)
+
+    def _remove_step(self, directory: Path) -> Step:
+        def remove(context: StepContext) -> str:
+            try:
+                self._detach_step(directory).run(context)
+            finally:
+                self.close()
+            if self.options.keep and self._started:
+                return f"kept as requested; remove it with: laila lab down {self.run_id}"
+            return "nothing of this run is left"
+
+        return Step("remove", "remove the lab", remove, explanation=_REMOVE_EXPLANATION)
+
+    # -- the report
+
+    @property
+    def command(self) -> str:
+        """How to reproduce the runs of this lab."""
+        return self.options.command or f"the same test with seed={self.seed}"
+
+    def _save_environment(self, directory: Path) -> None:
+        self._environment = run_folder.environment(self.driver, self.seed, self.command)
+        run_folder.write_json(directory / ENVIRONMENT, self._environment)
+
+    def _write_report(self, directory: Path, context: StepContext, steps: Sequence[StepResult]) -> RunResult:
+        """Write result.json, junit.xml and report.html, and return the result."""
+        history, trial = context.history, context.trial
+        self.judgements = tuple(trial.judgements)
+        result = RunResult(
+            run_id=self.run_id,
+            topology=self.topology.name,
+            driver=self.driver.name,
+            driver_reason=self._choice.reason,
+            nodes=self.topology.names,
+            seed=self.seed,
+            command=self.command,
+            started=history.started,
+            seconds=history.now(),
+            steps=tuple(steps),
+            judgements=tuple(one.to_dict() for one in trial.judgements),
+            faults=tuple(trial.faults),
+            skipped_faults=trial.skipped_faults,
+            idle_links=idle_links.find(trial.faults),
+            unaffected_volumes=tuple(trial.unaffected_volumes),
+            exits=trial.exits,
+            operations=dict(history.counts),
+            trial_operations=trial.operations,
+            client_errors=tuple(history.errors.commonest()),
+            summary=context.session.summary(),
+            left_behind=tuple(self._left_behind),
+            directory=directory,
+        )
+        saved = SavedRun(directory, result, history, self._environment)
+        result = replace(result, causes=tuple(causes_of(saved)))
+        run_folder.write_json(directory / RESULT, result.to_dict())
+        render.publish(replace(saved, result=result))
+        return result
+
+
+def register(topology: Topology, driver: str, mode: str) -> Driver:
+    """Register a new run, before any part of it exists, and return its driver."""
+    topology = topology.completed()
+    run = run_registry.Run(
+        run_registry.new_run_id(), driver, topology.to_dict(), mode, ProcessId.of(os.getpid())
+    )
+    try:
+        run.save()
+        return drivers.make(run, topology)
+    except BaseException:
+        run.forget()
+        raise
+
+
+_PREPARE_EXPLANATION = (
+    "The lab could not create the nodes' network, volumes or files, so nothing was checked. The error comes from "
+    "the container engine or the operating system."
+)
+_REMOVE_EXPLANATION = "A run must leave nothing behind. `laila lab gc` removes whatever is still there."

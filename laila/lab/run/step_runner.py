@@ -1,0 +1,114 @@
+"""Run steps in order, and turn the way each one ends into a `StepResult`.
+
+CheckFailed makes a step `failed`. Any other exception makes it an `error`, because then it has proved nothing. A step
+that is not supported on this machine is `skipped`; in CI that makes the verdict unknown.
+"""
+
+from __future__ import annotations
+
+import os
+import traceback
+from collections.abc import Sequence
+from dataclasses import replace
+
+from laila.errors import LabError, LailaError
+from laila.lab.report.result import StepResult
+from laila.lab.run.steps import CheckFailed, SkipStep, Step, StepContext
+from laila.lab.signals import uninterruptible
+
+DISPLAYED_EVIDENCE = 8
+"""The lines of evidence that the progress display shows. The report has all of them."""
+
+
+class StepRunner:
+    """Runs the steps of one run, shows their progress, and collects their results."""
+
+    def __init__(self, context: StepContext, *, fail_fast: bool = False) -> None:
+        self.results: list[StepResult] = []
+        self.interrupt: KeyboardInterrupt | None = None
+        """The interrupt that ended the steps early, if any."""
+        self._context = context
+        self._fail_fast = fail_fast
+        self._errors: dict[str, Exception] = {}
+
+    def run(self, steps: Sequence[Step], cleanup: Step | None = None) -> None:
+        """Run the steps, and then `cleanup`, which always runs and cannot be interrupted.
+
+        If the first step fails, the others are skipped. If a later vital step fails, only those marked `always` run.
+        """
+        self._context.progress.plan({step.key: step.title for step in (*steps, cleanup) if step})
+        try:
+            self._run_in_order(steps)
+        except KeyboardInterrupt as interrupt:
+            self.interrupt = interrupt
+            for step in steps[len(self.results) :]:
+                self._skip(step, f"interrupted by {interrupt}" if str(interrupt) else "interrupted")
+        finally:
+            if cleanup is not None:
+                with uninterruptible():
+                    self._run_one(cleanup)
+
+    def raise_on_failure(self) -> None:
+        """Raise the interrupt, or else a LailaError for the first step that did not succeed."""
+        if self.interrupt is not None:
+            raise self.interrupt
+        for result in self.results:
+            if isinstance(error := self._errors.get(result.key), LailaError):
+                raise error
+            if error is not None:
+                raise LabError("; ".join((result.detail, *result.evidence[:3]))) from error
+
+    def _run_in_order(self, steps: Sequence[Step]) -> None:
+        opened = self._run_one(steps[0])
+        aborted = not opened
+        for step in steps[1:]:
+            if aborted and not (step.always and opened):
+                self._skip(step, "an earlier step did not succeed")
+            elif not self._run_one(step) and (step.vital or self._fail_fast):
+                aborted = True
+
+    def _run_one(self, step: Step) -> bool:
+        """Run a step and record its result. Returns False if it failed or raised an error."""
+        context = self._context
+        began = context.history.now()
+        context.step = step.key
+        context.progress.begin(step.key)
+        context.history.event("step", step.title)
+        try:
+            result = _result(step, "ok", step.run(context))
+        except KeyboardInterrupt:
+            self._record(_result(step, "error", "interrupted"), began)
+            raise
+        except Exception as error:
+            self._errors[step.key] = error
+            result = _result_of_error(step, error)
+        self._record(result, began)
+        return result.state in ("ok", "skipped")
+
+    def _skip(self, step: Step, reason: str) -> None:
+        self._record(_result(step, "skipped", reason), self._context.history.now())
+
+    def _record(self, result: StepResult, began: float) -> None:
+        history, progress = self._context.history, self._context.progress
+        self.results.append(replace(result, began=began, seconds=history.now() - began))
+        progress.end(result.key, result.state, result.detail)
+        if result.state in ("failed", "error"):
+            history.event("note", f"{result.title}: {result.detail}")
+            for line in result.evidence[:DISPLAYED_EVIDENCE]:
+                progress.print(f"         {line}")
+
+
+def _result(step: Step, state: str, detail: str, evidence: Sequence[str] = ()) -> StepResult:
+    return StepResult(
+        step.key, step.title, state, detail, evidence=tuple(evidence), explanation=step.explanation
+    )
+
+
+def _result_of_error(step: Step, error: Exception) -> StepResult:
+    if isinstance(error, CheckFailed):
+        return _result(step, "failed", str(error), error.evidence)
+    if isinstance(error, SkipStep):
+        return replace(_result(step, "skipped", str(error)), excused=not os.environ.get("CI"))
+    if isinstance(error, LailaError):
+        return _result(step, "error", str(error))
+    return _result(step, "error", f"{type(error).__name__}: {error}", traceback.format_exception(error)[-4:])
