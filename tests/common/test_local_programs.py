@@ -128,6 +128,6 @@ def test_the_complaint_of_a_program_that_ended_before_the_request_is_read() -> N
     client = JsonLineClient(channel, "east")
     with pytest.raises(PeerLost, match="is gone"):
         client.exchange({}, 60)
-    said = channel.stderr()
+    stderr = channel.stderr()
     client.close()
-    assert said == "no such file\n"
+    assert stderr == "no such file\n"

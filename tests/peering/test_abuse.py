@@ -230,8 +230,8 @@ def test_a_body_of_which_nothing_comes_keeps_nobody_waiting() -> None:
     with node("hub", limits=limits) as (_, port), insider(port.port) as sock:
         sock.sendall(frame(FrameKind.REQUEST, 1, struct.pack(">HIQ", 1, 1, 4 * MIB) + b"\xc0", 1))
         read(sock, HEADER.size)  # it was granted
-        patient = replace(FAST, request_timeout=60.0)
-        with DefaultPolicy(name="guest", limits=patient) as guest:
+        long_timeouts = replace(FAST, request_timeout=60.0)
+        with DefaultPolicy(name="guest", limits=long_timeouts) as guest:
             hub = guest.communication.peers[
                 guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)
             ]

@@ -31,10 +31,14 @@ from tests.support.waiting import wait_until
 
 
 def test_a_dialed_node_must_prove_its_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    with node("victim") as (victim, _), node("liar") as (liar, at_liar), DefaultPolicy(limits=FAST) as policy:
-        monkeypatch.setattr(liar.communication, "_hello", lambda: Hello(victim.global_id, "victim", "x"))
+    with (
+        node("victim") as (victim, _),
+        node("liar") as (impostor, at_impostor),
+        DefaultPolicy(limits=FAST) as policy,
+    ):
+        monkeypatch.setattr(impostor.communication, "_hello", lambda: Hello(victim.global_id, "victim", "x"))
         with pytest.raises(LinkError, match="proved to be"):
-            policy.communication.add_tcpip_peer("127.0.0.1", at_liar.port, SECRET)
+            policy.communication.add_tcpip_peer("127.0.0.1", at_impostor.port, SECRET)
         assert dict(policy.peers) == {}
 
 
@@ -121,7 +125,9 @@ def clock(ahead: timedelta) -> Iterator[None]:
     """Another time for nodes. TLS checks certificates by the real one, like a node whose clock is right."""
     issue, now = tls.issue_leaf, time.time
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(tls, "issue_leaf", lambda who, secret: issue(who, secret, datetime.now(UTC) + ahead))
+        patch.setattr(
+            tls, "issue_leaf", lambda identity, secret: issue(identity, secret, datetime.now(UTC) + ahead)
+        )
         patch.setattr(time, "time", lambda: now() + ahead.total_seconds())
         yield
 

@@ -13,21 +13,21 @@ from laila.peering.transport.pollers import READ
 from laila.peering.transport.reactor import Patrol, Reactor
 from tests.peering.support import FAST, SECRET, node
 
-CROWD = 60
+CLIENTS = 60
 
 
 def test_all_who_know_the_secret_get_in_at_once() -> None:
     """More of them than may be half-way in: the others wait at the port."""
     limits = replace(FAST, max_unauthenticated=4, connect_timeout=600.0)
     with node("hub", limits=limits) as (hub, port), ExitStack() as stack:
-        crowd = [stack.enter_context(DefaultPolicy(name=f"n{n}", limits=limits)) for n in range(CROWD)]
+        clients = [stack.enter_context(DefaultPolicy(name=f"n{n}", limits=limits)) for n in range(CLIENTS)]
 
         def dial(policy: DefaultPolicy) -> str:
             return policy.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)
 
-        with ThreadPoolExecutor(CROWD) as pool:
-            assert set(pool.map(dial, crowd)) == {hub.global_id}
-        assert len(hub.communication.peers) == CROWD
+        with ThreadPoolExecutor(CLIENTS) as pool:
+            assert set(pool.map(dial, clients)) == {hub.global_id}
+        assert len(hub.communication.peers) == CLIENTS
 
 
 class Pipe:

@@ -95,8 +95,8 @@ def test_a_link_heals_by_itself_and_acknowledged_entries_are_there(tmp_path: Pat
 
 def test_one_dead_peer_does_not_disturb_the_others() -> None:
     """Calls to others are answered while it is still waited for."""
-    patient = Limits(request_timeout=3600.0, ping_interval=0.2, dead_after=3600.0)
-    with node("a", limits=patient) as (a, _), child() as (dying, port_1), child() as (_, port_2):
+    long_timeouts = Limits(request_timeout=3600.0, ping_interval=0.2, dead_after=3600.0)
+    with node("a", limits=long_timeouts) as (a, _), child() as (dying, port_1), child() as (_, port_2):
         frozen = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port_1, SECRET)]
         healthy = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port_2, SECRET)]
         freeze(dying.pid)

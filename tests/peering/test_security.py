@@ -105,14 +105,14 @@ def test_another_protocol_version_is_told_apart(
 
 
 def test_an_identity_that_was_not_proved_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    with node("a") as (a, at_a), DefaultPolicy(name="liar", limits=FAST) as liar:
-        plain = liar.communication._hello
+    with node("a") as (a, at_a), DefaultPolicy(name="liar", limits=FAST) as impostor:
+        plain = impostor.communication._hello
         victim = str(uuid.uuid4())
         monkeypatch.setattr(
-            liar.communication, "_hello", lambda: messages.Hello(victim, "victim", plain().instance)
+            impostor.communication, "_hello", lambda: messages.Hello(victim, "victim", plain().instance)
         )
         with pytest.raises(LinkError, match="proved to be"):
-            liar.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
+            impostor.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         assert dict(a.peers) == {}
 
 

@@ -478,8 +478,8 @@ def test_a_thread_that_began_inside_using_is_told_once(pair: Pair, caplog: pytes
             thread = threading.Thread(target=work, name=name)
             thread.start()
             thread.join()
-    (told,) = (text for text in caplog.messages if "laila.using" in text)
-    assert "the thread careless began during `with laila.using" in told
+    (logged,) = (text for text in caplog.messages if "laila.using" in text)
+    assert "the thread careless began during `with laila.using" in logged
 
 
 def test_after_terminate_a_new_memory_says_so(
@@ -502,11 +502,11 @@ def test_a_forked_child_is_told_why_it_has_no_peers(pair: Pair, caplog: pytest.L
     if not (child := os.fork()):
         try:
             signal.alarm(120)  # another thread may have held a lock of a library
-            told = [str(one.keys().exception) for one in (here, peer)]
+            logged = [str(one.keys().exception) for one in (here, peer)]
             thread = threading.Thread(target=lambda: laila.peers)  # outside the block of `using`
             thread.start()
             thread.join()
-            os._exit(sum("this process was forked" in text for text in (*told, caplog.text)))
+            os._exit(sum("this process was forked" in text for text in (*logged, caplog.text)))
         finally:
             os._exit(99)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 3

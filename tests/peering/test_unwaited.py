@@ -66,12 +66,12 @@ class Slow(MemoryPool):
 
 @pytest.mark.real
 def test_a_program_waits_at_its_end_as_long_as_answers_come() -> None:
-    impatient = LEAVES.replace(
+    script = LEAVES.replace(
         "policy =", "import laila.peering.communication as c; c._DRAIN_TIMEOUT = 2.0; policy ="
     )
     with node("hub") as (hub, port):
         slow = hub.memory.extend(Slow(), "store", replace=True)
-        subprocess.run([sys.executable, "-c", impatient, str(port.port), SECRET], check=True, timeout=120)
+        subprocess.run([sys.executable, "-c", script, str(port.port), SECRET], check=True, timeout=120)
         assert slow.count() == 300  # 3.75 s
 
 
@@ -113,9 +113,9 @@ def test_failures_of_futures_that_are_held_to_the_end_are_told() -> None:
     done = subprocess.run(
         [sys.executable, "-c", HOLDS], capture_output=True, text=True, check=True, timeout=120
     )
-    (told,) = done.stderr.splitlines()
-    assert "no pool is called 'typo'" in told
-    assert "2 more calls failed like it" in told
+    (logged,) = done.stderr.splitlines()
+    assert "no pool is called 'typo'" in logged
+    assert "2 more calls failed like it" in logged
 
 
 @pytest.mark.real
@@ -144,7 +144,7 @@ def test_a_failure_that_nobody_looked_at_is_told_once(caplog: pytest.LogCaptureF
         assert seen.exception is not None
         del seen
         gc.collect()
-    told = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    assert len(told) == 1
-    assert "its result was never read" in told[0]
-    assert "typo" in told[0]
+    logged = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    assert len(logged) == 1
+    assert "its result was never read" in logged[0]
+    assert "typo" in logged[0]

@@ -122,7 +122,7 @@ def test_lookups_go_on_while_pools_are_added() -> None:
     router, stop, failures = PoolRegistry(), threading.Event(), []
     router.extend(MemoryPool(), "steady").put("k", Encoded(b"x"))
 
-    def look() -> None:
+    def read() -> None:
         while not stop.is_set():
             try:
                 assert router.pool("steady").get("k") == Encoded(b"x")
@@ -135,7 +135,7 @@ def test_lookups_go_on_while_pools_are_added() -> None:
         for step in range(200):
             router.extend(MemoryPool(), f"{number}-{step}")
 
-    readers = [threading.Thread(target=look) for _ in range(2)]
+    readers = [threading.Thread(target=read) for _ in range(2)]
     writers = [threading.Thread(target=change, args=(number,)) for number in range(3)]
     for thread in readers + writers:
         thread.start()

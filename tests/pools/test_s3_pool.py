@@ -190,11 +190,11 @@ def test_a_server_may_want_an_etag_without_its_quotation_marks(
     with S3Pool(server.at(pool="forms")) as pool:
         put = pool._client().put_object
 
-        def strict(**words: Any) -> Any:
-            tag = words.get("IfMatch", form.format("x"))
+        def strict(**arguments: Any) -> Any:
+            tag = arguments.get("IfMatch", form.format("x"))
             if (tag[0] == '"') != (form[0] == '"'):
-                words["IfMatch"] = '"wrong"'
-            return put(**words)
+                arguments["IfMatch"] = '"wrong"'
+            return put(**arguments)
 
         monkeypatch.setattr(pool._client(), "put_object", strict)
         monkeypatch.setattr(pool._client(once=True), "put_object", strict)
